@@ -16,7 +16,7 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
 /// The highest feature level that this version understands.
-pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(7);
+pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(8);
 /// What all versions understand.
 const FIRST: FeatureLevel = FeatureLevel(0);
 /// What came with level 1.
@@ -33,6 +33,8 @@ const SIXTH: FeatureLevel = FeatureLevel(5);
 const SEVENTH: FeatureLevel = FeatureLevel(6);
 /// What came with level 7.
 pub(super) const EIGHTH: FeatureLevel = FeatureLevel(7);
+/// What came with level 8: how jobs go on after a machine died, was taken, or was needed.
+pub const RECOVERY_SINCE: FeatureLevel = FeatureLevel(8);
 /// Since when nodes tell what they found of paths, and since when what their agents can do.
 pub(super) const LOOKED_SINCE: FeatureLevel = THIRD;
 pub(super) const CAPABILITIES_SINCE: FeatureLevel = FIFTH;

@@ -59,6 +59,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (FeatureLevel(5), 37),
     (FeatureLevel(6), 37),
     (FeatureLevel(7), 37),
+    (FeatureLevel(8), 37),
 ];
 
 /// How the state is hashed at a feature level.
