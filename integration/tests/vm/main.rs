@@ -135,6 +135,7 @@ fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_server
     let story = [
         &*cluster(),
         &*section(USERS),
+        include_str!("scenes/second.sh"),
         include_str!("scenes/servers.sh"),
         include_str!("scenes/volumes.sh"),
         include_str!("scenes/silence.sh"),
@@ -142,6 +143,18 @@ fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_server
     let mut guest = Guest::new(Image::made());
     guest.give_program(&built("yard"), Path::new("/story/yard"));
     guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
+    let ended = guest.run(&story.join("\n"));
+    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+}
+
+#[test]
+fn a_file_server_is_mounted_and_its_locks_outlive_it() {
+    let story =
+        [&*cluster(), include_str!("scenes/second.sh"), include_str!("scenes/file_server.sh")];
+    let mut guest = Guest::new(Image::made());
+    guest.give_program(&built("yard"), Path::new("/story/yard"));
+    guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
+    guest.give_text(include_str!("scenes/locks.py"), Path::new("/story/locks.py"));
     let ended = guest.run(&story.join("\n"));
     assert_eq!(ended.code, Some(0), "{}", ended.tail());
 }
