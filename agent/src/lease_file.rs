@@ -13,6 +13,8 @@ use yard_common::id::{BootId, LeaseId};
 use yard_core::agent::Lease;
 
 const LEN: usize = 64;
+/// Where four bytes are that earlier agents leave 0, and earlier shims do not read.
+const GRACE: usize = 56;
 /// A reader that meets a writer tries again; a write takes microseconds.
 const TRIES: usize = 1_000;
 
@@ -72,6 +74,8 @@ impl LeaseFile {
         for (at, field) in fields.iter().enumerate() {
             bytes[at * 8..at * 8 + 8].copy_from_slice(&field.to_le_bytes());
         }
+        let grace_ms = u32::try_from(lease.grace_ms).unwrap_or(u32::MAX);
+        bytes[GRACE..GRACE + 4].copy_from_slice(&grace_ms.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..LEN - 4]);
         bytes[LEN - 4..].copy_from_slice(&crc.to_le_bytes());
         self.file.write_all_at(&bytes, 0)?;
@@ -87,6 +91,7 @@ impl LeaseFile {
             fenced_ms: field(4),
             tolerant_ms: field(5),
             maintenance_ms: field(6),
+            grace_ms: bytes[GRACE..GRACE + 4].try_into().map_or(0, u32::from_le_bytes).into(),
         })
     }
 }
@@ -113,6 +118,7 @@ mod tests {
             fenced_ms: 60_000,
             tolerant_ms: 90_000,
             maintenance_ms: 0,
+            grace_ms: 10_000,
         };
         file.advance(lease).unwrap();
         let older = Lease { strict_ms: 2_000, fenced_ms: 61_000, ..lease };
@@ -132,9 +138,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = LeaseFile::create(&directory.path().join("lease"), BootId::from_u128(7));
         let file = file.unwrap();
-        let (strict_ms, fenced_ms, tolerant_ms, maintenance_ms) = (0, 0, 0, 0);
-        let id = LeaseId(2);
-        file.advance(Lease { id, strict_ms, fenced_ms, tolerant_ms, maintenance_ms }).unwrap();
+        file.advance(crate::session::lease::not_held(LeaseId(2))).unwrap();
         assert_eq!(file.read(), None);
     }
 }

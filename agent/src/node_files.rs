@@ -8,6 +8,7 @@
 //!   node           who it is; written last of all: with it the machine has joined
 //!   members        where the members are
 //!   lease          which lease it renews
+//!   arbiters       whom it asks while it has no lease, and for whom it vouches no more
 //!   inventory      what it told of the machine last
 //!   setup          what the pool wants of the machine, and what of it was done
 //!   heard          up to where errors of drivers were heard in the kernel's messages

@@ -28,7 +28,7 @@ use crate::mounts::{Volumes, Watched, Watcher};
 use crate::node_files::{NodeFile, NodeFiles, NodeFilesError};
 use crate::path_checks::PathChecker;
 use crate::paths::Paths;
-use crate::peers::{Links, Listener};
+use crate::peers::{Arbiter, Links, Listener};
 use crate::process;
 use crate::samples::Samples;
 use crate::session::certificate::{self, Renewer};
@@ -192,7 +192,7 @@ impl Service {
         // Before anything else: ranks may live on the last seconds of their lease.
         let (leader_relay, unreached) = (watch::Sender::new(None), watch::Sender::default());
         let links = (leader_relay.subscribe(), unreached.clone());
-        let (held, new_leases) = start.renew(&rosters, links)?;
+        let (held, new_leases, arbiter) = start.renew(&rosters, links)?;
         let asked = watch::Sender::new(start.node_files.asked()?);
         let setup = SetupFile::load(&start.node_files)?;
         let news = News::default();
@@ -217,6 +217,7 @@ impl Service {
             findings: observer.findings.clone(),
             held,
             new_leases,
+            arbiter,
             certificate: start.certificates.subscribe(),
             leader_relay,
             unreached: unreached.subscribe(),
@@ -303,18 +304,19 @@ impl Start {
             watch::Receiver<Option<LeaderRelay>>,
             watch::Sender<BTreeSet<String>>,
         ),
-    ) -> Result<(watch::Receiver<Lease>, mpsc::Sender<NewLease>), ServiceError> {
+    ) -> Result<(watch::Receiver<Lease>, mpsc::Sender<NewLease>, Arbiter), ServiceError> {
         let obeyed = self.driver.found_fence();
         let kept = self.node_files.lease()?.map(|file| file.lease_at(obeyed));
         let lease = kept.unwrap_or(self.node.lease);
         let times = times_of(self.node.lease_ms);
         let held = watch::Sender::new(not_held(lease));
         let watched = held.subscribe();
+        let arbiter = Arbiter::load(self.node_files.clone(), watched.clone())?;
         let (new_leases, queue) = mpsc::channel(1);
         let renewer = LeaseRenewer {
             holder: LeaseHolder::new(self.node.node, lease, times),
-            times,
             tls: self.tls.clone(),
+            terms: arbiter.watch(),
             roster: rosters.watch(),
             seeds: rosters.seeds().to_vec(),
             certificate: self.certificates.subscribe(),
@@ -327,7 +329,7 @@ impl Start {
         self.tasks.spawn("renewals", renewer.run(stop.clone()));
         let pushed = push(self.driver.clone(), watched.clone(), stop);
         self.tasks.spawn("deadlines", told(self.fatal.clone(), pushed));
-        Ok((watched, new_leases))
+        Ok((watched, new_leases, arbiter))
     }
 
     /// Where other agents reach this one, or why they do not; 0: they need no port.
@@ -479,7 +481,8 @@ impl Start {
         if let Some(Ok(listener)) = self.listener.take() {
             let folder = self.node_files.folder().to_path_buf();
             let renewed = (folder, self.certificates.subscribe());
-            let served = listener.run(paths.clone(), shared.trees.clone(), renewed, stop.clone());
+            let (trees, arbiter) = (shared.trees.clone(), shared.arbiter.clone());
+            let served = listener.run(paths.clone(), trees, arbiter, renewed, stop.clone());
             self.tasks.spawn("peers", served);
         }
         let (node, tls) = (shared.name.clone(), shared.tls.clone());

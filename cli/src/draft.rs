@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use yard_common::decode;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
+use yard_common::spec::policy::Isolation;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
 
@@ -58,6 +59,22 @@ pub(crate) struct Prepared {
     pub(crate) code: Option<PathBuf>,
     /// What it was made of.
     pub(crate) unchecked: Unchecked,
+    /// Whether it says which isolation it wants.
+    names_isolation: bool,
+}
+
+impl Prepared {
+    /// The job as it is sent: its canonical text. That leaves out what is as by default, where a
+    /// pool would put its own default, so an isolation that was named is put back in.
+    pub(crate) fn text(&self) -> String {
+        let text = self.spec.to_json();
+        match text.strip_prefix('{') {
+            Some(rest) if self.names_isolation && self.spec.isolation == Isolation::DEFAULT => {
+                format!("{{\"isolation\":\"fenced\",{rest}")
+            }
+            Some(_) | None => text,
+        }
+    }
 }
 
 /// Reads a job.
@@ -293,6 +310,7 @@ impl Unchecked {
             code,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
+            names_isolation: draft.has("isolation"),
         })
     }
 

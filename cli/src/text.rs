@@ -149,6 +149,7 @@ words! {
     member_role(MemberRole, "MEMBER_ROLE_");
     /// How attempts are kept apart.
     isolation(IsolationClass, "ISOLATION_CLASS_");
+    loss_wait(LossWait, "LOSS_WAIT_");
     /// What changed.
     object_kind(ObjectKind, "OBJECT_KIND_");
     exit_kind(ExitKind, "EXIT_KIND_");

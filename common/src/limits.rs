@@ -5,10 +5,12 @@
 
 mod cache;
 mod code;
+mod fencing;
 mod volumes;
 
 pub use cache::*;
 pub use code::*;
+pub use fencing::*;
 pub use volumes::*;
 
 // --- Names and text -------------------------------------------------------------------------

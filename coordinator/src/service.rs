@@ -145,6 +145,8 @@ pub fn features() -> Features {
         Feature::Packages,
         Feature::Inputs,
         Feature::Outputs,
+        Feature::StrictIsolation,
+        Feature::TolerantIsolation,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -664,6 +666,9 @@ mod tests {
             Feature::Preflight => Some("command: a\npreflight: true".into()),
             // The client writes the variables into env.
             Feature::InheritEnv => None,
+            // Agents of every version keep the deadline of each class.
+            Feature::TolerantIsolation => None,
+            Feature::StrictIsolation => Some("command: a\nisolation: {lease: 1m}".into()),
             Feature::MpiKinds => {
                 Some("command: a\nlaunch: mpi\nlaunch_options: {mpi: mpich}".into())
             }

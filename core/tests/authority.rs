@@ -79,6 +79,7 @@ fn who(command: &Command) -> &'static str {
             | Cluster::Restored { .. }
             | Cluster::RaiseFeatureLevel(_)
             | Cluster::Members { .. }
+            | Cluster::CallRoll { .. }
             | Cluster::MemberLeft(_) => "L",
             Cluster::AddMember(_) | Cluster::RemoveMember(_) => "A",
         },
@@ -259,6 +260,7 @@ fn commands(cast: &Cast) -> Vec<Command> {
         Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(FEATURE_LEVEL_MAX.0 + 1))),
         Command::Cluster(Cluster::Members { voters, joint: None }),
         Command::Cluster(Cluster::MemberLeft(MemberId(1))),
+        Command::Cluster(Cluster::CallRoll { after: 0 }),
         Command::Cluster(Cluster::AddMember(MemberId(1))),
         Command::Cluster(Cluster::RemoveMember(MemberId(1))),
         Command::Job(JobCommand::Submit(Box::new(cast.lab.submission(single())))),

@@ -119,6 +119,7 @@ fn pool_change() -> impl Strategy<Value = PoolChange> {
     });
     (lease_ms, option::of(vec(mount, 0..2))).prop_map(|(lease_ms, mounts)| PoolChange {
         lease_ms,
+        fence_ms: lease_ms.checked_mul(10),
         mounts,
         ..PoolChange::default()
     })
@@ -187,6 +188,7 @@ fn cluster() -> impl Strategy<Value = Command> {
         (members(), option::of(members()))
             .prop_map(|(voters, joint)| Cluster::Members { voters, joint }),
         (0..12u64).prop_map(|id| Cluster::MemberLeft(MemberId(id))),
+        (0..2u64).prop_map(|after| Cluster::CallRoll { after }),
         (0..12u64).prop_map(|id| Cluster::AddMember(MemberId(id))),
         (0..12u64).prop_map(|id| Cluster::RemoveMember(MemberId(id))),
     ]

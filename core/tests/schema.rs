@@ -16,7 +16,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
-use yard_core::job::{JobPlan, RequiredPaths};
+use yard_core::job::{IsolationClass, JobPlan, RequiredPaths};
 use yard_core::launch::CodeRef;
 use yard_core::locality::{LocalityKey, LocalityKeys};
 use yard_core::state::{Schema, State, slice_name};
@@ -41,6 +41,9 @@ fn story(level: FeatureLevel) -> State {
     if level >= FeatureLevel(7) {
         let keys = LocalityKeys { inputs: vec![LocalityKey(3)], packages: Some(LocalityKey(4)) };
         lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
+    }
+    if level >= RECOVERY_SINCE {
+        fencing(&mut lab);
     }
     people(&mut lab);
     // Until the digest has seen all of it.
@@ -89,6 +92,20 @@ fn pool_volumes(lab: &mut Lab) {
     let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[node]);
     assert_eq!(lab.state.allocations[allocation].saves, Some(true));
+}
+
+fn fencing(lab: &mut Lab) {
+    let (fence_ms, isolation) = (Some(20_000), Some(IsolationClass::Tolerant));
+    let set = PoolChange { fence_ms, isolation, ..PoolChange::default() };
+    lab.ok(lab.user(), Command::Holder(Holder::AddPool("patient".into(), set)));
+    let node = lab.join("arbiter", 4, &[]);
+    let can = [capability::FENCING, capability::GANG];
+    let can = can.map(|name| Capability { name: name.into(), found: "7101".into(), lacks: None });
+    let inventory =
+        Inventory { capabilities: Some(can.into()), ..(*lab.state.nodes[node].facts).clone() };
+    lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 0 }));
+    assert_eq!(*lab.state.rolls.present, [node]);
 }
 
 fn people(lab: &mut Lab) {

@@ -14,7 +14,7 @@ use yard_common::limits::{
 use yard_core::agent::{Desired, Fence, Report};
 use yard_core::command::{Actor, Command, Inventory, PathCheck, Rejection, Reply};
 use yard_core::launch::LaunchSpec;
-use yard_core::lease::{Ack, LeaseVote, Refusal, Renewal};
+use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
 use yard_core::locality::Kept;
 
 /// Why bytes are no payload of a kind, or a value cannot be one.
@@ -124,6 +124,7 @@ payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
     Ack = "ack", SMALL_PAYLOAD_BYTES_MAX;
     Refusal = "refusal", SMALL_PAYLOAD_BYTES_MAX;
+    Question = "question to an arbiter", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
     Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
@@ -138,6 +139,24 @@ impl Payload for Desired {
 
     fn check(&self) -> Result<(), String> {
         Desired::check(self).map_err(|error| error.to_string())
+    }
+}
+
+impl Payload for Terms {
+    const NAME: &'static str = "terms of an arbiter";
+    const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
+
+    fn check(&self) -> Result<(), String> {
+        Terms::check(self)
+    }
+}
+
+impl Payload for Receipt {
+    const NAME: &'static str = "receipt of an arbiter";
+    const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
+
+    fn check(&self) -> Result<(), String> {
+        Receipt::check(self)
     }
 }
 

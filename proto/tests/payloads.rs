@@ -34,6 +34,7 @@ fn desired(count: u64) -> Desired {
         phase: DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 30_000 },
         isolation: Isolation::Fenced,
         time_limit_ms: None,
+        lease_extra_ms: None,
     };
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
     let assignments = (0..count).map(assignment).collect();

@@ -139,7 +139,8 @@ proptest! {
             1 => Some(vec![]),
             _ => Some(vec!["/share".into()]),
         };
-        let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None };
+        let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None,
+ fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict) };
         prop_assert_eq!(PoolChange::from(&v1::PoolSettings::from(&set)), set);
     }
 

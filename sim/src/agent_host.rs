@@ -8,9 +8,9 @@ use crate::world::World;
 use std::rc::Rc;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_common::state::AssignmentState;
-use yard_core::agent::{Action, Agent, AssignmentId, Change, Desired, Found, Input, Lease, Order};
+use yard_core::agent::{Action, Agent, AssignmentId, Change, Desired, Found, Input, Order};
 use yard_core::command::Inventory;
-use yard_core::lease::{Ack, Deadline, LeaseHolder, LeaseState, LeaseTimes};
+use yard_core::lease::{Ack, LeaseHolder, LeaseState, LeaseTimes, Poll, Receipt};
 use yard_core::stall::StallReport;
 
 /// Period of renewals.
@@ -29,6 +29,10 @@ pub struct AgentHost {
     pub inventory: Rc<Inventory>,
     /// Its side of the lease.
     pub holder: LeaseHolder,
+    /// Its last poll of its arbiters.
+    pub poll: Option<Poll>,
+    /// For the terms that it was told last.
+    pub receipt: Option<Receipt>,
     /// The member that it is or wants to be in touch with.
     target: usize,
     /// Names its connection.
@@ -101,6 +105,8 @@ impl World {
             agent,
             inventory,
             holder: LeaseHolder::new(NodeId(at as u32), lease, LeaseTimes::DEFAULT),
+            poll: None,
+            receipt: None,
             target,
             stream: self.streams,
             connected: false,
@@ -134,6 +140,7 @@ impl World {
         match what {
             AgentWork::Renew => {
                 self.renew(at);
+                self.poll_arbiters(at);
                 self.after(RENEW_US, again);
             }
             AgentWork::Hello => {
@@ -162,7 +169,7 @@ impl World {
         let now_ms = self.machines[at].clock.now_ms(self.now_us);
         let Some(host) = &mut self.machines[at].agent else { return };
         if host.holder.on_ack(ack, now_ms) {
-            let lease = lease_of(&host.holder);
+            let lease = host.holder.deadlines();
             self.truth.answered(at, ack);
             self.hold_lease(at, lease);
         }
@@ -187,8 +194,9 @@ impl World {
         };
         let fence = host.agent.kept().fence;
         let inventory = Rc::clone(&host.inventory);
-        let kept = machine.kept.clone();
-        let hello = Hello { sent: host.nth, stream: host.stream, inventory, fence, held, kept };
+        let (kept, receipt) = (machine.kept.clone(), host.receipt.clone());
+        let (sent, stream) = (host.nth, host.stream);
+        let hello = Hello { sent, stream, inventory, fence, held, kept, receipt };
         let to = Party::Member(host.target);
         self.send(Party::Machine(at), to, Message::Hello(Box::new(hello)));
         self.say_back(at);
@@ -247,7 +255,7 @@ impl World {
         let Some(host) = self.machines[at].agent.as_mut().filter(|_| newer) else { return };
         if lease > host.holder.lease() {
             host.holder.succeed(lease, LeaseTimes::DEFAULT);
-            let lease = lease_of(&host.holder);
+            let lease = host.holder.deadlines();
             self.hold_lease(at, lease);
             self.renew(at);
             self.reached("node went over to a new lease");
@@ -391,17 +399,5 @@ fn not_made(id: AssignmentId) -> Found {
         len: 0,
         endings: Vec::new(),
         failed: None,
-    }
-}
-
-/// The deadlines that the holder has reached.
-pub(crate) fn lease_of(holder: &LeaseHolder) -> Lease {
-    let deadline_ms = |deadline| holder.deadline_ms(deadline).unwrap_or(0);
-    Lease {
-        id: holder.lease(),
-        strict_ms: deadline_ms(Deadline::Strict),
-        fenced_ms: deadline_ms(Deadline::Fenced),
-        tolerant_ms: deadline_ms(Deadline::Tolerant),
-        maintenance_ms: 0,
     }
 }

@@ -85,12 +85,17 @@ impl World {
         let Role::Leader(lead) = &mut member.role else { return };
         lead.detector.prepare(&member.state);
         let held = |node| lead.held.get(&node).copied();
-        let Verdict { commands, held_back } = lead.detector.judge(&member.state, held, local_ms);
+        let Verdict { commands, held_back, undecided, given_up, roll, is_near: _ } =
+            lead.detector.judge(&member.state, held, local_ms);
+        lead.given_up = given_up;
+        if !undecided.is_empty() {
+            self.reached("loss waited for arbiters");
+        }
         if !held_back.is_empty() {
             self.reached("eviction limit held a node back");
         }
-        for command in commands {
-            self.propose_own(at, Command::Node(command));
+        for command in commands.into_iter().map(Command::Node).chain(roll.map(Command::Cluster)) {
+            self.propose_own(at, command);
         }
     }
 }

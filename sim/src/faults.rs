@@ -234,14 +234,17 @@ impl World {
             }
             Kind::MassCut => {
                 let share = self.rng_faults.between(300, 900);
-                let mut links = Vec::new();
-                for at in 0..self.machines.len() {
-                    if self.rng_faults.chance(share) {
-                        let members = (0..self.members.len()).map(Party::Member);
-                        links.extend(both_ways(Party::Machine(at), members));
-                    }
+                let machines = (0..self.machines.len()).map(Party::Machine);
+                let (within, mut beyond): (Vec<_>, Vec<_>) =
+                    machines.partition(|_| self.rng_faults.chance(share));
+                // From the other machines too, or from the members alone.
+                if self.rng_faults.chance(500) {
+                    beyond.clear();
                 }
-                self.cut_for(links, long_ms / 2);
+                beyond.extend((0..self.members.len()).map(Party::Member));
+                let links =
+                    within.into_iter().flat_map(|one| both_ways(one, beyond.iter().copied()));
+                self.cut_for(links.collect(), long_ms);
             }
             Kind::Storm => {
                 self.net.loss = self.rng_faults.pick(&[0, 20, 150]);

@@ -12,7 +12,7 @@ use yard_core::command::{
     Actor, Cluster, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
 };
 use yard_core::event::{Applied, Event as Fact};
-use yard_core::lease::FailureDetector;
+use yard_core::lease::{FailureDetector, NodeLease, Receipt};
 use yard_core::locality::Locality;
 use yard_core::scheduler::{Budget, Policy, plan};
 
@@ -49,6 +49,8 @@ pub struct Lead {
     /// The lease that each agent held when it said so last, and when. A node that was given up
     /// comes back by this alone; its stream ends with each of its reports, which count for nothing.
     pub held: BTreeMap<NodeId, (LeaseId, u64)>,
+    /// What each arbiter is to promise.
+    pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
     /// What nodes said last that they keep.
     pub locality: Locality,
 }
@@ -101,6 +103,8 @@ pub struct Session {
     pub next: u64,
     /// When it was heard last.
     pub heard_us: Us,
+    /// The last receipt of its agent.
+    pub receipt: Option<Receipt>,
     /// The boot that the agent speaks for. A set that was minted before this boot was known to
     /// the state names attempts that ended with the machine: it must never be sent to it.
     boot: BootId,
@@ -124,6 +128,7 @@ impl Lead {
             sessions: BTreeMap::new(),
             detector: FailureDetector::default(),
             held: BTreeMap::new(),
+            given_up: BTreeMap::new(),
             locality: Locality::default(),
         }
     }
@@ -436,12 +441,13 @@ impl World {
             None => lead.held.remove(&node),
         };
         let boot = hello.inventory.boot;
-        let fresh = Session { stream, next: 0, heard_us: now_us, boot };
+        let fresh = Session { stream, next: 0, heard_us: now_us, receipt: None, boot };
         let session = lead.sessions.entry(machine).or_insert_with(|| fresh.clone());
         if session.stream != stream {
             *session = fresh;
         }
-        session.heard_us = now_us;
+        (session.heard_us, session.receipt) = (now_us, hello.receipt.clone());
+        hello.receipt.iter().for_each(|receipt| lead.detector.on_receipt(node, receipt.clone()));
         if hello.sent > session.next {
             // A stream loses nothing: one on which a batch is missing has broken.
             self.end_session(at, machine, stream);
@@ -454,7 +460,8 @@ impl World {
             let (actor, waiter) = (Actor::Node(node), Waiter::Nobody);
             self.enqueue(at, Proposal { actor, request: None, command, waiter });
         }
-        let welcome = Message::Welcome { stream, heard, desired: desired.map(Rc::new) };
+        let terms = self.terms_for(at, machine);
+        let welcome = Message::Welcome { stream, heard, terms, desired: desired.map(Rc::new) };
         self.send(Party::Member(at), Party::Machine(machine), welcome);
     }
 
@@ -473,7 +480,8 @@ impl World {
         let state = &self.members[at].state;
         if let Some(desired) = state.desired(node) {
             let heard = state.nodes[node].reported;
-            let welcome = Message::Welcome { stream, heard, desired: Some(Rc::new(desired)) };
+            let (terms, desired) = (self.terms_for(at, machine), Some(Rc::new(desired)));
+            let welcome = Message::Welcome { stream, heard, terms, desired };
             self.send(Party::Member(at), Party::Machine(machine), welcome);
         }
     }

@@ -14,9 +14,11 @@
 #![allow(missing_docs)]
 
 pub mod agent_host;
+pub mod arbiters;
 pub mod client;
 pub mod clock;
 pub mod coverage;
+pub mod cuts;
 pub mod disk_rollback;
 pub mod event_queue;
 pub mod failure_detection;

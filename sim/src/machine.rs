@@ -13,9 +13,13 @@ use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::{AssignmentId, Change as Write, Fence, Input, Lease, PersistentState};
-use yard_core::command::capability::{LAUNCH, SAVE};
+use yard_core::command::capability::{FENCING, GANG, LAUNCH, SAVE};
 use yard_core::command::{Capability, Inventory};
+use yard_core::lease::Terms;
 use yard_core::locality::Kept;
+
+/// Where agents listen for each other.
+const PEER_PORT: &str = "7101";
 
 /// Whether a machine can do anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +58,9 @@ pub struct Machine {
     pub checks: (u32, u32, bool),
     /// What its agent has on disk.
     pub disk: PersistentState,
-    /// A copy of that, from an earlier time.
+    /// Whom it asks without a lease, and what it has promised; on disk too.
+    pub terms: Option<Terms>,
+    /// A copy of what its agent has on disk, from an earlier time.
     pub copy: Option<PersistentState>,
     /// What was written and not flushed: it outlives the agent, and not a loss of power.
     pub noted: Vec<Write>,
@@ -96,6 +102,7 @@ impl Machine {
             change: Change::NONE,
             checks: (0, 0, false),
             disk: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
+            terms: None,
             copy: None,
             noted: Vec::new(),
             shims: BTreeMap::new(),
@@ -122,10 +129,10 @@ impl Machine {
             mig: None,
             healthy: true,
         };
-        let capabilities = [LAUNCH, SAVE];
+        let capabilities = [FENCING, GANG, LAUNCH, SAVE];
         let capabilities = capabilities.map(|name| Capability {
             name: name.into(),
-            found: "".into(),
+            found: if name == GANG { PEER_PORT } else { "" }.into(),
             lacks: None,
         });
         let built = Inventory {
@@ -229,7 +236,7 @@ impl World {
         let now_ms = machine.clock.now_ms(now_us);
         let mut due = Vec::new();
         for (id, shim) in &machine.shims {
-            let deadline_ms = lease.deadline_ms(shim.isolation);
+            let deadline_ms = shim.deadline_ms(&lease);
             if shim.has_guardian() && now_ms >= deadline_ms {
                 due.push(*id);
                 if shim.made_ms >= deadline_ms {
@@ -252,7 +259,7 @@ impl World {
         let machine = &mut self.machines[at];
         let Some(lease) = machine.lease.filter(|lease| lease.strict_ms > 0) else { return };
         let guarded = machine.shims.values().filter(|shim| shim.has_guardian());
-        let Some(next_ms) = guarded.map(|shim| lease.deadline_ms(shim.isolation)).min() else {
+        let Some(next_ms) = guarded.map(|shim| shim.deadline_ms(&lease)).min() else {
             return;
         };
         let at_us = machine.clock.moment(next_ms);

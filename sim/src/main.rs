@@ -7,6 +7,7 @@ use std::io::Read as _;
 use std::process::ExitCode;
 use std::time::Instant;
 use yard_sim::coverage::{FULL_SEEDS, POINTS};
+use yard_sim::cuts;
 use yard_sim::mutants::{self, MUTANTS, Verdict};
 use yard_sim::runner::{Totals, catch_panics, run_seed, run_seeds};
 
@@ -22,6 +23,15 @@ struct Cli {
 enum What {
     /// Runs seeds until all are done or a rule is broken.
     Run(Run),
+    /// Cuts networks and stops coordinators, and nothing else, until a rule is broken.
+    Cuts {
+        /// How many cuts each class of isolation meets.
+        #[arg(long, default_value_t = 5_000)]
+        count: u64,
+        /// With this deliberate bug; for a build that has them.
+        #[arg(long)]
+        mutant: Option<String>,
+    },
     /// Runs seeds twice each and compares the traces.
     Meta {
         /// How many.
@@ -69,7 +79,8 @@ struct Run {
 fn main() -> ExitCode {
     catch_panics();
     let good = match Cli::parse().what {
-        What::Run(run) => run_command(&run),
+        What::Run(run) => is_awake(run.mutant.as_deref()) && run_command(&run),
+        What::Cuts { count, mutant } => is_awake(mutant.as_deref()) && run_cuts(count),
         What::Bench => run_many(&(1..=10_000).collect::<Vec<_>>(), 2),
         What::Meta { seeds } => meta(seeds),
         What::Mutants { only, threads } => try_mutants(only.as_deref(), threads),
@@ -77,11 +88,33 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Wakes the deliberate bug that is asked for, if one is. False: there is no such one.
+fn is_awake(mutant: Option<&str>) -> bool {
+    mutant.map_or(Ok(()), mutants::wake).map_err(|problem| eprintln!("error: {problem}")).is_ok()
+}
+
+fn run_cuts(count: u64) -> bool {
+    // Nothing here notes a panic as a finding.
+    drop(std::panic::take_hook());
+    let begin = Instant::now();
+    let counts = match cuts::run(count) {
+        Ok(counts) => counts,
+        Err((seed, violation)) => {
+            println!("broken {} seed {seed}: {}", violation.rule, violation.what);
+            return false;
+        }
+    };
+    println!("trials {} trials", counts.trials);
+    println!("strict_cuts {} cuts", counts.strict_cuts);
+    println!("fenced_cuts {} cuts", counts.fenced_cuts);
+    println!("outages {} outages", counts.outages);
+    println!("nodes_lost {} nodes", counts.nodes_lost);
+    println!("fenced_overlap_longest {} ms", counts.overlap_ms_max);
+    println!("elapsed {} ms", begin.elapsed().as_millis());
+    true
+}
+
 fn run_command(run: &Run) -> bool {
-    if let Some(Err(problem)) = run.mutant.as_deref().map(mutants::wake) {
-        eprintln!("error: {problem}");
-        return false;
-    }
     if let (Some(seed), true) = (run.seed, run.trace) {
         let outcome = run_seed(seed, true);
         print!("{}", outcome.trace.unwrap_or_default());
@@ -180,7 +213,7 @@ fn try_mutants(only: Option<&str>, threads: usize) -> bool {
     let mut tried = 0;
     for mutant in MUTANTS.iter().filter(|mutant| wanted(mutant.name)) {
         let begin = Instant::now();
-        let verdict = mutants::try_mutant(&program, mutant.name, threads);
+        let verdict = mutants::try_mutant(&program, mutant, threads);
         let text = match verdict.expect("the program was just built") {
             Verdict::Caught(line) => format!("caught: {line}"),
             Verdict::Missed => {

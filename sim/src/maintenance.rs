@@ -67,7 +67,7 @@ impl World {
         }
         let Some((asked_ms, _)) = host.leaves.filter(|(_, asked)| *asked == for_ms) else { return };
         let maintenance_ms = maintenance_until_ms(asked_ms, for_ms);
-        let lease = crate::agent_host::lease_of(&host.holder);
+        let lease = host.holder.deadlines();
         if machine.shims.values().any(|shim| shim.has_guardian()) {
             self.hold_lease(at, Lease { maintenance_ms, ..lease });
         }

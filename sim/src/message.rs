@@ -5,7 +5,7 @@ use std::rc::Rc;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId, RequestId, Sequence};
 use yard_core::agent::{AssignmentId, Desired, Report, ShimEvent};
 use yard_core::command::{Actor, Command, Inventory, Rejection, Reply};
-use yard_core::lease::{Ack, Intent, LeaseVote, Refusal, Renewal};
+use yard_core::lease::{Ack, Intent, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
 use yard_core::locality::Kept;
 
 /// Whoever has an address.
@@ -155,8 +155,12 @@ pub enum Message {
     /// An agent wants to be in touch with the leader, or says that it still is.
     Hello(Box<Hello>),
     /// The leader's answer: the last report that it has heard, and the desired set if it has a
-    /// newer one.
-    Welcome { stream: u64, heard: Sequence, desired: Option<Rc<Desired>> },
+    /// newer one; and before that set its terms, unless it has them.
+    Welcome { stream: u64, heard: Sequence, terms: Option<Rc<Terms>>, desired: Option<Rc<Desired>> },
+    /// A machine without a lease asks an arbiter.
+    AskArbiter { question: Question, sent_ms: u64 },
+    /// The arbiter vouches for it.
+    Vouch { sent_ms: u64 },
     /// The stream is over.
     Goodbye { stream: u64, hint: Option<usize> },
     /// Reports, in order within a stream.
@@ -186,4 +190,6 @@ pub struct Hello {
     pub held: Option<LeaseId>,
     /// What it keeps for jobs to come.
     pub kept: Vec<Kept>,
+    /// For the terms that it was told last.
+    pub receipt: Option<Receipt>,
 }

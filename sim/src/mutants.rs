@@ -1,6 +1,7 @@
 //! Deliberate bugs, to test the tests: each is one line of the core, or of what drives it here,
 //! behind `mutant!("name")`. The simulator must find every one of them.
 
+use crate::cuts;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -23,6 +24,8 @@ const fn mutant(name: &'static str, breaks: &'static str, caught_by: &'static st
 /// (`core/tests/lease_model`), which reaches what takes thousands of seeds here.
 pub const MUTANTS: &[Mutant] = &[
     mutant("ack_one_enough", "a holder counts on the answer of one member", "no_overlap_strict"),
+    mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
+    mutant("arbiters_not_asked", "nodes are given up that may win polls", "fenced_cut"),
     mutant("attempt_reused", "a retry has the number of the attempt before", "attempts_rise"),
     mutant("calendar_ignored", "dates are kept by the cluster's time", "dates_kept"),
     mutant("cancel_lost", "a cancel of what runs is a requeue", "cancel_sticks"),
@@ -60,6 +63,7 @@ pub const MUTANTS: &[Mutant] = &[
         "faults of machines spend the user's budget",
         "retries_within_budget",
     ),
+    mutant("job_lease_ignored", "the lease of a job is not waited out", "strict_cut"),
     mutant("leader_not_fenced", "commands of deposed leaders count", "leader_fenced"),
     mutant(
         "leave_is_silence",
@@ -79,8 +83,10 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("never_recalled", "what was dealt ahead starts after all", "waits_respected"),
     mutant("number_used_twice", "what a lost node may run goes on as new", "attempts_rise"),
     mutant("old_memory_trusted", "an agent goes on with an older disk", "start_once"),
+    mutant("outage_ends_jobs", "a poll that is won moves no deadline", "outage"),
     mutant("quiet_time_lost", "time stands still between entries", "time_not_lost"),
     mutant("quota_released_twice", "an ended allocation is taken off twice", "no_panic"),
+    mutant("roll_not_awaited", "rolls are replaced that nodes still count by", "fenced_cut"),
     mutant(
         "shrunk_has_all",
         "a machine that has less than is held gives all again",
@@ -127,10 +133,13 @@ pub fn build(root: &Path) -> std::io::Result<PathBuf> {
 ///
 /// # Errors
 /// If the program cannot be started.
-pub fn try_mutant(program: &Path, name: &str, threads: usize) -> std::io::Result<Verdict> {
-    let run = Command::new(program)
-        .args(["run", "--mutant", name, "--seeds", SEEDS, "--threads", &threads.to_string()])
-        .output()?;
+pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::Result<Verdict> {
+    let mut run = Command::new(program);
+    match cuts::RULES.contains(&mutant.caught_by) {
+        true => run.arg("cuts"),
+        false => run.args(["run", "--seeds", SEEDS, "--threads", &threads.to_string()]),
+    };
+    let run = run.args(["--mutant", mutant.name]).output()?;
     let text = String::from_utf8_lossy(&run.stdout);
     let found = text.lines().find(|line| line.starts_with("broken "));
     Ok(found.map_or(Verdict::Missed, |line| Verdict::Caught(line.into())))

@@ -8,7 +8,7 @@ use crate::world::World;
 use yard_common::ExitCause;
 use yard_common::id::JobId;
 use yard_core::agent::{
-    AssignmentId, Chain, DesiredAssignment, Ending, Found, Isolation, ShimEvent,
+    AssignmentId, Chain, DesiredAssignment, Ending, Found, Isolation, Lease, ShimEvent,
 };
 
 /// How long a shim leaves it to the coordinator to end a task at its limit.
@@ -25,6 +25,8 @@ pub struct Shim {
     pub chain: Chain,
     /// Which deadline it keeps.
     pub isolation: Isolation,
+    /// By how much that is later for its job.
+    lease_extra_ms: u64,
     /// Whether the shim itself is gone; its record stays.
     pub dead: bool,
     /// Whether preparing is done.
@@ -66,6 +68,7 @@ impl Shim {
             made_ms,
             chain: assignment.chain.clone(),
             isolation: assignment.isolation,
+            lease_extra_ms: assignment.lease_extra_ms.unwrap_or(0),
             dead: false,
             prepared: false,
             failed: None,
@@ -83,6 +86,12 @@ impl Shim {
             reaped: false,
             nth: 0,
         }
+    }
+
+    /// When its processes must be dead.
+    #[must_use]
+    pub fn deadline_ms(&self, lease: &Lease) -> u64 {
+        lease.deadline_ms(self.isolation, self.lease_extra_ms)
     }
 
     /// Whether it still watches over the deadline.

@@ -162,7 +162,7 @@ impl Workload {
             retry,
             grace_ms: self.rng.pick(&[0, 1_000, 3_000]),
             prepare_ms: 30_000,
-            isolation: Isolation { class, lease_ms: None },
+            isolation: Isolation { class, lease_ms: roll.is_multiple_of(12).then_some(6_000) },
             decides: Decides::EveryRank,
             array: None,
             any_of: Vec::new(),

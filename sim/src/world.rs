@@ -363,6 +363,8 @@ impl World {
             | Message::Welcome { .. }
             | Message::Goodbye { .. }
             | Message::Granted { .. }
+            | Message::AskArbiter { .. }
+            | Message::Vouch { .. }
             | Message::Reported { .. } => {}
         }
     }
@@ -375,9 +377,15 @@ impl World {
         if let (Message::Ack(_) | Message::Refuse(_), Party::Member(by)) = (&message, from) {
             self.note_answer(at, by);
         }
+        let (Party::Member(by) | Party::Machine(by) | Party::Client(by)) = from;
         match message {
             Message::Ack(ack) => self.on_ack(at, &ack),
-            Message::Welcome { stream, heard, desired } => {
+            Message::AskArbiter { question, sent_ms } => {
+                self.on_question(at, by, question, sent_ms)
+            }
+            Message::Vouch { sent_ms } => self.on_vouch(at, by, sent_ms),
+            Message::Welcome { stream, heard, terms, desired } => {
+                terms.iter().for_each(|terms| self.on_terms(at, terms));
                 self.on_welcome(at, stream, heard, desired.as_deref());
             }
             Message::Goodbye { stream, hint } => self.on_goodbye(at, stream, hint),

@@ -348,6 +348,7 @@ impl EventLoop {
                 id: wanted.id,
                 chain: wanted.chain.clone(),
                 isolation: wanted.isolation,
+                lease_extra_ms: wanted.lease_extra_ms.unwrap_or(0),
                 assignment,
                 settings: self.settings.clone(),
             };

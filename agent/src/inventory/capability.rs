@@ -42,6 +42,7 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::INPUTS,
         capability::SAVE,
         capability::FILES,
+        capability::FENCING,
     ];
     let own = own.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
     let found = within(SEARCH_MAX, path, search).unwrap_or_default();

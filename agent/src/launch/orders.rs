@@ -27,6 +27,10 @@ pub struct Orders {
     /// The node.
     #[n(4)]
     pub settings: NodeSettings,
+    /// By how much its deadline is later than that of other jobs.
+    #[n(5)]
+    #[cbor(default)]
+    pub lease_extra_ms: u64,
 }
 
 /// What is the same for all assignments of a node.

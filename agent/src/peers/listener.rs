@@ -2,7 +2,7 @@
 
 use super::admission::{Refused, admit, node_of};
 use super::fetch::Sending;
-use super::{SHIM, connect_soon, orders, say};
+use super::{Arbiter, SHIM, connect_soon, orders, say};
 use crate::paths::Paths;
 use crate::shim::gang::Message;
 use crate::staging::Trees;
@@ -22,9 +22,11 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 use yard_common::limits::{PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX};
+use yard_core::lease::Question;
 use yard_proto::LinkCall;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
-use yard_proto::internal::{FetchRequest, RelayPiece, TreePiece};
+use yard_proto::internal::{FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse};
+use yard_proto::wire::Payload;
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{Identity, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;
@@ -69,12 +71,13 @@ impl Listener {
         self,
         paths: Paths,
         trees: Arc<Trees>,
+        arbiter: Arbiter,
         (folder, replaced): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let Listener { incoming, tls } = self;
         let readers = Arc::new(Semaphore::new(PEER_READERS_MAX));
-        let gate = Gate { paths, trees, readers, stop: stop.clone() };
+        let gate = Gate { paths, trees, arbiter, readers, stop: stop.clone() };
         let server = Server::builder()
             .http2_keepalive_interval(Some(PING))
             .http2_keepalive_timeout(Some(PING))
@@ -104,10 +107,11 @@ async fn renew(tls: &ServerTls, folder: PathBuf, mut replaced: watch::Receiver<u
     std::future::pending().await
 }
 
-/// Lets calls through to shims, and gives out contents.
+/// Lets calls through to shims, gives out contents, and vouches.
 struct Gate {
     paths: Paths,
     trees: Arc<Trees>,
+    arbiter: Arbiter,
     /// Places of those that read contents.
     readers: Arc<Semaphore>,
     stop: CancellationToken,
@@ -161,6 +165,17 @@ impl PeerService for Gate {
         // The name is a secret.
         tracing::debug!(%node, offset, "a node reads a content here");
         Ok(Response::new(sending.pieces(self.stop.clone())))
+    }
+
+    async fn vouch(
+        &self,
+        request: Request<VouchRequest>,
+    ) -> Result<Response<VouchResponse>, Status> {
+        let refused = |refused: Refused| Status::permission_denied(refused.to_string());
+        let node = node_of(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let question = Question::from_payload(&request.get_ref().question);
+        let question = question.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches(node, question) }))
     }
 
     async fn link(

@@ -1,5 +1,5 @@
-//! What agents say to each other: links of gangs, which carry what their shims say, and contents
-//! that many nodes need ([`fetch()`]).
+//! What agents say to each other: links of gangs, which carry what their shims say, contents
+//! that many nodes need ([`fetch()`]), and whether anybody leads ([`arbiters`]).
 //!
 //! Every agent listens at one port, with TLS. For each assignment of a gang that needs it, an agent
 //! opens a link to the agent of the parent in the gang's tree ([`crate::shim::gang`]), and joins it
@@ -10,12 +10,14 @@
 //! that is; no other secret is needed.
 
 mod admission;
+mod arbiters;
 mod fetch;
 mod link;
 mod listener;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use arbiters::{Arbiter, poll};
 pub(crate) use fetch::{FetchError, fetch};
 pub(crate) use listener::Listener;
 

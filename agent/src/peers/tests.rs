@@ -2,10 +2,12 @@
 
 use super::admission::{Refused, admit};
 use super::link::Parent;
-use super::{Links, Listener, fetch};
+use super::{Arbiter, Links, Listener, fetch};
 use crate::cgroup::GpuNodes;
 use crate::launch::{Assignment, GangNode, NodeSettings, Orders};
+use crate::node_files::NodeFiles;
 use crate::paths::Paths;
+use crate::session::lease::not_held;
 use crate::session::roster::Roster;
 use crate::shim::gang::{Gang, GangEvent};
 use crate::shim::{DETAIL, GANG};
@@ -20,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use yard_common::Amounts;
 use yard_common::id::{
-    AllocationId, AttemptNumber, BootId, ClusterId, FeatureLevel, JobId, MemberId, NodeId,
+    AllocationId, AttemptNumber, BootId, ClusterId, FeatureLevel, JobId, LeaseId, MemberId, NodeId,
     PrincipalId,
 };
 use yard_common::limits::PEER_READERS_MAX;
@@ -39,6 +41,12 @@ fn identity(authority: &Authority, principal: Principal) -> Identity {
     let key = KeyRequest::new().unwrap();
     let issued = authority.issue(key.der(), principal, &[], wall_ms(), LIFE_MS).unwrap();
     key.complete(&issued.certificate, authority.trust().clone()).unwrap()
+}
+
+/// One that was told nothing.
+fn arbiter(paths: &Paths) -> Arbiter {
+    let held = watch::Sender::new(not_held(LeaseId(1))).subscribe();
+    Arbiter::load(NodeFiles::new(&paths.shims()), held).unwrap()
 }
 
 fn authority() -> Authority {
@@ -107,7 +115,7 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
         cache_bytes: None,
     };
     let chain = Chain::one(0, AttemptNumber(1));
-    Orders { id: ID, chain, isolation: Isolation::Fenced, assignment, settings }
+    Orders { id: ID, chain, isolation: Isolation::Fenced, lease_extra_ms: 0, assignment, settings }
 }
 
 #[test]
@@ -174,7 +182,13 @@ async fn start(authority: &Authority, count: u32, stop: &CancellationToken) -> V
         let replaced = watch::Sender::new(0);
         let certificate = (directory.path().to_path_buf(), replaced.subscribe());
         let trees = Arc::new(Trees::new(&paths));
-        tokio::spawn(listener.run(paths.clone(), trees, certificate, stop.clone()));
+        tokio::spawn(listener.run(
+            paths.clone(),
+            trees,
+            arbiter(&paths),
+            certificate,
+            stop.clone(),
+        ));
         let (node, tls) = (format!("n{number}"), ClientTls::new(&own).unwrap());
         let (_, members) = watch::channel(Roster::default());
         let links = Links { node, paths: paths.clone(), tls, members };
@@ -229,7 +243,7 @@ async fn giver(
         Readable { file: Arc::new(file.try_clone().unwrap()), progress: progress.subscribe() };
     trees.show([7; 32], shown);
     let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
-    tokio::spawn(listener.run(paths, trees, certificate, stop.clone()));
+    tokio::spawn(listener.run(paths.clone(), trees, arbiter(&paths), certificate, stop.clone()));
     let name = vec![7; 32].into();
     (TreeSource { node_id: 10, address, port, name }, file, progress)
 }

@@ -2,7 +2,8 @@
 //!
 //! One task owns the holder and makes the renewals; each member has a task and a connection of its
 //! own, which takes the newest renewal whenever it is free. So a member that does not answer
-//! delays nobody, and misses renewals instead of piling them up.
+//! delays nobody, and misses renewals instead of piling them up. While no majority answers, the
+//! node's arbiters are polled.
 //!
 //! **Invariants:** an answer counts for the member that the connection belongs to, and for no
 //! other, whatever it says. Deadlines go to the driver when they change, the newest one at once.
@@ -10,16 +11,18 @@
 use super::lease_connection::{LeaseConnection, MemberAddress};
 use super::link;
 use super::roster::Roster;
+use crate::peers;
 use crate::sys::boot_ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_core::agent::Lease;
-use yard_core::lease::{Ack, Deadline, LeaseHolder, LeaseTimes, Refusal, Renewal};
+use yard_core::lease::{Ack, LeaseHolder, LeaseTimes, Poll, Refusal, Renewal, Terms};
 use yard_runtime::shutdown::{CancellationToken, Tasks};
 use yard_runtime::tls::ClientTls;
 
@@ -27,7 +30,7 @@ use yard_runtime::tls::ClientTls;
 const KILL_MS: u64 = 200;
 /// The longest time between two renewals. A node that is silent for a second is suspect and gets no
 /// gang, however long its lease is.
-const RENEW_MAX: Duration = Duration::from_millis(500);
+const RENEW_MAX_MS: u64 = 500;
 /// How long the tasks of members may take to end.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -47,7 +50,7 @@ pub(crate) fn held_now(lease: &Lease) -> Option<LeaseId> {
 
 /// The deadlines of a lease for which no majority has answered yet.
 pub(crate) fn not_held(id: LeaseId) -> Lease {
-    Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0 }
+    Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0, grace_ms: 0 }
 }
 
 /// The node goes over to another lease.
@@ -68,8 +71,9 @@ pub(super) struct RenewalAnswer {
 #[derive(Debug)]
 pub(crate) struct LeaseRenewer {
     pub(crate) holder: LeaseHolder,
-    pub(crate) times: LeaseTimes,
     pub(crate) tls: Arc<ClientTls>,
+    /// Whom it asks while it has no lease, and its fence.
+    pub(crate) terms: watch::Receiver<Option<Terms>>,
     pub(crate) roster: watch::Receiver<Roster>,
     /// Where members may be as well: a cluster that has moved may not know yet where it is.
     pub(crate) seeds: Vec<String>,
@@ -91,6 +95,17 @@ struct MemberTask {
     stop: CancellationToken,
 }
 
+/// Polls of the node's arbiters.
+#[derive(Debug, Default)]
+struct Polls {
+    /// Those that wait for answers: a slow one does not delay the next.
+    open: JoinSet<Option<Poll>>,
+    /// Before this none is begun, by the boot clock.
+    next_ms: u64,
+    /// Whether the last one was won; none since the lease was held.
+    is_won: Option<bool>,
+}
+
 impl LeaseRenewer {
     /// Renews until it is stopped.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
@@ -98,7 +113,10 @@ impl LeaseRenewer {
         let (answers, mut said) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tasks = Tasks::new(stop.child_token());
         let mut members = BTreeMap::new();
-        let mut ticks = ticks(&self.times);
+        let mut ticks = ticks(&self.holder.times());
+        // Members mostly answer the first renewal.
+        let mut polls = Polls { next_ms: boot_ms() + RENEW_MAX_MS, ..Polls::default() };
+        self.terms.mark_changed();
         self.sync_members(&mut members, &mut tasks, &renewals, &answers);
         loop {
             tokio::select! {
@@ -106,16 +124,21 @@ impl LeaseRenewer {
                 () = stop.cancelled() => break,
                 _ = ticks.tick() => {
                     renewals.send_replace(self.holder.renewal(boot_ms()));
+                    self.poll(&mut polls);
                 }
                 Some(new_lease) = self.new_leases.recv() => {
                     self.holder.succeed(new_lease.lease, new_lease.times);
                     self.publish();
                     if self.holder.lease() == new_lease.lease {
-                        self.times = new_lease.times;
-                        ticks = self::ticks(&self.times);
+                        ticks = self::ticks(&new_lease.times);
                     }
                 }
                 Some(said) = said.recv() => self.hear(said),
+                Some(Ok(won)) = polls.open.join_next() => self.on_poll(won, &mut polls),
+                Ok(()) = self.terms.changed() => {
+                    self.terms.borrow_and_update().iter().for_each(|new| self.holder.on_terms(new));
+                    self.publish();
+                }
                 changed = self.roster.changed() => {
                     if changed.is_err() {
                         break;
@@ -185,15 +208,40 @@ impl LeaseRenewer {
         }
     }
 
+    /// Begins a poll of the arbiters, if the lease is not held and one is due.
+    fn poll(&self, polls: &mut Polls) {
+        let now_ms = boot_ms();
+        if self.holder.may_start(now_ms) {
+            *polls = Polls::default();
+            return;
+        }
+        let terms = self.terms.borrow();
+        let terms = terms.as_ref().filter(|terms| !terms.arbiters.is_empty());
+        if let Some(terms) = terms.filter(|_| now_ms >= polls.next_ms) {
+            polls.next_ms = now_ms + self.holder.times().poll_ms();
+            polls.open.spawn(peers::poll(&self.tls, terms, self.holder.lease()));
+        }
+    }
+
+    /// A poll has ended; `won`: with enough arbiters that vouch.
+    fn on_poll(&mut self, won: Option<Poll>, polls: &mut Polls) {
+        if let Some(poll) = &won {
+            self.holder.on_poll_won(poll);
+            self.publish();
+        }
+        match (polls.is_won.replace(won.is_some()), won) {
+            (None | Some(false), Some(_)) => {
+                tracing::warn!("most nodes have no lease either: nobody leads, and ranks go on");
+            }
+            (None | Some(true), None) => {
+                tracing::warn!("no lease, and too few other nodes say that they have none either");
+            }
+            (Some(true), Some(_)) | (Some(false), None) => {}
+        }
+    }
+
     fn publish(&self) {
-        let deadline_ms = |deadline| self.holder.deadline_ms(deadline).unwrap_or(0);
-        let new = Lease {
-            id: self.holder.lease(),
-            strict_ms: deadline_ms(Deadline::Strict),
-            fenced_ms: deadline_ms(Deadline::Fenced),
-            tolerant_ms: deadline_ms(Deadline::Tolerant),
-            maintenance_ms: 0,
-        };
+        let new = self.holder.deadlines();
         self.held.send_if_modified(|held| {
             let changed = *held != new;
             *held = new;
@@ -203,7 +251,7 @@ impl LeaseRenewer {
 }
 
 fn ticks(times: &LeaseTimes) -> tokio::time::Interval {
-    let mut ticks = interval(Duration::from_millis(times.renew_ms()).min(RENEW_MAX));
+    let mut ticks = interval(Duration::from_millis(times.renew_ms().min(RENEW_MAX_MS)));
     // After a pause of the machine one renewal is as good as the many that were missed.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks

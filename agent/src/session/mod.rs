@@ -42,6 +42,7 @@ use crate::file_server::FileServer;
 use crate::mounts::Volumes;
 use crate::node_files::NodeFiles;
 use crate::paths::Paths;
+use crate::peers::Arbiter;
 use crate::samples::Samples;
 use crate::setup::Heard;
 use crate::staging::Trees;
@@ -92,6 +93,8 @@ pub(crate) struct Shared {
     /// What the holder of the lease has reached.
     pub(crate) held: watch::Receiver<Lease>,
     pub(crate) new_leases: mpsc::Sender<NewLease>,
+    /// What it has promised about the leases of others.
+    pub(crate) arbiter: Arbiter,
     /// The way to the leader, while that is not reached directly.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
     /// Where the members are that do not answer renewals.

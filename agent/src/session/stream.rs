@@ -34,6 +34,7 @@ use yard_common::limits::{
 };
 use yard_core::agent::{AssignmentId, Desired, Report};
 use yard_core::command::{Inventory, PathCheck};
+use yard_core::lease::Terms;
 use yard_core::locality::Kept;
 use yard_proto::convert::error::Refused;
 use yard_proto::convert::{file_server_told, setup_told};
@@ -342,6 +343,7 @@ impl Stream<'_> {
             | In::DataCall(_)
             | In::Setup(_)
             | In::FileServer(_)
+            | In::Terms(_)
                 if welcomed.is_none() =>
             {
                 return Err(StreamError::Protocol("it came before the welcome"));
@@ -352,6 +354,15 @@ impl Stream<'_> {
             }
             In::DataCall(call) => self.calls.answer(call),
             In::Setup(setup) => self.hear_setup(setup)?,
+            In::Terms(terms) => {
+                let terms = Terms::from_payload(&terms.payload)?;
+                let receipt = self.shared.arbiter.learn(&terms).await.map_err(Fatal::from)?;
+                let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
+                self.out
+                    .send(told(Out::Receipt(receipt)))
+                    .await
+                    .map_err(|_| StreamError::Closed)?;
+            }
             In::FileServer(told) => {
                 let (exports, clients) = file_server_told(told).map_err(StreamError::FileServer)?;
                 let wanted = Some(Wanted { exports, clients });

@@ -62,7 +62,7 @@ impl Shim {
             }
             // The loop looks at it.
             ToShim::LeaseMoved => {
-                self.lease_moved = true;
+                self.fence.has_moved = true;
                 Ok(())
             }
             ToShim::Leave => {

@@ -21,6 +21,7 @@ mod background_processes;
 mod checkpoint;
 mod event_batch;
 mod exec_sessions;
+mod fence;
 pub(crate) mod gang;
 mod journal;
 mod kill_timer;

@@ -2,6 +2,7 @@
 
 use super::background_processes::BackgroundProcesses;
 use super::exec_sessions::ExecSessions;
+use super::fence::Fence;
 use super::gang::{Barrier, Gang};
 use super::journal::Journal;
 use super::kill_timer::KillTimer;
@@ -9,7 +10,7 @@ use super::message::FromShim;
 use super::pipes::Pipes;
 use super::preparation::Preparation;
 use super::rank_server::RankServer;
-use super::record::{Entry, KillReason};
+use super::record::Entry;
 use super::remote_exec::RemoteExec;
 use super::startup::Assigned;
 use super::task::Running;
@@ -29,9 +30,6 @@ use yard_common::ExitCause;
 
 /// How often a start that waits for the lease looks at it.
 const LEASE_POLL_MS: u64 = 100;
-/// How far a deadline moves until that is written down: it is for people, and a record must not
-/// grow with the weeks that a job runs.
-const DEADLINE_NOTE_MS: u64 = 600_000;
 
 /// A shim.
 pub(super) struct Shim {
@@ -65,12 +63,7 @@ pub(super) struct Shim {
     pub(super) zombies: Vec<(u32, i32)>,
     /// When output is looked at next, while no agent does.
     pub(super) output_at_ms: Option<u64>,
-    /// The deadline that was looked at last; 0: none yet.
-    deadline_ms: u64,
-    /// It may have moved back since.
-    pub(super) lease_moved: bool,
-    /// The deadline that was written down last.
-    noted_ms: u64,
+    pub(super) fence: Fence,
     /// How long a task may run, as its agent has told.
     pub(super) time_limit_ms: Option<u64>,
     /// A start waits for the lease.
@@ -113,9 +106,7 @@ impl Shim {
             out_of_memory: None,
             zombies: Vec::new(),
             output_at_ms: None,
-            deadline_ms: 0,
-            lease_moved: false,
-            noted_ms: 0,
+            fence: Fence::default(),
             time_limit_ms: None,
             waits_for_lease: false,
             is_killing: false,
@@ -250,10 +241,10 @@ impl Shim {
     /// When something is due by itself.
     fn due_ms(&self) -> Option<u64> {
         let now_ms = sys::boot_ms();
-        let deadline = Some(self.deadline_ms).filter(|at| *at > 0 && self.is_guardian());
+        let deadline = Some(self.fence.look_at_ms).filter(|at| *at > 0 && self.is_guardian());
         // Before the first renewal there is no deadline to wait for.
         let begun = self.journal.history.start_given || self.preparation.is_some();
-        let unknown = self.deadline_ms == 0 && begun && self.is_guardian();
+        let unknown = self.fence.look_at_ms == 0 && begun && self.is_guardian();
         let lease = (self.waits_for_lease || unknown).then(|| now_ms + LEASE_POLL_MS);
         let kill = self.is_killing.then(|| now_ms + self.kill_timer.pause_ms(now_ms));
         let background = self.running.as_ref().and_then(|running| running.background.as_ref());
@@ -288,30 +279,6 @@ impl Shim {
             background,
         ];
         due.into_iter().flatten().min()
-    }
-
-    /// Kills when the deadline has passed, unless it moved meanwhile.
-    fn look_at_deadline(&mut self) -> Result<(), ShimError> {
-        let is_due = std::mem::take(&mut self.lease_moved) || sys::boot_ms() >= self.deadline_ms;
-        if !self.is_guardian() || !is_due {
-            return Ok(());
-        }
-        let Some(sandbox) = &self.sandbox else { return Ok(()) };
-        let at_ms = match self.lease.as_ref().and_then(LeaseFile::read) {
-            Some(lease) => lease.deadline_ms(sandbox.orders.isolation),
-            // What cannot be read has not moved.
-            None if self.deadline_ms > 0 => self.deadline_ms,
-            None => return Ok(()),
-        };
-        self.deadline_ms = at_ms;
-        if at_ms >= self.noted_ms + DEADLINE_NOTE_MS {
-            self.noted_ms = at_ms;
-            self.journal.write(&Entry::Deadline(at_ms))?;
-        }
-        if sys::boot_ms() >= at_ms {
-            self.kill(KillReason::Deadline)?;
-        }
-        Ok(())
     }
 
     /// Flushes the record when it is due, and reaps what is durable.

@@ -1,13 +1,13 @@
 //! How ranks are stopped: the signal, the grace, the kill, and the deadline of the lease.
 
 use crate::world::{
-    Agent, Heard, LONG_MS, Node, Root, assignment, eventually, id, lives, one, set, wanted,
+    Agent, Heard, LONG_MS, Node, Root, assignment, eventually, id, lease, lives, one, set, wanted,
 };
 use yard_agent::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::Sequence;
-use yard_core::agent::{Desired, DesiredAssignment, DesiredPhase};
+use yard_core::agent::{Desired, DesiredAssignment, DesiredPhase, Lease};
 
 fn stop(grace_ms: u64) -> DesiredPhase {
     DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms }
@@ -88,6 +88,28 @@ fn ranks_kill_themselves_at_the_deadline() {
     let mut agent = Agent::start(root.path());
     agent.until(&mut heard, |heard| heard.is_reaped(id(1)));
     assert_eq!(heard.causes(id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
+}
+
+#[tokio::test]
+async fn ranks_that_are_cut_off_are_asked_to_stop_before_they_are_killed() {
+    let mut node = Node::start().await;
+    node.run(
+        1,
+        "command: 'trap \"echo saved; exit 0\" TERM; echo on; while :; do sleep 0.01; done'",
+    )
+    .await;
+    node.until(|heard| heard.started(id(1)) == 1).await;
+    eventually("the trap is set", || node.output(0, Writer::Rank(0), Kind::Out) == "on\n");
+    // An agent that knows of a lease which ends at once, and of a fence within the job's grace.
+    let now_ms = yard_agent::boot_ms();
+    let near =
+        Lease { strict_ms: now_ms, fenced_ms: now_ms + 25_000, grace_ms: 25_000, ..lease(0) };
+    let file = yard_agent::paths::Paths::new(node.root.path()).lease();
+    std::fs::write(&file, b"").unwrap();
+    node.handle.lease(near).await.unwrap();
+    node.until(|heard| heard.is_reaped(id(1))).await;
+    assert_eq!(node.heard.causes(id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
+    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "on\nsaved\n");
 }
 
 #[tokio::test]

@@ -112,6 +112,7 @@ pub(crate) fn wanted(allocation: u64, chain: Chain, phase: DesiredPhase) -> Desi
         phase,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
+        lease_extra_ms: None,
     }
 }
 
@@ -135,6 +136,7 @@ pub(crate) fn lease(ahead_ms: u64) -> Lease {
         fenced_ms: at_ms,
         tolerant_ms: at_ms,
         maintenance_ms: 0,
+        grace_ms: 0,
     }
 }
 

@@ -317,7 +317,7 @@ impl AgentService for Member {
                         let batch = Vec::<Report>::from_payload(&reports.payload).unwrap();
                         member.tell(Event::Reports(member.id, reports.nth, batch));
                     }
-                    Heard::Facts(_) | Heard::Kept(_) => {}
+                    Heard::Facts(_) | Heard::Kept(_) | Heard::Receipt(_) => {}
                     Heard::Ping(_) if member.will.lock().unwrap().silent => {}
                     Heard::Ping(_) => {
                         let _ = out.send(Ok(said(Told::Pong(Pong {})))).await;

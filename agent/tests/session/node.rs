@@ -100,6 +100,7 @@ pub(crate) fn set(generation: u64, allocations: &[u64]) -> Desired {
         phase: DesiredPhase::Run,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
+        lease_extra_ms: None,
     };
     let assignments = allocations.iter().map(one).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }

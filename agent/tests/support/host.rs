@@ -75,6 +75,7 @@ fn agent(arguments: Vec<String>) -> ExitCode {
                     fenced_ms,
                     tolerant_ms: at_ms,
                     maintenance_ms: 0,
+                    grace_ms: 0,
                 };
                 runtime.block_on(handle.lease(lease)).is_ok()
             }

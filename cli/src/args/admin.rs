@@ -117,6 +117,12 @@ pub(crate) struct PoolArgs {
     /// Lease of its nodes; 0s: the cluster's
     #[arg(long, value_name = "DURATION")]
     pub(crate) lease: Option<DurationMs>,
+    /// How long fenced ranks go on when their node is cut off, 10s to 1h; 0s: as the cluster has it
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) fence: Option<DurationMs>,
+    /// The isolation of its jobs that name none: fenced, strict or tolerant
+    #[arg(long, value_name = "CLASS", value_parser = ["fenced", "strict", "tolerant"])]
+    pub(crate) isolation: Option<String>,
     /// Where its nodes must have something mounted before they take work: /share,/home; '' takes it
     /// away
     #[arg(long, value_name = "PATH,...", value_delimiter = ',')]

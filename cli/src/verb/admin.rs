@@ -35,7 +35,9 @@ pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failu
         PoolVerb::Show { pool } => {
             let found = get_pool(session, pool).await?;
             let listing = view::admin::pools(std::slice::from_ref(&found));
-            let text = listing.render(Format::Wide) + &view::setup::describe(&found);
+            let text = listing.render(Format::Wide)
+                + &view::isolation::of_pool(&found)
+                + &view::setup::describe(&found);
             let row = listing.rows.into_iter().next().unwrap_or_default();
             session.one(listing.kind, &row, &text)?;
         }
@@ -85,6 +87,9 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
         let mounts = mounts.iter().filter(|text| !text.is_empty()).map(|text| pool_mount(text));
         mounts.collect::<Result<_, _>>().map(|mounts| v1::PoolMounts { mounts })
     });
+    let class = args.isolation.as_ref().and_then(|class| {
+        v1::IsolationClass::from_str_name(&format!("ISOLATION_CLASS_{}", class.to_uppercase()))
+    });
     Ok(v1::PoolSettings {
         description: args.description.clone().unwrap_or(present.description),
         lease_ms: args.lease.map_or(present.lease_ms, |lease| lease.ms()),
@@ -93,6 +98,8 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
             Some(v1::PoolNeeds { paths })
         }),
         mounts: mounts.transpose()?.or(present.mounts),
+        fence_ms: args.fence.map(|fence| fence.ms()).or(present.fence_ms),
+        isolation: class.map_or(present.isolation, Into::into),
     })
 }
 

@@ -54,8 +54,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     if parts.is_empty() {
         parts.push(&[]);
     }
+    let class = job.isolation();
     let specs: Result<Vec<String>, Failure> =
-        parts.iter().map(|part| again(&answer.spec, part, &before)).collect();
+        parts.iter().map(|part| again(&answer.spec, class, part, &before)).collect();
     for (spec, part) in specs?.into_iter().zip(parts) {
         submit(session, (spec, answer.code.clone()), &job, part).await?;
     }
@@ -128,13 +129,22 @@ fn listed(tasks: &[TaskRange]) -> String {
 
 /// The spec of a job that does the same. Tasks keep their index and their parameters. What the old
 /// one waited for is over.
-fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Failure> {
+fn again(
+    spec: &str,
+    class: v1::IsolationClass,
+    tasks: &[TaskRange],
+    before: &[u64],
+) -> Result<String, Failure> {
     let read: Result<Value, _> = serde_json::from_str(spec);
     let Ok(Value::Object(mut fields)) = read else {
         return Err(Failure::new(exit::REFUSED, "the job's spec cannot be read", ""));
     };
     for waits in ["after", "not_before", "hold"] {
         fields.remove(waits);
+    }
+    if class == v1::IsolationClass::Fenced {
+        // A spec leaves it out also where it was named, and its pool may have another default.
+        fields.entry("isolation").or_insert("fenced".into());
     }
     if !before.is_empty() {
         fields.insert("after".into(), json!({ "ok": before }));
@@ -169,7 +179,10 @@ mod tests {
 
     fn spec(yaml: &str, tasks: &[TaskRange], before: &[u64]) -> JobSpec {
         let old = JobSpec::from_yaml(yaml).unwrap();
-        JobSpec::from_json(&again(&old.to_json(), tasks, before).unwrap()).unwrap()
+        JobSpec::from_json(
+            &again(&old.to_json(), v1::IsolationClass::Fenced, tasks, before).unwrap(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -197,6 +210,6 @@ mod tests {
             assert_eq!(rows.parameters(3), [("lr", "2".into()), ("seed", "0".into())], "{yaml}");
         }
         let one = JobSpec::from_yaml("command: x\n").unwrap().to_json();
-        assert_eq!(again(&one, &tasks, &[]).unwrap_err().exit, 64);
+        assert_eq!(again(&one, v1::IsolationClass::Fenced, &tasks, &[]).unwrap_err().exit, 64);
     }
 }

@@ -7,7 +7,9 @@ use crate::failure::{Failure, exit};
 use crate::output::{Format, Row, put, render_one, say};
 use crate::select::choose_one;
 use crate::session::Session;
+use crate::{text, view};
 use serde_json::{Value, json};
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 use yard_client::{ClientError, new_request_id};
@@ -74,7 +76,10 @@ pub(crate) async fn dry_run(global: &Global, source: &JobSource) -> Result<u8, F
     let prepared = prepare(global, source).await?;
     let asked = async { ask(&Session::open(global).await?, &prepared, true).await };
     let warnings = match asked.await {
-        Ok(answer) => answer.warnings,
+        Ok(answer) => {
+            tell_isolation(&answer);
+            answer.warnings
+        }
         Err(Failure { exit: exit::UNREACHABLE, message, .. }) => {
             say(&format!("note: checked here only, by no coordinator: {message}"));
             Vec::new()
@@ -102,7 +107,13 @@ pub(crate) async fn submit(
 ) -> Result<u8, Failure> {
     let answer = send(session, &args.submit, prepared).await?;
     let id = answer.job_id;
-    let value = json!({ "id": id, "applied_index": answer.applied_index });
+    tell_isolation(&answer);
+    let value = json!({
+        "id": id,
+        "applied_index": answer.applied_index,
+        "isolation": text::isolation(answer.isolation),
+        "cut_off_ms": answer.cut_off_ms,
+    });
     let row = Row { value, name: id.to_string(), ..Row::default() };
     session.one("Submitted", &row, &format!("{id}\n"))?;
     if args.wait {
@@ -187,12 +198,20 @@ fn request(prepared: &Prepared, dry_run: bool) -> v1::SubmitRequest {
     v1::SubmitRequest {
         // The same for a second try, after an upload.
         request_id: request_id_bytes(new_request_id()),
-        spec: prepared.spec.to_json(),
+        spec: prepared.text(),
         format: v1::SpecFormat::Json.into(),
         submit_dir: prepared.submit_dir.clone(),
         dry_run,
         file_name: prepared.file_name.clone(),
         ..v1::SubmitRequest::default()
+    }
+}
+
+/// Says to a person what becomes of the ranks of a machine that is cut off.
+fn tell_isolation(answer: &v1::SubmitResponse) {
+    let bound = view::isolation::bound(answer.isolation, answer.cut_off_ms);
+    if let Some(bound) = bound.filter(|_| std::io::stderr().is_terminal()) {
+        say(&format!("isolation: {bound}"));
     }
 }
 

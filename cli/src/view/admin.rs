@@ -156,6 +156,8 @@ pub(crate) fn pools(pools: &[v1::Pool]) -> Listing {
                 "name": pool.name,
                 "description": settings.description,
                 "lease_ms": settings.lease_ms,
+                "fence_ms": settings.fence_ms,
+                "isolation": (settings.isolation != 0).then(|| text::isolation(settings.isolation)),
                 "needs": settings.needs.unwrap_or_default().paths,
                 "mounts": settings.mounts.unwrap_or_default().mounts.iter().map(pool_mount)
                     .collect::<Vec<_>>(),

@@ -94,6 +94,7 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
         let left = text::duration(deadline.saturating_sub(now.cluster_ms));
         let _ = writeln!(out, "  {left} are left until its limit");
     }
+    out.extend(progress.unheard.as_ref().map(super::isolation::unheard));
     for one in &progress.preparing {
         let _ = writeln!(out, "  {}", step(one, now));
     }
@@ -269,6 +270,7 @@ pub(crate) fn value(answer: &v1::ExplainResponse) -> Value {
             "preparing":
                 progress.preparing.iter().map(super::machine::preparing_value).collect::<Vec<_>>(),
             "mounts": progress.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
+            "unheard": progress.unheard.as_ref().map(super::isolation::unheard_value),
             "stall_cluster_ms": progress.stall_cluster_ms,
             "silent_nodes": progress.silent_nodes,
             "contrast": progress.contrast.as_ref().map(contrast),

@@ -9,6 +9,7 @@ pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod file;
 pub(crate) mod file_servers;
+pub(crate) mod isolation;
 pub(crate) mod job;
 pub(crate) mod lines;
 pub(crate) mod machine;

@@ -7,6 +7,7 @@ use super::failure_report::FailedAttempt;
 use super::jobs::positions;
 use super::read::View;
 use super::refusal::Refusal;
+use super::unheard::unheard;
 use crate::env::run_blocking;
 use crate::member::attempts::{Fault as Blame, Kept};
 use std::io;
@@ -82,6 +83,7 @@ impl Api {
             }
             progress.late = self.late(&view.state, (id, task), &status);
             progress.mounts = self.mounts_away(&view.state, &status);
+            progress.unheard = unheard(&view.state, &status, now_ms);
         }
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),

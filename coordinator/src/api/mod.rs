@@ -46,6 +46,7 @@ mod setup;
 mod stream_auth;
 mod submit;
 mod unauthenticated;
+mod unheard;
 mod unknown_names;
 mod uploads;
 mod users;

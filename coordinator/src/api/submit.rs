@@ -23,7 +23,7 @@ use yard_common::spec::storage::Output;
 use yard_common::spec::{Draft, Features, JobSpec};
 use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply, Role, Submit};
 use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Context, Shape, compile};
+use yard_core::job::{Context, Isolation, IsolationClass, Shape, compile};
 use yard_core::launch::{self, CodeRef, Sources};
 use yard_core::scheduler::{Constraint, Policy, explain};
 use yard_core::state::{Job, Made, Queue, State};
@@ -133,11 +133,10 @@ impl Api {
     /// Only checks a job.
     async fn try_out(&self, who: &ApiCaller, read: Read) -> Result<SubmitResponse, Refusal> {
         let (view, submit) = self.resolve_fresh(who, &read).await?;
-        let warnings = warnings_of(&view.state, &submit, &read.spec);
-        let canonical_spec = submit.spec.to_string();
-        let warnings = self.rehearse(view, submit, warnings).await?;
+        let answer = answer_to(&view.state, &submit, &read.spec);
+        let warnings = self.rehearse(view, submit, answer.warnings).await?;
         let resolved_spec = read.draft.print_resolved(&read.spec);
-        Ok(SubmitResponse { warnings, canonical_spec, resolved_spec, ..SubmitResponse::default() })
+        Ok(SubmitResponse { warnings, resolved_spec, ..answer })
     }
 
     async fn take_job(
@@ -154,18 +153,11 @@ impl Api {
             let checked = state.check_room_for(user, &submit);
             checked.map_err(|rejection| Refusal::told(&rejection, &state))?;
         }
-        let warnings = warnings_of(&view.state, &submit, &read.spec);
-        let canonical_spec = submit.spec.to_string();
+        let answer = answer_to(&view.state, &submit, &read.spec);
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
         let written = self.change(who, request_id, command).await?;
         let job_id = job_of(&written.reply)?.0;
-        Ok(SubmitResponse {
-            job_id,
-            warnings,
-            canonical_spec,
-            applied_index: written.index.0,
-            ..SubmitResponse::default()
-        })
+        Ok(SubmitResponse { job_id, applied_index: written.index.0, ..answer })
     }
 
     /// Replaces a job of which nothing has started.
@@ -197,17 +189,10 @@ impl Api {
         let (job, record) = view.job(job_id)?;
         let submit = self.resolve(&view, record.owner, read)?;
         self.hold_files(&view.state, record.owner, read).await?;
-        let warnings = warnings_of(&view.state, &submit, &read.spec);
-        let canonical_spec = submit.spec.to_string();
+        let answer = answer_to(&view.state, &submit, &read.spec);
         let command = JobCommand::Replace { job, revision, new: Box::new(submit) };
         let written = self.change(who, request_id, Command::Job(command)).await?;
-        Ok(SubmitResponse {
-            job_id: job.0,
-            warnings,
-            canonical_spec,
-            applied_index: written.index.0,
-            ..SubmitResponse::default()
-        })
+        Ok(SubmitResponse { job_id: job.0, applied_index: written.index.0, ..answer })
     }
 
     /// The answer to a request; if it is refused, the one that the same request got before.
@@ -359,7 +344,12 @@ impl Api {
         let account = owner.map_or("", |owner| owner.unix.as_deref().unwrap_or(&owner.name));
         let (wall_ms, packages) = (self.env.wall_ms(), read.packages);
         let context = Context { pool, wall_ms, rows, sources, account, packages };
-        let plan = compile(spec, &context).at_level(state.feature_level);
+        let mut plan = compile(spec, &context).at_level(state.feature_level);
+        if !read.draft.has("isolation") {
+            plan.isolation.class = state.default_isolation(pool, queue);
+        } else if state.membership.is_alone() {
+            check_strict(plan.isolation)?;
+        }
         Ok(Submit {
             workspace,
             queue,
@@ -407,6 +397,28 @@ impl Api {
             warnings.insert(0, warning);
         }
         Ok(warnings)
+    }
+}
+
+/// Refuses a strict job that any restart of the only coordinator would end.
+fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
+    if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
+        return Ok(());
+    }
+    let problem = "strict ranks end within seconds whenever no coordinator answers, and this \
+                   cluster has only one: add two more, or say how long it may be away, such as \
+                   {class: strict, lease: 1m}";
+    Err(Refusal::invalid("isolation", problem))
+}
+
+/// What a job is told before it is taken, and as it is.
+fn answer_to(state: &State, submit: &Submit, spec: &JobSpec) -> SubmitResponse {
+    SubmitResponse {
+        warnings: warnings_of(state, submit, spec),
+        canonical_spec: submit.spec.to_string(),
+        isolation: v1::IsolationClass::from(submit.plan.isolation.class).into(),
+        cut_off_ms: state.cut_off_ms(&submit.plan, submit.queue),
+        ..SubmitResponse::default()
     }
 }
 

@@ -4,9 +4,11 @@
 use super::Beat;
 use crate::member::Member;
 use futures_util::StreamExt;
+use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, MemberId};
 use yard_core::command::{Actor, Command};
@@ -16,55 +18,98 @@ use yard_proto::wire::{Sweep, Swept};
 
 /// Period of the questions.
 const PERIOD: Duration = Duration::from_millis(500);
+/// The pause between two while a loss is near, and what each node adds to it: all are asked about.
+const NEAR: (Duration, Duration) = (Duration::from_millis(30), Duration::from_micros(25));
+
+/// What one leader has found out.
+struct Watch {
+    member: Arc<Member>,
+    leader: LeaderId,
+    detector: FailureDetector,
+    /// Whether a node is about to be lost.
+    is_near: bool,
+    /// How many nodes wait for somebody's word, as it was logged last.
+    undecided: usize,
+}
 
 /// Runs until it is stopped.
 pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
-    let (mut beat, mut detector) = (Beat::every(PERIOD, stop), FailureDetector::default());
-    while beat.next().await && beat.work(sweep(&member, leader, &mut detector)).await {}
+    let (mut beat, detector) = (Beat::every(PERIOD, stop), FailureDetector::default());
+    let mut watch = Watch { member, leader, detector, is_near: false, undecided: 0 };
+    while beat.next().await && beat.work(watch.sweep()).await {
+        if watch.is_near {
+            let nodes = u32::try_from(watch.member.raft.state().1.nodes.len()).unwrap_or(u32::MAX);
+            beat.hasten(PERIOD.min(NEAR.0 + NEAR.1 * nodes));
+        }
+    }
 }
 
-/// Asks once, and acts on what was said.
-async fn sweep(member: &Member, leader: LeaderId, detector: &mut FailureDetector) {
-    let (_, state) = member.raft.state();
-    detector.prepare(&state);
-    let sweep = |id| Sweep { leader, asks: detector.asks(id) };
-    for swept in ask(member, &state, sweep).await {
-        let now_ms = member.env.boot_ms();
-        detector.count(swept.member, &swept.silent_ms, &swept.said, now_ms);
-    }
-    let (_, state) = member.raft.state();
-    let held = |node| member.sessions.held(node);
-    let Verdict { commands, held_back } = detector.judge(&state, held, member.env.boot_ms());
-    if !held_back.is_empty() {
-        tracing::debug!(nodes = ?held_back, "the eviction limit holds nodes back");
-    }
-    let proposals = commands.into_iter().map(|command| async move {
-        let command = Command::Node(command);
-        match member.raft.propose(Actor::Leader, None, &command).await {
-            Ok(Ok(_)) => tracing::info!(?command, "judged a node"),
-            Ok(Err(rejection)) => tracing::debug!(%rejection, ?command, "came too late"),
-            Err(error) => tracing::debug!(%error, ?command, "was not committed"),
+impl Watch {
+    /// Asks once, and acts on what was said.
+    async fn sweep(&mut self) {
+        let (_, state) = self.member.raft.state();
+        self.detector.prepare(&state);
+        for swept in self.ask(&state).await {
+            let now_ms = self.member.env.boot_ms();
+            self.detector.count(swept.member, &swept.silent_ms, &swept.said, now_ms);
         }
-    });
-    proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
-}
+        let (member, sessions) = (&self.member, &self.member.sessions);
+        for (by, receipt) in sessions.arbiters.take_receipts() {
+            self.detector.on_receipt(by, receipt);
+        }
+        let (_, state) = member.raft.state();
+        let verdict = self.detector.judge(&state, |node| sessions.held(node), member.env.boot_ms());
+        let Verdict { commands, held_back, undecided, given_up, roll, is_near } = verdict;
+        sessions.arbiters.ask(given_up).into_iter().for_each(|arbiter| sessions.wake(arbiter));
+        self.is_near = is_near;
+        if !held_back.is_empty() {
+            tracing::debug!(nodes = ?held_back, "the eviction limit holds nodes back");
+        }
+        // While it is near, arbiters are still answering.
+        if !is_near && std::mem::replace(&mut self.undecided, undecided.len()) < undecided.len() {
+            let advice = "use `yard node confirm-dead` for those that are off";
+            tracing::warn!(nodes = ?undecided, "most nodes are silent: their work stays; {advice}");
+        }
+        let commands = commands.into_iter().map(Command::Node).chain(roll.map(Command::Cluster));
+        let proposals = commands.map(|command| async move {
+            match member.raft.propose(Actor::Leader, None, &command).await {
+                Ok(Ok(_)) => tracing::info!(?command, "judged nodes"),
+                Ok(Err(rejection)) => tracing::debug!(%rejection, ?command, "came too late"),
+                Err(error) => tracing::debug!(%error, ?command, "was not committed"),
+            }
+        });
+        proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
+    }
 
-/// What the members say; who does not answer in time says it at the next question.
-async fn ask(member: &Member, state: &State, sweep: impl Fn(MemberId) -> Sweep) -> Vec<Swept> {
-    let peers = member.raft.peers();
-    let others = peers.iter().filter(|(id, _)| **id != member.id);
-    let questions = others.map(|(id, peer)| {
-        let sweep = sweep(*id);
-        async move {
-            let answer = member.peers.sweep(*id, &peer.address, &sweep).await;
-            let missing = |error| tracing::debug!(member = %id, %error, "no answer to a sweep");
-            answer.map_err(missing).ok()
+    /// What the members say; who does not answer in time says it at the next question. While a
+    /// loss is near a majority is enough: a member may have died with the node.
+    async fn ask(&self, state: &State) -> Vec<Swept> {
+        let (member, peers) = (&self.member, self.member.raft.peers());
+        let sweep = |id| Sweep { leader: self.leader, asks: self.detector.asks(id) };
+        let others = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
+            let sweep = sweep(*id);
+            Either::Left(async move {
+                let answer = member.peers.sweep(*id, &peer.address, &sweep).await;
+                let missing = |error| tracing::debug!(member = %id, %error, "no answer to a sweep");
+                answer.map_err(missing).ok()
+            })
+        });
+        // Its own disk may take its time; the others are not to wait for it.
+        let own = sweep(member.id);
+        let own = timeout(member.timeouts.answer(), member.leases.sweep(state, &own));
+        let own = Either::Right(async { own.await.ok() });
+        let mut answers: FuturesUnordered<_> = others.chain([own]).collect();
+        let mut said: Vec<Swept> = Vec::new();
+        while let Some(answer) = answers.next().await {
+            said.extend(answer);
+            let has_said = |id: MemberId| said.iter().any(|swept| swept.member == id);
+            if self.is_near && state.membership.is_majority(has_said) {
+                // Those that are nearly as quick are not left out: each of them may hear the node.
+                let rest: Vec<_> = answers.take_until(sleep(NEAR.0)).collect().await;
+                said.extend(rest.into_iter().flatten());
+                break;
+            }
         }
-    });
-    let others = questions.collect::<FuturesUnordered<_>>().collect::<Vec<_>>();
-    // Its own disk may take its time; the others are not to wait for it.
-    let sweep = sweep(member.id);
-    let own = tokio::time::timeout(member.timeouts.answer(), member.leases.sweep(state, &sweep));
-    let (own, others) = tokio::join!(own, others);
-    own.ok().into_iter().chain(others.into_iter().flatten()).collect()
+        said
+    }
 }

@@ -107,6 +107,11 @@ impl Beat {
         }
     }
 
+    /// The next time comes after this pause.
+    fn hasten(&mut self, pause: Duration) {
+        self.ticks.reset_after(pause);
+    }
+
     /// Works until it is done. False: it is over before.
     async fn work(&self, work: impl Future<Output = ()>) -> bool {
         tokio::select! {

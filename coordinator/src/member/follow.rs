@@ -115,6 +115,7 @@ impl News {
                 Command::Cluster(Cluster::Members { .. } | Cluster::Restored { .. }) => {
                     self.all_leases = true;
                 }
+                Command::Cluster(Cluster::CallRoll { .. }) => self.all_sessions = true,
                 Command::Node(command) => {
                     self.leases.extend(node_of(command, reply));
                     self.volumes |=

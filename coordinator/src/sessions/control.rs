@@ -5,6 +5,7 @@
 //! the order of the stream; a gap ends it. Everything that is kept here is bounded, and the agent
 //! reads at its own pace: nothing more is taken in while the last answer is not sent.
 
+use super::arbiters::TermsTold;
 use super::report_batches::Batches;
 use super::{Answers, StreamHandle};
 use crate::member::Member;
@@ -23,7 +24,7 @@ use yard_core::command::{
     Actor, Command, Inventory, NodeCommand, PathCheck, Rejection, Reply, SetupId, capability,
 };
 use yard_core::launch;
-use yard_core::lease::MembershipId;
+use yard_core::lease::{MembershipId, Receipt};
 use yard_core::locality::Kept;
 use yard_core::state::{Node, State};
 use yard_proto::convert::detail::{detail, messages};
@@ -31,8 +32,8 @@ use yard_proto::convert::{facts_len, setup_for};
 use yard_proto::internal::agent_message::What as Said;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::{
-    AgentMessage, CoordinatorMessage, Detail, FileServer, Goodbye, Hello, MemberAddress, Pong,
-    PoolSetup, Reported, Welcome,
+    AgentMessage, ArbiterTerms, CoordinatorMessage, Detail, FileServer, Goodbye, Hello,
+    MemberAddress, Pong, PoolSetup, Reported, Welcome,
 };
 use yard_proto::wire::Payload;
 use yard_runtime::identity::Peer;
@@ -73,6 +74,7 @@ pub(crate) fn control(
         setup: SetupId::default(),
         looks: Vec::new(),
         serves: Serves::default(),
+        terms: None,
         batches_heard: 0,
         over: false,
     };
@@ -147,6 +149,8 @@ struct Session {
     /// What it was told to look for.
     looks: Vec<PathCheck>,
     serves: Serves,
+    /// None: the agent knows of no arbiters.
+    terms: Option<TermsTold>,
     batches: Batches,
     batches_heard: u64,
     heard: Instant,
@@ -248,6 +252,12 @@ impl Session {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_alive(ping.held_lease_id, ping.sent, fence)?;
                 self.say(What::Pong(Pong {}));
+                self.say_terms(&self.member.raft.state().1)
+            }
+            Some(Said::Receipt(told)) => {
+                let receipt = Receipt::from_payload(&told.payload);
+                let receipt = receipt.map_err(|error| error.to_string())?;
+                self.member.sessions.arbiters.on_receipt(self.node, receipt);
                 Ok(())
             }
             Some(Said::Facts(told)) => {
@@ -304,6 +314,7 @@ impl Session {
             self.say_setup(&state, node, true)?;
             self.serves.is_heard = inventory.capability(capability::SERVE).is_some();
             self.say_served();
+            self.terms = inventory.can(capability::FENCING).then(TermsTold::default);
         }
         self.agent = Some(inventory.boot);
         self.said = Some(inventory);
@@ -426,9 +437,22 @@ impl Session {
         }
     }
 
+    /// Says whom the node asks without a lease, and for whom it vouches no more.
+    fn say_terms(&mut self, state: &State) -> Result<(), End> {
+        let arbiters = &self.member.sessions.arbiters;
+        if let Some(terms) = self.terms.as_mut().and_then(|at| at.next(state, self.node, arbiters))
+        {
+            let payload = terms.to_payload().map_err(|error| error.to_string())?;
+            self.say(What::Terms(ArbiterTerms { payload }));
+        }
+        Ok(())
+    }
+
     /// Sends the desired set, if it is newer than what the agent has.
     fn push(&mut self) -> Result<(), End> {
         let (_, state) = self.member.raft.state();
+        // First: a node that was lost must not run work by a roll that nobody knows any more.
+        self.say_terms(&state)?;
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         let fence = Fence { incarnation: state.incarnation, generation: node.generation };
         if self.agent != Some(node.facts.boot) || fence <= self.sent {

@@ -5,6 +5,7 @@
 //! open only while this member leads, and end with its leadership. A ticket is random, good once,
 //! for one node, and for a short time.
 
+mod arbiters;
 mod control;
 mod file_servers;
 mod job_texts;
@@ -18,6 +19,7 @@ pub(crate) use reach::{ReachError, reach};
 pub(crate) use relay::{RelayError, Relays, relay};
 pub(crate) use ticket::{Answer, AskError, Tickets, ask, ask_on, dial_back};
 
+use arbiters::Arbiters;
 use file_servers::FileServers;
 use futures_util::Stream;
 use job_texts::JobTexts;
@@ -44,6 +46,8 @@ pub(crate) struct Sessions {
     texts: JobTexts,
     /// What nodes serve to each other.
     pub(crate) file_servers: FileServers,
+    /// What nodes promise as arbiters of each other.
+    pub(crate) arbiters: Arbiters,
 }
 
 #[derive(Default)]
@@ -96,6 +100,8 @@ impl Sessions {
         let mut registry = lock(&self.registry);
         registry.leads = Some(leader);
         registry.held.clear();
+        drop(registry);
+        self.arbiters.clear();
     }
 
     /// It leads no more: all streams end.

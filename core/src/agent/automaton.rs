@@ -150,8 +150,8 @@ impl Agent {
                     DesiredPhase::Prepare | DesiredPhase::Stop { .. } => false,
                 };
                 // What is made after its deadline is killed at once, and costs its task a try.
-                let isolation = record.assignment.isolation;
-                let lasts = lease.is_none_or(|lease| now_ms < lease.deadline_ms(isolation))
+                let lasts = lease
+                    .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
                     || mutant!("made_to_be_killed");
                 let has_room = has_room && lasts;
                 if record.order == Order::Nothing && has_room && !waits && is_confirmed {
@@ -201,7 +201,7 @@ impl Agent {
         let now_ms = self.now_ms;
         for (id, record) in &mut self.kept.records {
             let runs = record.is_live() && record.order > Order::Nothing && !record.killed;
-            if runs && now_ms >= lease.deadline_ms(record.assignment.isolation) {
+            if runs && now_ms >= record.assignment.deadline_ms(&lease) {
                 record.stop_at(ExitCause::Lost(LostReason::LeaseExpired), now_ms, false);
                 turn.touched.insert(*id);
             }
@@ -368,7 +368,7 @@ impl Agent {
         let waiting = waiting.filter(|r| r.is_live() && r.order > Order::Nothing && !r.killed);
         let deadlines = waiting.filter_map(|record| {
             let kill_ms = record.stop.map(|stop| stop.kill_at_ms);
-            let lease_ms = self.lease.map(|lease| lease.deadline_ms(record.assignment.isolation));
+            let lease_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
             kill_ms.into_iter().chain(lease_ms).min()
         });
         let Some(next_ms) = deadlines.min() else { return };

@@ -1,6 +1,7 @@
 //! The desired state of one node: the whole set of its assignments, with a fence.
 
 use super::chain::Chain;
+use super::machine::Lease;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -103,6 +104,9 @@ pub struct DesiredAssignment {
     /// coordinators keep it.
     #[n(6)]
     pub time_limit_ms: Option<u64>,
+    /// By how much the lease of its job is longer than that of the node; none: it is not.
+    #[n(7)]
+    pub lease_extra_ms: Option<u64>,
 }
 
 /// How long an attempt goes on while its node is out of touch. The holder of the node's lease
@@ -213,6 +217,12 @@ impl Desired {
 }
 
 impl DesiredAssignment {
+    /// When its processes must be dead.
+    #[must_use]
+    pub fn deadline_ms(&self, lease: &Lease) -> u64 {
+        lease.deadline_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
+    }
+
     fn check(&self) -> Result<(), DesiredError> {
         let id = self.id;
         let found = self.chain.len();
@@ -248,6 +258,7 @@ mod tests {
             phase: DesiredPhase::Run,
             isolation: Isolation::Fenced,
             time_limit_ms: None,
+            lease_extra_ms: None,
         };
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
         let assignments = (0..count).map(assignment).collect();

@@ -71,6 +71,8 @@ pub struct Lease {
     /// End of the committed maintenance lease, 0 without one. Nothing is killed before it, as
     /// the members have promised not to give the node up.
     pub maintenance_ms: u64,
+    /// How long before a self-kill ranks get their stop signal, at most.
+    pub grace_ms: u64,
 }
 
 impl Lease {
@@ -87,18 +89,32 @@ impl Lease {
             fenced_ms: self_kill(self.fenced_ms, before.fenced_ms),
             tolerant_ms: self_kill(self.tolerant_ms, before.tolerant_ms),
             maintenance_ms: self.maintenance_ms.max(before.maintenance_ms),
+            grace_ms: self.grace_ms,
         }
     }
 
-    /// When processes of this isolation must be dead.
+    /// When processes of this isolation must be dead; `extra_ms`: by so much the lease of their
+    /// job is longer than that of the node.
     #[must_use]
-    pub fn deadline_ms(&self, isolation: Isolation) -> u64 {
+    pub fn deadline_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
         let of_class = match isolation {
             Isolation::Strict => self.strict_ms,
             Isolation::Fenced => self.fenced_ms,
             Isolation::Tolerant => self.tolerant_ms,
         };
-        of_class.max(self.maintenance_ms)
+        of_class.saturating_add(extra_ms).max(self.maintenance_ms)
+    }
+
+    /// When they get their stop signal, if their job has this grace. Never while the lease is held;
+    /// and `strict` ones have no time for it, unless their job has a lease of its own.
+    #[must_use]
+    pub fn signal_ms(&self, isolation: Isolation, extra_ms: u64, grace_ms: u64) -> u64 {
+        let room_ms = match isolation {
+            Isolation::Strict => self.grace_ms.min(extra_ms / 4),
+            Isolation::Fenced | Isolation::Tolerant => self.grace_ms,
+        };
+        let deadline_ms = self.deadline_ms(isolation, extra_ms);
+        deadline_ms.saturating_sub(grace_ms.min(room_ms)).max(self.strict_ms)
     }
 }
 

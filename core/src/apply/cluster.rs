@@ -7,7 +7,7 @@ use crate::command::{
     Cluster, FEATURE_LEVEL_MAX, Grant, Object, PoolChange, QueueChange, Raise, Rejection, Reply,
     Role,
 };
-use crate::lease::{Membership, MembershipId};
+use crate::lease::{Membership, MembershipId, Rolls};
 use crate::state::State;
 use crate::table::Ordered;
 use std::collections::BTreeSet;
@@ -47,7 +47,19 @@ impl State {
             Cluster::AddMember(member) => self.let_vote(context, *member),
             Cluster::RemoveMember(member) => self.remove_member(context, *member),
             Cluster::MemberLeft(member) => self.member_left(context, *member),
+            Cluster::CallRoll { after } => self.call_roll(*after),
         }
+    }
+
+    /// The present roll becomes the one before. Not twice for one proposal: nodes that have not
+    /// heard of the first would count by a roll that nobody knows any more.
+    fn call_roll(&mut self, after: u64) -> Result<Reply, Rejection> {
+        if after != self.rolls.number {
+            return Err(Rejection::Stale(Object::Cluster));
+        }
+        let (present, before) = (self.next_roll().into(), self.rolls.present.clone());
+        self.rolls = Rolls { number: after + 1, present, before };
+        Ok(Reply::Done)
     }
 
     /// Makes what every cluster begins with.
@@ -96,6 +108,7 @@ impl State {
         self.drop_tokens(context, |_| true);
         // Whoever joined is part of the cluster that was, and joins anew; no number is used again.
         self.members = Ordered::default();
+        self.rolls = Rolls::default();
         let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for id in nodes {
             let node = &mut self.nodes[id];

@@ -15,8 +15,8 @@ use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
 use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
 use yard_common::id::{FeatureLevel, MountId, PoolId, QueueId, WorkspaceId};
 use yard_common::limits::{
-    DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, HOLDERS_MAX, PRIORITY_ABS_MAX,
-    REASON_BYTES_MAX,
+    DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
+    HOLDERS_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
 };
 
 impl State {
@@ -207,6 +207,9 @@ impl State {
                 return Err(Rejection::invalid("mounts", problem));
             }
             self.legal_secret(mount.workspace, self.volume_of(mount))?;
+        }
+        if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
+            between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
         if set.lease_ms == 0 {
             return Ok(());
@@ -470,5 +473,7 @@ fn not_default(object: Object, name: &str) -> Result<(), Rejection> {
 fn merged(set: &PoolChange, before: PoolChange) -> PoolChange {
     let needs = set.needs.clone().or(before.needs).filter(|needs| !needs.is_empty());
     let mounts = set.mounts.clone().or(before.mounts).filter(|mounts| !mounts.is_empty());
-    PoolChange { needs, mounts, ..set.clone() }
+    let fence_ms = set.fence_ms.or(before.fence_ms).filter(|ms| *ms > 0);
+    let isolation = set.isolation.or(before.isolation);
+    PoolChange { needs, mounts, fence_ms, isolation, ..set.clone() }
 }

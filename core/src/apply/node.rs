@@ -4,8 +4,8 @@ use super::Context;
 use super::health::check_conditions;
 use super::validation::{legal_name, room};
 use crate::command::{
-    Actor, DrainPlan, Inventory, NodeCommand, Object, Rejection, Reply, Scope, check_capabilities,
-    check_path_results,
+    Actor, DrainPlan, Inventory, NodeCommand, Object, RECOVERY_SINCE, Rejection, Reply, Scope,
+    check_capabilities, check_path_results,
 };
 use crate::event::Event;
 use crate::job::{Floor, IsolationClass, Size};
@@ -229,10 +229,22 @@ impl State {
         self.note_loss(context, id, gone);
         self.give_up_shares(context, id, gone);
         if !self.nodes[id].allocations.is_empty() {
+            if self.feature_level >= RECOVERY_SINCE {
+                self.forget_tolerance(id);
+            }
             let until_ms = context.in_ms(limits::TOLERANCE_MS);
             self.timers.set(until_ms, Timer::Tolerance(id));
         }
         Ok(Reply::Done)
+    }
+
+    /// The time that an earlier loss of the node began would end while its ranks count on a later
+    /// one.
+    fn forget_tolerance(&mut self, id: NodeId) {
+        let earlier = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
+        for (at_ms, timer) in earlier.collect::<Vec<_>>() {
+            self.timers.unset(at_ms, timer);
+        }
     }
 
     /// Promises about the lease did not end in its loss: a new lease makes them void.
@@ -368,6 +380,10 @@ impl State {
         }
         if node.state == NodeState::Suspect {
             self.step_node(context, id, NodeState::Lost)?;
+            if self.feature_level >= RECOVERY_SINCE {
+                // Members may have promised this one away: it could never come back under it.
+                self.nodes[id].lease.0 += 1;
+            }
         }
         self.clear_node(context, id);
         Ok(Reply::Done)

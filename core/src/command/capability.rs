@@ -35,6 +35,10 @@ pub const SAVE: &str = "save";
 /// Agents that report it follow files, take them, and show those on volumes.
 pub const FILES: &str = "files";
 
+/// Agents that report it ask arbiters and are one, stop ranks before their fence kills them, and
+/// keep to leases of jobs.
+pub const FENCING: &str = "fencing";
+
 /// Machines that report it serve directories to the others; `found` is the port at which they do,
 /// unless all others are on the same machine.
 pub const SERVE: &str = "serve";

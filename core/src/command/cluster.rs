@@ -62,6 +62,13 @@ pub enum Cluster {
     /// A member that was to leave is in the membership of the log no more.
     #[n(8)]
     MemberLeft(#[n(0)] MemberId),
+    /// The nodes that there are now become the roll of arbiters.
+    #[n(9)]
+    CallRoll {
+        /// The number of the roll that all nodes have written down; refused if it is another one.
+        #[n(0)]
+        after: u64,
+    },
 }
 
 /// A higher feature level, and what it rests on.

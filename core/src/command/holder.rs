@@ -1,6 +1,7 @@
 //! Commands about what holds jobs and nodes: workspaces, pools, queues, limits, settings, mounts.
 
 use super::Setup;
+use crate::job::IsolationClass;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{MountId, PoolId, PrincipalId, QueueId, WorkspaceId};
@@ -81,6 +82,13 @@ pub struct PoolChange {
     /// above.
     #[n(3)]
     pub mounts: Option<Vec<PoolMount>>,
+    /// How long `fenced` ranks outlive the last renewal of their machine, in milliseconds; none:
+    /// as the cluster has it. In a change, none leaves it as it is, and 0 removes it.
+    #[n(4)]
+    pub fence_ms: Option<u64>,
+    /// The class of jobs that name none; none: `fenced`. In a change, none leaves it as it is.
+    #[n(5)]
+    pub isolation: Option<IsolationClass>,
 }
 
 /// A volume for all jobs of a pool.

@@ -156,6 +156,7 @@ fn of_cluster(command: &Cluster) -> Rule {
         | Cluster::Restored { .. }
         | Cluster::Members { .. }
         | Cluster::MemberLeft(_) => LEADER,
+        Cluster::CallRoll { .. } => LEADER.since(RECOVERY_SINCE),
         Cluster::AddMember(_) | Cluster::RemoveMember(_) => ADMIN,
     }
 }
@@ -219,6 +220,9 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
 }
 
 fn level_of_pool(set: &PoolChange) -> FeatureLevel {
+    if set.fence_ms.is_some() || set.isolation.is_some() {
+        return RECOVERY_SINCE;
+    }
     // To remove them changes nothing where nobody could set any.
     let needs = set.needs.as_ref().is_some_and(|needs| !needs.is_empty());
     let mounts = set.mounts.as_ref().is_some_and(|mounts| !mounts.is_empty());
@@ -284,6 +288,10 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
+    // An earlier leader would not wait it out.
+    if plan.isolation.lease_ms.is_some() {
+        return RECOVERY_SINCE;
+    }
     if plan.locality.is_some() {
         return EIGHTH;
     }

@@ -221,7 +221,8 @@ fn capabilities(spec: &JobSpec, sources: &Sources<'_>) -> Option<Vec<Box<str>>> 
         Some(MpiKind::Openmpi) | None => None,
     };
     let shared = needs_shared(spec).then_some(capability::SHARED);
-    let needs = launcher.iter().copied().chain(preflight).chain(pmi).chain(shared);
+    let lease = spec.isolation.lease.map(|_| capability::FENCING);
+    let needs = launcher.iter().copied().chain(preflight).chain(pmi).chain(shared).chain(lease);
     let data = launch::needs(spec, sources).into_iter().chain(launch::answers(spec, sources));
     let mut needs: Vec<Box<str>> = needs.map(Into::into).chain(data).collect();
     needs.sort_unstable();

@@ -57,6 +57,13 @@ impl EvictionLimitRule {
         }
     }
 
+    /// Whether so many of all nodes are too many to have died together.
+    #[must_use]
+    pub fn is_many(&self, together: u64, nodes: u64) -> bool {
+        together >= self.nodes_min
+            && together.saturating_mul(100) > nodes.saturating_mul(self.share_percent)
+    }
+
     /// Whether some window that contains `since_ms` holds enough silences.
     fn is_mass(&self, since_ms: u64, silences_ms: &[u64], nodes: u64) -> bool {
         let first = silences_ms.partition_point(|ms| ms.saturating_add(self.window_ms) < since_ms);
@@ -65,9 +72,7 @@ impl EvictionLimitRule {
             |(at, &from_ms)| {
                 let to_ms = from_ms.saturating_add(self.window_ms);
                 end += silences_ms[end..].partition_point(|&ms| ms <= to_ms);
-                let together = (end - (first + at)) as u64;
-                together >= self.nodes_min
-                    && together.saturating_mul(100) > nodes.saturating_mul(self.share_percent)
+                self.is_many((end - (first + at)) as u64, nodes)
             },
         )
     }

@@ -2,11 +2,12 @@
 //! them.
 
 use super::loss_vote::SUSPECT_MS;
+use super::outvoting::Outvoting;
 use super::{
-    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, LossVote, Membership, Outcome, is_suspect,
+    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, LossVote, Lost, Membership, NodeLease,
+    Outcome, Receipt, is_suspect,
 };
-use crate::command::NodeCommand;
-use crate::job::IsolationClass;
+use crate::command::{Cluster, NodeCommand};
 use crate::mutant;
 use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,9 @@ pub const HELD_MS: u64 = 5_000;
 /// How long a member may go without an answer before its last word about nodes is no longer
 /// believed, in milliseconds. A leader asks several times within it.
 pub const MUTE_MS: u64 = 3_000;
+
+/// A loss is near from so long before the end of a lease to so long after it, in milliseconds.
+const NEAR_MS: (u64, u64) = (600, 2_000);
 
 /// What a leader knows about silent nodes.
 #[derive(Debug, Default)]
@@ -36,6 +40,10 @@ pub struct FailureDetector {
     on_leave: BTreeMap<NodeId, Option<u64>>,
     /// When the limit let a node go last.
     evicted_ms: Option<u64>,
+    /// Since when a majority is known to have promised a lease away, by the leader's boot clock.
+    over_ms: BTreeMap<NodeLease, u64>,
+    /// What arbiters have written down.
+    outvoting: Outvoting,
 }
 
 /// What a leader does about silence now.
@@ -46,6 +54,14 @@ pub struct Verdict {
     pub commands: Vec<NodeCommand>,
     /// Nodes that a majority would give up, and the limit holds back.
     pub held_back: Vec<NodeId>,
+    /// Those that may run on beyond a cut, as too few of their arbiters are heard.
+    pub undecided: Vec<NodeId>,
+    /// For each arbiter the leases that it is to promise away, in place of those told before.
+    pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
+    /// To be proposed as well: the next roll.
+    pub roll: Option<Cluster>,
+    /// Whether a node is about to be lost. Its work waits for the next look, so that comes soon.
+    pub is_near: bool,
 }
 
 impl FailureDetector {
@@ -55,6 +71,9 @@ impl FailureDetector {
         self.silent_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.since_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.on_leave.retain(|id, _| state.nodes.get(*id).is_some());
+        self.over_ms
+            .retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|n| n.lease == *lease));
+        self.outvoting.prepare(state);
         self.votes.retain(|id, (lease, under, _)| {
             let node = state.nodes.get(*id);
             node.is_some_and(|node| node.state != NodeState::Lost && node.lease == *lease)
@@ -116,6 +135,11 @@ impl FailureDetector {
         }
     }
 
+    /// An arbiter has written terms down.
+    pub fn on_receipt(&mut self, by: NodeId, receipt: Receipt) {
+        self.outvoting.on_receipt(by, receipt);
+    }
+
     /// What follows from what was said. `held`: the lease that a node's agent held when it said so
     /// last, and when that was, by the leader's boot clock as `now_ms` is.
     pub fn judge(
@@ -124,7 +148,8 @@ impl FailureDetector {
         held: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> Verdict {
-        let Verdict { mut commands, mut held_back } = Verdict::default();
+        let roll = self.outvoting.next_roll(state, now_ms);
+        let mut verdict = Verdict { roll, ..Verdict::default() };
         let mute = self.mute(&state.membership, now_ms);
         for (id, node) in state.nodes.iter() {
             let lease = node.lease;
@@ -137,14 +162,19 @@ impl FailureDetector {
                 is_silent || !holds && mute.contains(&member)
             });
             if silent {
-                let quiet_ms = silent_ms.values().copied().min().unwrap_or(0);
+                let quiet_ms = state.membership.majority_ms(|by| silent_ms.get(&by).copied());
+                let quiet_ms = quiet_ms.unwrap_or(0);
                 self.since_ms.entry(id).or_insert(now_ms.saturating_sub(quiet_ms));
+                let lease_ms = state.lease_ms(node.pool);
+                let near_ms = lease_ms.saturating_sub(NEAR_MS.0)..lease_ms + NEAR_MS.1;
+                verdict.is_near |= near_ms.contains(&quiet_ms) && !node.allocations.is_empty();
             } else {
                 self.since_ms.remove(&id);
             }
             let away = node.is_away(state.now_ms());
             let counted_ms = self.counted_ms(id, away, now_ms);
             let suspect = silent && counted_ms > SUSPECT_MS;
+            let commands = &mut verdict.commands;
             match node.state {
                 NodeState::Up if suspect && !away => {
                     commands.push(NodeCommand::Suspect { node: id, lease });
@@ -172,13 +202,30 @@ impl FailureDetector {
                 Outcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
                         || counted_ms <= state.lease_ms(node.pool) => {}
-                Outcome::Lost(lost) if self.may_give_up(state, id, node, now_ms) => {
-                    commands.push(NodeCommand::Lost(lost));
-                }
-                Outcome::Lost(_) => held_back.push(id),
+                Outcome::Lost(lost) => self.give_up(state, node, lost, now_ms, &mut verdict),
             }
         }
-        Verdict { commands, held_back }
+        verdict
+    }
+
+    /// Gives a node up whose lease is over, unless what runs there has more time than the lease.
+    fn give_up(&mut self, state: &State, node: &Node, lost: Lost, now_ms: u64, to: &mut Verdict) {
+        let (id, lease) = (lost.node, lost.lease);
+        let over_ms = *self.over_ms.entry((id, lease)).or_insert(now_ms);
+        if now_ms.saturating_sub(over_ms) < state.patience_ms(node) && !mutant!("job_lease_ignored")
+        {
+            return;
+        }
+        if state.outlives_lease(node) && !mutant!("arbiters_not_asked") {
+            Outvoting::ask(state, (id, lease), &mut to.given_up);
+            if !self.outvoting.is_outvoted(state, (id, lease)) {
+                return to.undecided.push(id);
+            }
+        }
+        match self.may_evict(state, id, node, now_ms) {
+            true => to.commands.push(NodeCommand::Lost(lost)),
+            false => to.held_back.push(id),
+        }
     }
 
     /// Voters that do not answer. What a dead one heard last is no sign of life of a node that may
@@ -209,18 +256,16 @@ impl FailureDetector {
         since_ms.map_or(u64::MAX, |since_ms| now_ms.saturating_sub(since_ms))
     }
 
-    /// Whether the limit lets a silent node go. Nodes with strict jobs follow their lease.
-    fn may_give_up(&mut self, state: &State, id: NodeId, node: &Node, now_ms: u64) -> bool {
-        let strict = node.allocations.iter().any(|(allocation, ())| {
-            let job = state.allocations[*allocation].job;
-            state.jobs[job].plan.isolation.class == IsolationClass::Strict
-        });
-        if strict {
+    /// Whether the limit lets a silent node go.
+    fn may_evict(&mut self, state: &State, id: NodeId, node: &Node, now_ms: u64) -> bool {
+        let since_ms = self.since_ms.get(&id).copied().unwrap_or(now_ms);
+        // After the fence a network that heals finds nothing running there.
+        let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
+        if !state.is_evicted_slowly(node) || now_ms.saturating_sub(since_ms) > fence_ms {
             return true;
         }
         let mut silences: Vec<u64> = self.since_ms.values().copied().collect();
         silences.sort_unstable();
-        let since_ms = self.since_ms.get(&id).copied().unwrap_or(now_ms);
         let nodes = state.nodes.len() as u64;
         match EvictionLimitRule::default().judge(since_ms, &silences, nodes, self.evicted_ms) {
             EvictionLimit::Off => true,

@@ -1,8 +1,10 @@
 //! The lease holder of a node: until when it may count on its lease.
 
+use super::arbiter::{Poll, Terms};
 use super::membership::Membership;
 use super::message::{Ack, Renewal};
 use super::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
+use crate::agent::Lease;
 use crate::mutant;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{LeaseId, MemberId, NodeId};
@@ -41,6 +43,10 @@ pub struct LeaseHolder {
     counts: Vec<Count>,
     /// The deadlines that former leases of this node reached, by [`Deadline`].
     inherited_ms: [Option<u64>; 3],
+    /// When the last poll of its arbiters was sent that it has won.
+    vouched_ms: Option<u64>,
+    /// The fence that the leader has told, and that under a single coordinator.
+    fence_ms: Option<(u64, u64)>,
 }
 
 /// The latest answered sending time of each member, under one membership.
@@ -74,6 +80,8 @@ impl LeaseHolder {
             sends: VecDeque::new(),
             counts: Vec::new(),
             inherited_ms: [None; 3],
+            vouched_ms: None,
+            fence_ms: None,
         }
     }
 
@@ -123,16 +131,51 @@ impl LeaseHolder {
     #[must_use]
     pub fn deadline_ms(&self, deadline: Deadline) -> Option<u64> {
         let inherited_ms = self.inherited_ms[deadline as usize];
+        let times = self.times();
         let mut counted_ms = self.counts.iter().filter_map(|count| {
-            let after_ms = self.times.after_ms(deadline, &count.membership);
+            let after_ms = times.after_ms(deadline, &count.membership);
             Some(count.majority_ms?.saturating_add(after_ms))
         });
         match deadline {
             Deadline::Strict => counted_ms.max().max(inherited_ms),
             Deadline::Fenced | Deadline::Tolerant => {
                 let latest_ms = counted_ms.next_back().or(inherited_ms);
-                latest_ms.max(self.deadline_ms(Deadline::Strict))
+                let vouched_ms = self.vouched_ms.zip(times.after_poll_ms(deadline));
+                let vouched_ms = vouched_ms.map(|(at_ms, for_ms)| at_ms.saturating_add(for_ms));
+                latest_ms.max(vouched_ms).max(self.deadline_ms(Deadline::Strict))
             }
+        }
+    }
+
+    /// All deadlines, for the agent and its shims; 0: there is none yet.
+    #[must_use]
+    pub fn deadlines(&self) -> Lease {
+        let deadline_ms = |deadline| self.deadline_ms(deadline).unwrap_or(0);
+        Lease {
+            id: self.lease,
+            strict_ms: deadline_ms(Deadline::Strict),
+            fenced_ms: deadline_ms(Deadline::Fenced),
+            tolerant_ms: deadline_ms(Deadline::Tolerant),
+            maintenance_ms: 0,
+            grace_ms: self.times().grace_ms(),
+        }
+    }
+
+    /// The times of its lease, with the fence of its pool.
+    #[must_use]
+    pub fn times(&self) -> LeaseTimes {
+        self.fence_ms.map_or(self.times, |(ms, alone_ms)| self.times.with_fence(ms, alone_ms))
+    }
+
+    /// The leader has told the fence of the node's pool.
+    pub fn on_terms(&mut self, terms: &Terms) {
+        self.fence_ms = Some((terms.fence_ms, terms.fence_alone_ms));
+    }
+
+    /// A poll of its arbiters is won: nobody leads, and what outlives a lease goes on.
+    pub fn on_poll_won(&mut self, poll: &Poll) {
+        if !mutant!("outage_ends_jobs") {
+            self.vouched_ms = self.vouched_ms.max(Some(poll.sent_ms));
         }
     }
 

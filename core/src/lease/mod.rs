@@ -67,7 +67,10 @@
 //! answered under them was sent before, its deadline is s + F, and no answer under an older
 //! membership raises that again. A node that was cut off before it could renew under them was told
 //! an hour, and nobody can tell it otherwise. What counts is thus the cluster of its last renewal,
-//! on both sides.
+//! on both sides. A pool may set its own F, the *fence*.
+//!
+//! An outage of the coordinators would end every rank after F. So a node without a lease asks other
+//! nodes, and F counts anew from each poll that it wins: [`arbiter`].
 //!
 //! # What callers must do
 //!
@@ -85,15 +88,21 @@
 //! `tests/lease_model` checks the rules in every state of small clusters,
 //! `tests/lease_random` under random schedules, and both that each weaker rule fails.
 
+pub mod arbiter;
 pub mod eviction_limit;
 pub mod failure_detector;
 pub mod grantor;
 pub mod holder;
+mod isolation;
 pub mod loss_vote;
 pub mod membership;
 pub mod message;
+mod outvoting;
+pub mod roll;
 pub mod times;
+mod unheard;
 
+pub use arbiter::{Contact, NodeLease, Poll, Question, Receipt, Terms};
 pub use eviction_limit::{EvictionLimit, EvictionLimitRule};
 pub use failure_detector::{FailureDetector, HELD_MS, Verdict};
 pub use grantor::{Intent, Judgement, LeaseGrantor};
@@ -101,7 +110,9 @@ pub use holder::{LeaseHolder, LeaseState};
 pub use loss_vote::{LossVote, Outcome, is_suspect};
 pub use membership::{Membership, MembershipId};
 pub use message::{Ack, LeaseVote, Lift, Lost, Promise, PromiseRecord, Refusal, Renewal};
+pub use roll::{RollId, Rolls};
 pub use times::{Deadline, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, TimesError};
+pub use unheard::LossWait;
 
 #[cfg(test)]
 mod tests;

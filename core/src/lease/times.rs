@@ -6,7 +6,9 @@
 
 use super::membership::Membership;
 use thiserror::Error;
-use yard_common::limits::DURATION_MS_MAX;
+use yard_common::limits::{
+    DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS,
+};
 
 /// By how much the rate of a machine's boot clock may be off, in parts per million: 0.1 %.
 /// Crystal clocks are off by less than 100; a larger error is a broken machine.
@@ -124,9 +126,9 @@ impl LeaseTimes {
             lease_ms,
             renew_ms,
             kill_ms,
-            fenced_ms: 60_000,
-            fenced_alone_ms: 3_600_000,
-            tolerant_ms: 6 * 3_600_000,
+            fenced_ms: FENCE_MS,
+            fenced_alone_ms: FENCE_ALONE_MS,
+            tolerant_ms: TOLERANCE_MS,
         })
     }
 
@@ -158,6 +160,35 @@ impl LeaseTimes {
             at += 1;
         }
         Ok(LeaseTimes { fenced_ms, fenced_alone_ms, tolerant_ms, ..self })
+    }
+
+    /// The same lease with the fence that the leader has told, as far as it is legal under it.
+    #[must_use]
+    pub fn with_fence(self, fence_ms: u64, fence_alone_ms: u64) -> Self {
+        self.with_self_kill(fence_ms, fence_alone_ms, self.tolerant_ms).unwrap_or(self)
+    }
+
+    /// How long before a self-kill ranks get their stop signal at most.
+    #[must_use]
+    pub fn grace_ms(&self) -> u64 {
+        (self.fenced_ms / 4).min(FENCE_GRACE_MS_MAX)
+    }
+
+    /// The period in which a node without a lease polls its arbiters: several polls may be lost
+    /// before its ranks get their stop signal.
+    #[must_use]
+    pub fn poll_ms(&self) -> u64 {
+        self.fenced_ms.min(FENCE_MS) / 12
+    }
+
+    /// How long after a poll that was won this deadline is; none: arbiters do not move it.
+    #[must_use]
+    pub fn after_poll_ms(&self, deadline: Deadline) -> Option<u64> {
+        match deadline {
+            Deadline::Strict => None,
+            Deadline::Fenced => Some(self.fenced_ms),
+            Deadline::Tolerant => Some(self.tolerant_ms),
+        }
     }
 
     /// How long one renewal lasts, counted from its sending.

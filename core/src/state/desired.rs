@@ -52,6 +52,7 @@ impl State {
             | AssignmentState::Gone => (),
         }
         let plan = &self.jobs[allocation.job].plan;
+        let lease_ms = self.lease_ms(self.nodes[share.node].pool);
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
             AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
@@ -72,6 +73,7 @@ impl State {
             time_limit_ms: plan
                 .time_limit_ms
                 .filter(|_| self.feature_level > FeatureLevel(0) && !mutant!("limit_not_told")),
+            lease_extra_ms: Some(plan.isolation.extra_ms(lease_ms)).filter(|ms| *ms > 0),
         })
     }
 
@@ -86,6 +88,7 @@ impl State {
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
             isolation: class.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,
+            lease_extra_ms: None,
         }
     }
 }

@@ -50,7 +50,7 @@ pub use usage::{Held, Integral, Usage, UsageKey, UsageTable};
 
 use crate::command::{Promise, Stamp};
 use crate::encoding::bytes_of;
-use crate::lease::{Membership, MembershipId};
+use crate::lease::{Membership, MembershipId, Rolls};
 use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
@@ -186,6 +186,10 @@ pub struct State {
     #[n(38)]
     #[cbor(default)]
     pub past: ByOwner<PrincipalId, JobId>,
+    /// The nodes that are arbiters of each other.
+    #[n(39)]
+    #[cbor(default)]
+    pub rolls: Rolls,
 }
 
 impl Default for State {
@@ -230,6 +234,7 @@ impl Default for State {
             level_version: "".into(),
             missing: Vec::new(),
             past: ByOwner::default(),
+            rolls: Rolls::default(),
         }
     }
 }

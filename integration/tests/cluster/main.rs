@@ -25,6 +25,7 @@ mod exec;
 mod faults;
 mod gpus;
 mod inputs;
+mod isolation;
 mod manual_setup;
 mod members;
 mod missing_paths;

@@ -198,6 +198,7 @@ impl Agent {
                         What::Goodbye(told) => return told.leader.map(|leader| leader.address),
                         What::DataCall(_)
                         | What::FileServer(_)
+                        | What::Terms(_)
                         | What::Members(_)
                         | What::Pong(_)
                         | What::Setup(_) => (),

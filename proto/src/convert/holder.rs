@@ -133,6 +133,8 @@ impl From<&PoolChange> for v1::PoolSettings {
             needs: set.needs.clone().map(|paths| v1::PoolNeeds { paths }),
             // Names of workspaces are known to the state alone.
             mounts: None,
+            fence_ms: set.fence_ms,
+            isolation: set.isolation.map_or(0, |class| v1::IsolationClass::from(class).into()),
         }
     }
 }
@@ -146,7 +148,8 @@ impl From<&v1::PoolSettings> for PoolChange {
             paths
         });
         let (description, lease_ms) = (settings.description.clone(), settings.lease_ms);
-        PoolChange { description, lease_ms, needs, mounts: None }
+        let (fence_ms, isolation) = (settings.fence_ms, settings.isolation().try_into().ok());
+        PoolChange { description, lease_ms, needs, mounts: None, fence_ms, isolation }
     }
 }
 

@@ -258,7 +258,14 @@ fn a_next_lease_that_nobody_answered_yet_ends_nothing() {
     world.deliver_set(usize::MAX);
     let (strict_ms, fenced_ms, tolerant_ms, maintenance_ms) = (0, 0, 0, 0);
     let id = LeaseId(2);
-    world.step(Input::Lease(Lease { id, strict_ms, fenced_ms, tolerant_ms, maintenance_ms }));
+    world.step(Input::Lease(Lease {
+        id,
+        strict_ms,
+        fenced_ms,
+        tolerant_ms,
+        maintenance_ms,
+        grace_ms: 0,
+    }));
     world.tick();
     assert!(!world.machine.shims[&FIRST].kill_given);
     assert_eq!(said(&mut world), [""; 0]);

@@ -107,9 +107,17 @@ impl World {
         }
         let keep = chain.len();
         let job = JobId(1);
-        let time_limit_ms = None;
-        let assignment =
-            DesiredAssignment { id, job, chain, keep, phase, isolation, time_limit_ms };
+        let (time_limit_ms, lease_extra_ms) = (None, None);
+        let assignment = DesiredAssignment {
+            id,
+            job,
+            chain,
+            keep,
+            phase,
+            isolation,
+            time_limit_ms,
+            lease_extra_ms,
+        };
         self.made.insert(id, assignment.clone());
         self.wanted.insert(id, assignment);
         self.mint();
@@ -252,6 +260,7 @@ impl World {
             fenced_ms: self.now_ms + FENCED_MS,
             tolerant_ms: self.now_ms + TOLERANT_MS,
             maintenance_ms: 0,
+            grace_ms: 0,
         };
         // An agent that is dead renews nothing.
         if self.agent.is_some() {
@@ -439,7 +448,7 @@ impl World {
                 continue;
             }
             let Some(lease) = self.lease else { continue };
-            let deadline_ms = lease.deadline_ms(record.assignment.isolation);
+            let deadline_ms = record.assignment.deadline_ms(&lease);
             let late = self.now_ms >= deadline_ms && self.timer_ms.is_none_or(|t| t > self.now_ms);
             assert!(!late || record.killed, "{id} outlives its deadline of {deadline_ms} unseen");
         }

@@ -1,0 +1,59 @@
+//! Nodes of an attempt that are not heard, and what its task waits for until it goes elsewhere.
+
+use std::collections::BTreeSet;
+use yard_common::id::NodeId;
+use yard_common::limits::{STUCK_TOLD_MAX, TOLERANCE_MS};
+use yard_common::spec::time::DurationMs;
+use yard_core::lease::LossWait;
+use yard_core::state::{State, TaskStatus};
+use yard_proto::v1;
+
+/// Those of the present attempt of a task; none: all are heard.
+pub(super) fn unheard(state: &State, status: &TaskStatus, now_ms: u64) -> Option<v1::UnheardNodes> {
+    let allocation = state.allocations.get(status.phase.allocation()?)?;
+    let awaited = allocation.shares.iter().filter(|share| !share.is_over());
+    let nodes: BTreeSet<NodeId> = awaited.map(|share| share.node).collect();
+    let waits: Vec<(NodeId, LossWait)> =
+        nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
+    let all_of = |wait: &LossWait| *wait == LossWait::Confirmation;
+    // What no time ends comes first: somebody has to act.
+    let (_, wait) = waits.iter().find(|(_, wait)| all_of(wait)).or(waits.first())?;
+    let names = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
+    let names: Vec<String> = names.take(STUCK_TOLD_MAX).map(|node| node.name.to_string()).collect();
+    let (waits_for, text) = told(state, wait, now_ms);
+    let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
+    Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
+}
+
+/// What is waited for, and why, for people.
+fn told(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
+    let span = |ms: u64| {
+        let whole = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
+        whole.map_or(String::new(), |span| span.to_string())
+    };
+    let mass = || format!("{} of {} nodes are silent", state.unheard().count(), state.nodes.len());
+    match *wait {
+        LossWait::Lease { lease_ms } => {
+            let text = format!("it goes elsewhere once a lease of {} is over", span(lease_ms));
+            (v1::LossWait::Lease, text)
+        }
+        LossWait::Maintenance { until_ms } => {
+            let left = span(until_ms.saturating_sub(now_ms));
+            let text = format!("an agent was restarted there, and has {left} left to be heard");
+            (v1::LossWait::Maintenance, text)
+        }
+        LossWait::Confirmation => {
+            let why = "if they are only cut off, their ranks run on, so it goes nowhere else \
+                       until they are back or known to be off";
+            (v1::LossWait::Confirmation, format!("{}: {why}", mass()))
+        }
+        LossWait::EvictionLimit { every_ms } => {
+            let why = "the network is the likelier cause, so one is given up every";
+            (v1::LossWait::EvictionLimit, format!("{}: {why} {}", mass(), span(every_ms)))
+        }
+        LossWait::Tolerance => {
+            let text = format!("it is tolerant, and waits for {} at most", span(TOLERANCE_MS));
+            (v1::LossWait::Tolerance, text)
+        }
+    }
+}

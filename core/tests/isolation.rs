@@ -1,0 +1,232 @@
+//! What the leader makes of silent nodes by the isolation of their work and by their arbiters, and
+//! what people are told meanwhile.
+
+// A test that cannot go on says so by failing.
+#![allow(clippy::unwrap_used)]
+
+mod support;
+
+use std::collections::BTreeSet;
+use support::*;
+use yard_common::id::*;
+use yard_common::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
+use yard_common::state::NodeState;
+use yard_core::command::*;
+use yard_core::job::{Isolation, IsolationClass, JobPlan};
+use yard_core::lease::{FailureDetector, LeaseVote, LossWait, Promise, Verdict};
+
+const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
+const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
+
+/// Three members, nodes that are arbiters of each other, and a leader that looks twice a second.
+struct Fleet {
+    lab: Lab,
+    detector: FailureDetector,
+    /// Nodes that nobody hears; members have promised their leases away.
+    silent: BTreeSet<NodeId>,
+}
+
+impl Fleet {
+    fn of(nodes: u32) -> Fleet {
+        let mut lab = Lab::new();
+        let voters = [1, 2, 3].map(MemberId).into();
+        lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
+        let mut fleet = Fleet { lab, detector: FailureDetector::default(), silent: [].into() };
+        fleet.grow(nodes);
+        fleet.runs_for(2_000);
+        fleet
+    }
+
+    fn grow(&mut self, nodes: u32) {
+        for _ in 0..nodes {
+            let node = self.lab.join(&format!("n{}", self.lab.state.nodes.len()), 4, &[]);
+            let can = [(capability::FENCING, ""), (capability::GANG, "7101")];
+            let one = |(name, found): (&str, &str)| Capability {
+                name: name.into(),
+                found: found.into(),
+                lacks: None,
+            };
+            let facts = (*self.lab.state.nodes[node].facts).clone();
+            let inventory = Inventory { capabilities: Some(can.map(one).into()), ..facts };
+            self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        }
+    }
+
+    /// Nodes get a job each, and fall silent.
+    fn cut(&mut self, nodes: &[u32], isolation: Isolation) {
+        for node in nodes.iter().copied().map(NodeId) {
+            let job = self.lab.submit(JobPlan { isolation, ..single() });
+            let allocation = self.lab.place(job, TaskRange::one(0), &[node]);
+            self.lab.start(node, allocation, 1);
+            self.silent.insert(node);
+        }
+    }
+
+    fn runs_for(&mut self, ms: u64) {
+        for _ in 0..ms / 500 {
+            self.lab.wait(500);
+            let Verdict { commands, given_up, roll, .. } = self.sweep();
+            let commands = commands.into_iter().map(Command::Node);
+            for command in commands.chain(roll.map(Command::Cluster)) {
+                self.lab.ok(Actor::Leader, command);
+            }
+            let state = &self.lab.state;
+            for (id, _) in state.nodes.iter().filter(|(id, _)| !self.silent.contains(id)) {
+                let told = state.terms(id, given_up.get(&id).cloned().unwrap_or_default()).unwrap();
+                self.detector.on_receipt(id, told.receipt(&told));
+            }
+        }
+    }
+
+    fn sweep(&mut self) -> Verdict {
+        let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
+        self.detector.prepare(state);
+        let quiet_ms = |id| (id, if self.silent.contains(&id) { 3_300 } else { 0 });
+        let silent_ms: Vec<_> = state.nodes.iter().map(|(id, _)| quiet_ms(id)).collect();
+        for member in [1, 2, 3].map(MemberId) {
+            let promise = |&node: &NodeId| {
+                let (lease, membership) = (state.nodes[node].lease, state.membership.id);
+                LeaseVote::Promised(Promise { member, node, lease, membership })
+            };
+            let said: Vec<LeaseVote> = self.silent.iter().map(promise).collect();
+            self.detector.count(member, &silent_ms, &said, now_ms);
+        }
+        self.detector.judge(state, |_| None, now_ms)
+    }
+
+    fn lost(&self) -> Vec<u32> {
+        let nodes = self.lab.state.nodes.iter();
+        nodes.filter(|(_, node)| node.state == NodeState::Lost).map(|(id, _)| id.0).collect()
+    }
+
+    fn waits(&self, node: u32) -> Option<LossWait> {
+        self.lab.state.loss_wait(NodeId(node))
+    }
+
+    fn set_pool(&mut self, set: PoolChange) {
+        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetPool(self.lab.pool, set)));
+    }
+}
+
+#[test]
+fn half_of_a_fleet_is_given_up_once_the_other_half_has_promised() {
+    let mut fleet = Fleet::of(4);
+    fleet.cut(&[0, 1], FENCED);
+    fleet.runs_for(500);
+    assert_eq!((fleet.lost(), fleet.waits(0)), (vec![], Some(LossWait::Lease { lease_ms: 3_000 })));
+    fleet.runs_for(500);
+    assert_eq!(fleet.lost(), [0, 1]);
+    // The two that are left are the fleet now: one of them is half of it.
+    fleet.runs_for(2_000);
+    fleet.cut(&[2], FENCED);
+    fleet.runs_for(1_000);
+    assert_eq!(fleet.lost(), [0, 1, 2]);
+}
+
+#[test]
+fn most_of_a_fleet_waits_for_somebodys_word_however_many_machines_join() {
+    let mut fleet = Fleet::of(5);
+    fleet.cut(&[0, 1, 2], FENCED);
+    fleet.grow(20);
+    fleet.runs_for(120_000);
+    assert_eq!((fleet.lost(), fleet.waits(2)), (vec![], Some(LossWait::Confirmation)));
+    let before = fleet.lab.state.nodes[NodeId(2)].lease;
+    fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
+    assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
+    assert!(fleet.lab.state.nodes[NodeId(2)].lease > before, "members answer that one no more");
+}
+
+#[test]
+fn strict_work_and_idle_nodes_need_no_arbiters_and_no_turn() {
+    let mut fleet = Fleet::of(5);
+    fleet.cut(&[0, 1, 2], STRICT);
+    fleet.silent.insert(NodeId(3));
+    fleet.runs_for(500);
+    assert_eq!(fleet.lost(), [0, 1, 2, 3]);
+}
+
+#[test]
+fn the_only_node_of_a_fleet_is_given_up() {
+    let mut fleet = Fleet::of(1);
+    fleet.cut(&[0], FENCED);
+    fleet.runs_for(500);
+    assert_eq!(fleet.lost(), [0]);
+}
+
+#[test]
+fn many_go_one_by_one_until_their_ranks_have_ended_anyway() {
+    let mut fleet = Fleet::of(12);
+    fleet.set_pool(PoolChange { fence_ms: Some(20_000), ..PoolChange::default() });
+    fleet.cut(&[0, 1, 2, 3, 4], FENCED);
+    fleet.runs_for(15_000);
+    let turn = LossWait::EvictionLimit { every_ms: 10_000 };
+    assert_eq!((fleet.lost(), fleet.waits(4)), (vec![0, 1], Some(turn)));
+    fleet.runs_for(3_000);
+    assert_eq!(fleet.lost(), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn the_lease_of_a_job_is_told_to_its_node_and_waited_out() {
+    let mut fleet = Fleet::of(3);
+    fleet.cut(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
+    let desired = fleet.lab.state.desired(NodeId(0)).unwrap();
+    assert_eq!(desired.assignments[0].lease_extra_ms, Some(27_000));
+    fleet.runs_for(29_000);
+    assert_eq!(
+        (fleet.lost(), fleet.waits(0)),
+        (vec![], Some(LossWait::Lease { lease_ms: 30_000 }))
+    );
+    fleet.runs_for(1_500);
+    assert_eq!(fleet.lost(), [0]);
+}
+
+#[test]
+fn a_tolerant_job_has_all_of_its_time_at_each_loss() {
+    let mut fleet = Fleet::of(3);
+    fleet.cut(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
+    let (lab, node) = (&mut fleet.lab, NodeId(0));
+    lab.lose(node);
+    assert_eq!(lab.state.loss_wait(node), Some(LossWait::Tolerance));
+    lab.bring_back(node);
+    lab.wait(TOLERANCE_MS - 1_000);
+    lab.lose(node);
+    lab.wait(TOLERANCE_MS - 1);
+    assert_eq!(lab.states(JobId(0)), "0:Running");
+    lab.wait(1);
+    assert_eq!(lab.states(JobId(0)), "0:Queued");
+}
+
+#[test]
+fn a_pool_says_how_long_ranks_outlive_a_cut_and_what_jobs_get_that_name_nothing() {
+    let mut fleet = Fleet::of(1);
+    let bound = |fleet: &Fleet, isolation| {
+        fleet.lab.state.cut_off_ms(&JobPlan { isolation, ..single() }, fleet.lab.queue)
+    };
+    assert_eq!([FENCED, STRICT].map(|one| bound(&fleet, one)), [60_000, 3_000]);
+    let strict = Some(IsolationClass::Strict);
+    fleet.set_pool(PoolChange { fence_ms: Some(10_000), isolation: strict, ..Default::default() });
+    // An earlier client knows of neither.
+    fleet.set_pool(PoolChange::default());
+    assert_eq!(bound(&fleet, FENCED), 10_000);
+    let (state, queue) = (&fleet.lab.state, fleet.lab.queue);
+    assert_eq!(state.default_isolation(None, queue), IsolationClass::Strict);
+    fleet.set_pool(PoolChange { lease_ms: 30_000, fence_ms: Some(0), ..PoolChange::default() });
+    assert_eq!(bound(&fleet, FENCED), 90_000, "arbiters need time after the lease");
+
+    let (mut lab, own) = (fleet.lab, Some(PoolId(0)));
+    lab.ok(lab.user(), Command::Holder(Holder::AddPool("other".into(), PoolChange::default())));
+    let classes = [None, own].map(|pool| lab.state.default_isolation(pool, queue));
+    assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
+    for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
+        let set = Holder::SetPool(lab.pool, PoolChange { fence_ms, ..PoolChange::default() });
+        assert!(lab.refused(lab.user(), Command::Holder(set)).to_string().contains("fence_ms"));
+    }
+}
+
+#[test]
+fn one_proposal_calls_one_roll() {
+    let mut lab = Fleet::of(2).lab;
+    let call = Command::Cluster(Cluster::CallRoll { after: lab.state.rolls.number });
+    lab.ok(Actor::Leader, call.clone());
+    assert_eq!(lab.refused(Actor::Leader, call), Rejection::Stale(Object::Cluster));
+}
