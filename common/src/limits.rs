@@ -4,11 +4,13 @@
 //! The text of a limit says what happens at it.
 
 mod cache;
+mod checkpoints;
 mod code;
 mod fencing;
 mod volumes;
 
 pub use cache::*;
+pub use checkpoints::*;
 pub use code::*;
 pub use fencing::*;
 pub use volumes::*;

@@ -147,6 +147,7 @@ pub fn features() -> Features {
         Feature::Outputs,
         Feature::StrictIsolation,
         Feature::TolerantIsolation,
+        Feature::Checkpoints,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -676,6 +677,7 @@ mod tests {
             Feature::Roles => Some("roles: [{name: a, command: a}]".into()),
             Feature::Secrets => Some("command: a\nsecrets: {A: b}".into()),
             Feature::Code => Some("command: a\ncode: .".into()),
+            Feature::Checkpoints => Some("command: a\ncheckpoint: {dir: /a, every: 1h}".into()),
             Feature::Outputs => Some("command: a\noutputs: [a]".into()),
             Feature::Inputs => Some("command: a\ninputs: {a: /a}".into()),
             Feature::Packages => Some("command: a\ncode: .\npython: uv.lock".into()),

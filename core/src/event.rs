@@ -131,6 +131,22 @@ pub enum Event {
         #[n(1)]
         node: NodeId,
     },
+    /// A task has a new last checkpoint.
+    #[n(11)]
+    Checkpoint {
+        /// Its job.
+        #[n(0)]
+        job: JobId,
+        /// The task.
+        #[n(1)]
+        task: TaskIndex,
+        /// The attempt that reported it.
+        #[n(2)]
+        attempt: AttemptNumber,
+        /// How far the job had come.
+        #[n(3)]
+        step: u64,
+    },
 }
 
 /// Who asked what and how it ended; written for every command that is not refused as stale.

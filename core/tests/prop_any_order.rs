@@ -53,7 +53,10 @@ impl World {
     fn new(level: FeatureLevel) -> World {
         let mut lab = Lab::at_level(level);
         for (nth, gpus) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
-            lab.join(&format!("n{nth}"), 4, gpus);
+            let node = lab.join(&format!("n{nth}"), 4, gpus);
+            if level >= RECOVERY_SINCE {
+                lab.enable(node, capability::CHECKPOINT);
+            }
         }
         World { lab, boots: 9 }
     }
@@ -216,6 +219,8 @@ impl World {
             11 => ReportKind::Recalled(it.chain.slice(from, it.len)),
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Silent { for_ms: wild(f) },
+            _ if f % 3 == 1 => checkpoint(wild(d), c.is_multiple_of(2)),
+            _ if f % 3 == 2 => ReportKind::CheckpointProgress,
             _ => ReportKind::Active,
         };
         let sequence = self.lab.state.nodes[node].reported.0 + 1;
@@ -355,6 +360,8 @@ fn plan_of(a: u8, b: u8) -> JobPlan {
     plan.retry.infra = 3;
     plan.time_limit_ms = b.is_multiple_of(4).then_some(wild(a).max(1));
     plan.stall_kill_ms = (b % 4 == 1).then_some(20_000);
+    let policy = yard_core::job::CheckpointPolicy { notice_ms: wild(a), max_grace_ms: wild(b) };
+    plan.checkpoint = (b % 5 == 2).then_some(policy);
     plan.isolation.class = match b % 7 {
         0 => IsolationClass::Tolerant,
         1 | 2 => IsolationClass::Strict,

@@ -65,6 +65,8 @@ fn plan_of(kind: u8) -> JobPlan {
     plan.priority = i32::from(kind % 5) - 2;
     plan.time_limit_ms = kind.is_multiple_of(4).then_some(600_000);
     plan.stall_kill_ms = kind.is_multiple_of(3).then_some(20_000);
+    let policy = yard_core::job::CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 600_000 };
+    plan.checkpoint = (kind % 5 < 2).then_some(policy);
     plan.needs = kind.is_multiple_of(2).then(|| RequiredPaths {
         workdir: Some(format!("/share/{}", kind % 3).into()),
         program: None,
@@ -88,7 +90,9 @@ struct World {
 impl World {
     fn new() -> World {
         let mut lab = Lab::new();
-        let nodes = (0..4).map(|i| lab.join(&format!("n{i}"), 4, &["h100", "h100"])).collect();
+        let nodes: Vec<_> =
+            (0..4).map(|i| lab.join(&format!("n{i}"), 4, &["h100", "h100"])).collect();
+        nodes.iter().for_each(|node| lab.enable(*node, capability::CHECKPOINT));
         World { lab, nodes, jobs: Vec::new(), boots: 10 }
     }
 
@@ -190,6 +194,8 @@ impl World {
                 let for_ms = u64::from(how) * 100;
                 self.lab.report(node, id, ReportKind::Silent { for_ms });
             }
+            7 if how % 3 == 1 => drop(self.lab.report(node, id, checkpoint(how.into(), how > 170))),
+            7 if how % 3 == 2 => drop(self.lab.report(node, id, ReportKind::CheckpointProgress)),
             7 => drop(self.lab.report(node, id, ReportKind::Active)),
             _ if !it.left().is_empty() => self.lab.exit(node, id, cause),
             _ => (),

@@ -16,7 +16,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
-use yard_core::job::{IsolationClass, JobPlan, RequiredPaths};
+use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths};
 use yard_core::launch::CodeRef;
 use yard_core::locality::{LocalityKey, LocalityKeys};
 use yard_core::state::{Schema, State, slice_name};
@@ -44,6 +44,7 @@ fn story(level: FeatureLevel) -> State {
     }
     if level >= RECOVERY_SINCE {
         fencing(&mut lab);
+        checkpoints(&mut lab);
     }
     people(&mut lab);
     // Until the digest has seen all of it.
@@ -190,6 +191,21 @@ fn jobs(lab: &mut Lab) {
     lab.wait(5_000);
     let plan = DrainPlan { in_ms: 60_000, deadline_ms: Some(60_000), reason: "disk".into() };
     lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node: b, plan }));
+}
+
+/// A job that has reported a checkpoint, and whose stop waits for another within a bound.
+fn checkpoints(lab: &mut Lab) {
+    let node = lab.join("saves", 4, &[]);
+    lab.enable(node, capability::CHECKPOINT);
+    let policy = CheckpointPolicy { notice_ms: 120_000, max_grace_ms: 600_000 };
+    let job = lab.submit(JobPlan { checkpoint: Some(policy), ..single() });
+    // Each plan replaces the promises of the one before.
+    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
+    let allocation = lab.place(job, TaskRange::one(0), &[node]);
+    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    lab.start(node, allocation, 1);
+    lab.report(node, allocation, checkpoint(9, false));
+    lab.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
 }
 
 fn capabilities(lab: &mut Lab) {

@@ -202,6 +202,7 @@ impl World {
         self.say_back(at);
         self.check_machine(at);
         self.fall_silent(at);
+        self.report_checkpoints(at);
     }
 
     /// Now and then the ranks of an assignment fall silent, or do something again, as far as its
@@ -399,5 +400,6 @@ fn not_made(id: AssignmentId) -> Found {
         len: 0,
         endings: Vec::new(),
         failed: None,
+        checkpoint: None,
     }
 }

@@ -44,6 +44,7 @@ pub const POINTS: &[&str] = &[
     "snapshot installed",
     "snapshot sent to a member that was far behind",
     "stale leader refused",
+    "stop waited for a checkpoint",
     "strict attempt killed at its deadline",
     "task ended at its limit by its node",
     "two leaders in one term",

@@ -15,6 +15,7 @@
 
 pub mod agent_host;
 pub mod arbiters;
+mod checkpoints;
 pub mod client;
 pub mod clock;
 pub mod coverage;

@@ -13,7 +13,7 @@ use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::{AssignmentId, Change as Write, Fence, Input, Lease, PersistentState};
-use yard_core::command::capability::{FENCING, GANG, LAUNCH, SAVE};
+use yard_core::command::capability::{CHECKPOINT, FENCING, GANG, LAUNCH, SAVE};
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::Terms;
 use yard_core::locality::Kept;
@@ -129,7 +129,7 @@ impl Machine {
             mig: None,
             healthy: true,
         };
-        let capabilities = [FENCING, GANG, LAUNCH, SAVE];
+        let capabilities = [CHECKPOINT, FENCING, GANG, LAUNCH, SAVE];
         let capabilities = capabilities.map(|name| Capability {
             name: name.into(),
             found: if name == GANG { PEER_PORT } else { "" }.into(),

@@ -57,6 +57,16 @@ pub const MUTANTS: &[Mutant] = &[
         "gang_all_or_nothing",
     ),
     mutant("hash_by_member", "the hash depends on who led", "replicas_agree"),
+    mutant(
+        "late_checkpoint_published",
+        "an attempt that was replaced publishes",
+        "checkpoints_fenced",
+    ),
+    mutant(
+        "loss_awaits_checkpoint",
+        "a stop goes on waiting after a loss or a cancel",
+        "state_check",
+    ),
     mutant("hold_ignored", "held jobs start", "waits_respected"),
     mutant(
         "infra_pays_user",

@@ -123,6 +123,7 @@ impl Shim {
             len: self.len,
             endings: self.endings.clone(),
             failed: self.failed,
+            checkpoint: None,
         }
     }
 }

@@ -12,8 +12,8 @@ use yard_core::command::{
     Access, Adjust, Command, DrainPlan, Interaction, JobCommand, NodeCommand, Scope, Submit,
 };
 use yard_core::job::{
-    Array, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan, NodeSelector,
-    RequestedAmount, Shape,
+    Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
+    NodeSelector, RequestedAmount, Shape,
 };
 use yard_core::retry::RetryPolicy;
 
@@ -101,6 +101,8 @@ impl Workload {
             plan.stall_kill_ms = Some(self.rng.magnitude(200, 5_000));
         }
         plan.locality = inputs_of(nth);
+        let policy = CheckpointPolicy { notice_ms: 1_500, max_grace_ms: 4_000 };
+        plan.checkpoint = (nth % 4 == 3).then_some(policy);
         plan.priority = self.rng.between(0, 6) as i32 - 3;
         let fails = self.rng.pick(&[0, 0, 50, 400, 1_000]);
         let permille = (fails, self.rng.pick(&[0, 0, 30]), self.rng.pick(&[0, 10, 100]));
@@ -170,6 +172,7 @@ impl Workload {
             needs: None,
             code: None,
             locality: None,
+            checkpoint: None,
         }
     }
 

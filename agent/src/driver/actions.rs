@@ -11,7 +11,7 @@ use crate::paths::tag;
 use crate::prepare::{Left, undo};
 use crate::shim::message::{FromShim, State};
 use crate::shim::record::History;
-use crate::shim::{DETAIL, RECORD};
+use crate::shim::{DETAIL, RECORD, read_checkpoint};
 use crate::sys;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -209,6 +209,8 @@ impl EventLoop {
                 self.ask_check_after(id, &endings);
                 self.tell(id, ShimEvent::Ended { first, endings });
             }
+            FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
+            FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
             FromShim::Cut(len) => self.tell(id, ShimEvent::Cut(len)),
             FromShim::Reaped => self.tell(id, ShimEvent::Reaped),
             FromShim::Stuck(text) => {
@@ -242,6 +244,7 @@ impl EventLoop {
         if state.started > 0 {
             self.tell(id, ShimEvent::Started(state.started));
         }
+        self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
         let endings: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
         if !endings.is_empty() {
             self.tell(id, ShimEvent::Ended { first: 0, endings });
@@ -309,6 +312,7 @@ impl EventLoop {
             len: history.len,
             endings: history.endings.iter().map(|ending| (*ending).into()).collect(),
             reaped: history.reaped,
+            checkpoint: read_checkpoint(&directory),
             ..State::default()
         };
         self.hear_state(id, state);

@@ -2,15 +2,15 @@
 
 use super::shims::Shim;
 use crate::paths::{Paths, from_tag};
-use crate::shim::RECORD;
 use crate::shim::message::FromShim;
 use crate::shim::record::History;
+use crate::shim::{RECORD, read_checkpoint};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
-use yard_core::agent::{AssignmentId, Found, Order, PersistentState, Record};
+use yard_core::agent::{AssignmentId, CheckpointReport, Found, Order, PersistentState, Record};
 
 /// How long a living shim may take to answer. One that does not is taken by its record, and
 /// connected to later.
@@ -38,7 +38,8 @@ pub(super) fn look(
         let entry = entry?;
         let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
         let mut shim = Shim::found(entry.path());
-        let alive = !shim.lock_is_free() && answers(&mut shim);
+        let mut told = None;
+        let alive = !shim.lock_is_free() && answers(&mut shim, &mut told);
         let record = entry.path().join(RECORD);
         let record_of = kept.records.get(&id);
         if !alive && !record.exists() {
@@ -63,7 +64,12 @@ pub(super) fn look(
             boot: Some(boot),
             ..History::default()
         });
-        adopted.found.push(history.found(id, alive, boot, chain_len, ordered, ended));
+        // After the record, so that no end is known without the checkpoint before it. On a full
+        // disk only the shim knows the last one.
+        let known = read_checkpoint(&entry.path()).into_iter().chain(told);
+        let checkpoint = known.max_by_key(|report| report.number);
+        let found = history.found(id, alive, boot, chain_len, ordered, ended);
+        adopted.found.push(Found { checkpoint, ..found });
         if !alive {
             shim = Shim::dead(entry.path());
         }
@@ -79,7 +85,7 @@ fn is_expected(record: &Record) -> bool {
 
 /// Whether the shim lives. Waits for its first word, which comes after it has heard all that an
 /// earlier agent said.
-fn answers(shim: &mut Shim) -> bool {
+fn answers(shim: &mut Shim, checkpoint: &mut Option<CheckpointReport>) -> bool {
     let end = Instant::now() + ANSWER;
     while Instant::now() < end {
         if shim.lock_is_free() {
@@ -96,7 +102,8 @@ fn answers(shim: &mut Shim) -> bool {
         let mut has_answered = false;
         for message in shim.receive() {
             match message {
-                FromShim::State(_) => has_answered = true,
+                FromShim::State(state) => (has_answered, *checkpoint) = (true, state.checkpoint),
+                FromShim::Checkpoint(report) => *checkpoint = Some(report),
                 FromShim::Stuck(text) => shim.stuck = Some(text),
                 FromShim::Preparing(step, since) => shim.preparing = Some((step, since)),
                 // What else it says is in its record too.
@@ -106,6 +113,7 @@ fn answers(shim: &mut Shim) -> bool {
                 | FromShim::Ended(..)
                 | FromShim::Cut(_)
                 | FromShim::Reaped
+                | FromShim::CheckpointProgress
                 | FromShim::Standby => {}
             }
         }

@@ -227,6 +227,7 @@ impl EventLoop {
             self.act(action);
         }
         self.tell_time_limits();
+        self.tell_checkpoints();
         Ok(())
     }
 
@@ -235,6 +236,20 @@ impl EventLoop {
         for (id, record) in &self.agent.kept().records {
             if let Some(shim) = self.shims.get_mut(id) {
                 shim.tell_time_limit(record.assignment.time_limit_ms);
+            }
+        }
+    }
+
+    /// Tells shims that a stop waits for a checkpoint, and which of theirs are published.
+    fn tell_checkpoints(&mut self) {
+        let kept = self.agent.kept();
+        for (id, record) in &kept.records {
+            let Some(shim) = self.shims.get_mut(id) else { continue };
+            if let Some((stop, signal_by_ms)) = record.stop.zip(record.signal_at_ms) {
+                shim.ask_before_stop(stop.cause, signal_by_ms);
+            }
+            if let Some(number) = kept.published(record) {
+                shim.tell_published(number);
             }
         }
     }

@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
+use yard_common::ExitCause;
 use yard_core::agent::AssignmentId;
 
 /// One shim.
@@ -31,6 +32,8 @@ pub(super) struct Shim {
     stop: bool,
     kill: bool,
     time_limit_ms: Option<u64>,
+    ask_before_stop: Option<(ExitCause, u64)>,
+    published: Option<u64>,
     /// How long it has taken to end everything; none: it was not told to, or has.
     end: Option<KillProgress>,
     /// It has ended everything, and waits to be let go.
@@ -56,6 +59,8 @@ impl Shim {
             stop: false,
             kill: false,
             time_limit_ms: None,
+            ask_before_stop: None,
+            published: None,
             end: None,
             is_done: false,
             saved: 0,
@@ -249,6 +254,18 @@ impl Shim {
         }
     }
 
+    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
+        if self.ask_before_stop.replace((cause, signal_by_ms)) != self.ask_before_stop {
+            self.tell(&ToShim::AskBeforeStop(cause, signal_by_ms));
+        }
+    }
+
+    pub(super) fn tell_published(&mut self, number: u64) {
+        if self.published.replace(number) != Some(number) {
+            self.tell(&ToShim::Published(number));
+        }
+    }
+
     pub(super) fn tell_lease_moved(&mut self) {
         self.tell(&ToShim::LeaseMoved);
     }
@@ -264,6 +281,8 @@ impl Shim {
         let orders = [
             self.start.map(ToShim::Start),
             self.cut.map(ToShim::Cut),
+            self.ask_before_stop.map(|(cause, by_ms)| ToShim::AskBeforeStop(cause, by_ms)),
+            self.published.map(ToShim::Published),
             self.stop.then_some(ToShim::SignalStop),
             self.kill.then_some(ToShim::Kill),
             (self.saved > 0).then_some(ToShim::Saved(self.saved)),

@@ -43,6 +43,7 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::SAVE,
         capability::FILES,
         capability::FENCING,
+        capability::CHECKPOINT,
     ];
     let own = own.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
     let found = within(SEARCH_MAX, path, search).unwrap_or_default();
@@ -179,6 +180,7 @@ mod tests {
         let told: Vec<_> = after.iter().map(|one| (&*one.name, &*one.found)).collect();
         let mpirun = tools.path().join("mpirun").display().to_string();
         let expected = [
+            ("checkpoint", ""),
             ("code", ""),
             ("files", ""),
             ("gang", "7101"),

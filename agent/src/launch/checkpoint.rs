@@ -24,8 +24,6 @@ pub(crate) struct CheckpointRequest<'a> {
     pub(super) owner: (u32, u32),
     /// For their main processes.
     pub(crate) signal: Option<i32>,
-    /// When it is due by itself, from the start of a task.
-    pub(crate) due_ms: Option<u64>,
 }
 
 impl CheckpointRequest<'_> {
@@ -50,7 +48,7 @@ impl CheckpointRequest<'_> {
         writeln!(File::from(file), "{why}")
     }
 
-    /// Takes away what an earlier task was asked.
+    /// Takes away a request that was answered, or was one to an earlier task.
     pub(crate) fn clear(&self) {
         if let Ok(directory) = self.directory() {
             let _ = unlinkat(directory, FILE, UnlinkatFlags::NoRemoveDir);
@@ -71,7 +69,7 @@ mod tests {
         fs::create_dir(&scratch).unwrap();
         fs::write(&other, "kept").unwrap();
         let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        let request = CheckpointRequest { scratch: &scratch, owner, signal: None, due_ms: None };
+        let request = CheckpointRequest { scratch: &scratch, owner, signal: None };
         symlink(&other, path(&scratch)).unwrap();
         request.write("user").unwrap();
         assert_eq!(fs::read_to_string(&other).unwrap(), "kept");

@@ -177,9 +177,11 @@ impl Sandbox {
         PrepareError::Workdir { path: path.into(), node: self.orders.settings.node.clone() }
     }
 
-    /// The socket for the job's own processes, where one of them starts others on all nodes.
+    /// The socket for the job's own processes, where one of them starts others on all nodes, or
+    /// reports checkpoints.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
-        (self.launch.starts != Starts::Ranks).then(|| self.home.join("job.sock"))
+        let is_asked = self.launch.starts != Starts::Ranks || self.launch.checkpoint.is_some();
+        is_asked.then(|| self.home.join("job.sock"))
     }
 
     /// What this node tells the others of its gang before the start.
@@ -223,7 +225,8 @@ impl Sandbox {
 
     /// Where programs are that stand before others of their name; none: there are none.
     pub(crate) fn wrappers(&self) -> Option<PathBuf> {
-        (!self.launch.wrappers.is_empty()).then(|| self.home.join(WRAPPERS))
+        let has_any = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
+        has_any.then(|| self.home.join(WRAPPERS))
     }
 
     /// Where scripts of Python look for modules that were beside them.
@@ -242,13 +245,27 @@ impl Sandbox {
     /// How a checkpoint is asked for; none: the job has none.
     pub(crate) fn checkpoint(&self) -> Option<CheckpointRequest<'_>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
-        let limit_ms = self.orders.assignment.time_limit_ms;
-        Some(CheckpointRequest {
-            scratch: &self.scratch,
-            owner: self.owner(),
-            signal: checkpoint.signal,
-            due_ms: limit_ms.map(|limit| limit.saturating_sub(checkpoint.notice_ms)),
-        })
+        let signal = checkpoint.signal;
+        Some(CheckpointRequest { scratch: &self.scratch, owner: self.owner(), signal })
+    }
+
+    /// The directory that an attempt has to itself for its checkpoints; none: all share one.
+    pub(crate) fn attempt_checkpoints(
+        &self,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> Option<PathBuf> {
+        let checkpoint = self.launch.checkpoint.as_ref().filter(|own| own.published)?;
+        Some(Path::new(&*checkpoint.dir).join(self.attempt_folder(task, attempt)))
+    }
+
+    /// What is an attempt's own below a directory that jobs share.
+    pub(super) fn attempt_folder(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
+        let (assignment, job) = (&self.orders.assignment, self.orders.assignment.job);
+        match self.launch.output.by_task {
+            true => format!("{job}/task-{}/attempt-{attempt}", assignment.shown(task)),
+            false => format!("{job}/attempt-{attempt}"),
+        }
     }
 
     /// Whether the job has a rule of its own for this end: it means something then.

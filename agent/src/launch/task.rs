@@ -102,14 +102,10 @@ pub(crate) struct TaskPlan {
 impl Sandbox {
     /// What becomes of the output of an attempt beside the node's own files.
     fn export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
-        let Orders { assignment, settings, .. } = &self.orders;
+        let Orders { settings, .. } = &self.orders;
         let output = &self.launch.output;
         let dir = output.dir.as_ref()?.to_string();
-        let job = assignment.job;
-        let folder = match output.by_task {
-            true => format!("{job}/task-{}/attempt-{attempt}", assignment.shown(task)),
-            false => format!("{job}/attempt-{attempt}"),
-        };
+        let folder = self.attempt_folder(task, attempt);
         let target = Target::new(dir, self.account.identity.as_ref(), self.umask());
         Some(LogExport { target, folder, node: settings.node.clone(), bytes_max: output.bytes_max })
     }

@@ -29,11 +29,13 @@ impl Step for Gang {
             write_hosts(sandbox, "hydra.hosts", names, of_mpich)?;
         }
         if let Some(socket) = sandbox.socket() {
+            sandbox.set("YARD_SOCKET", socket.display());
+        }
+        if sandbox.launch.starts != Starts::Ranks {
             let path = sandbox.home.join("rsh");
             let text = remote_shell(&sandbox.orders.settings.program);
             scripts::write(&path, &text, 0o755, &sandbox.account)?;
             sandbox.set("YARD_RSH", path.display());
-            sandbox.set("YARD_SOCKET", socket.display());
         }
         Ok(())
     }

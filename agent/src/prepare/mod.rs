@@ -10,6 +10,7 @@
 //! All of it but `undo` runs in the shim: looking a user up or making a control group may take its
 //! time, and none of it may hold up the agent.
 
+mod checkpoints;
 mod code;
 mod command;
 mod gang;
@@ -56,6 +57,7 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &scripts::Scripts,
     &wrappers::Wrappers,
     &output_directory::OutputDirectory,
+    &checkpoints::Checkpoints,
     &shared::Shared,
     &inputs::Find,
     &inputs::CopyPublic,

@@ -60,6 +60,14 @@ impl Shim {
                 self.time_limit_ms = *limit_ms;
                 Ok(())
             }
+            ToShim::AskBeforeStop(cause, signal_by_ms) => {
+                self.ask_before_stop(*cause, *signal_by_ms);
+                Ok(())
+            }
+            ToShim::Published(number) => {
+                self.reports.published = *number;
+                Ok(())
+            }
             // The loop looks at it.
             ToShim::LeaseMoved => {
                 self.fence.has_moved = true;

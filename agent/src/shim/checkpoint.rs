@@ -1,24 +1,108 @@
-//! Requests for checkpoints: because somebody wants one, or because the time limit is near.
+//! Requests for checkpoints: because somebody wants one, the job wants one every so often, its time
+//! limit is near, or it is about to be stopped.
 
 use super::log;
 use super::run::Shim;
 use super::task::waited_for;
 use crate::process;
 use crate::sys;
+use yard_common::ExitCause;
 use yard_common::id::TaskRange;
+use yard_common::limits::CHECKPOINT_PAUSE_MS;
+
+/// What a task was asked for by the clock, in milliseconds from its start.
+#[derive(Debug, Default)]
+pub(super) struct Asked {
+    /// When it was asked last for `checkpoint.every`.
+    every_ms: u64,
+    /// The time limit before which it was asked. One that is moved brings a new request.
+    limit_ms: Option<u64>,
+}
+
+/// Why the clock asks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Timed {
+    /// This time limit is near.
+    Limit(u64),
+    Every,
+}
+
+impl Asked {
+    /// The next request, and when it is due. The nodes of a gang start together, and all count from
+    /// there: so they ask at the same moments without a word between them.
+    fn next(
+        &self,
+        every_ms: Option<u64>,
+        limit_ms: Option<u64>,
+        notice_ms: u64,
+    ) -> Option<(u64, Timed)> {
+        let every_ms = every_ms.map(|every_ms| every_ms.max(CHECKPOINT_PAUSE_MS));
+        let every = every_ms.map(|ms| ((self.every_ms / ms + 1).saturating_mul(ms), Timed::Every));
+        let limit_ms = limit_ms.filter(|limit_ms| self.limit_ms != Some(*limit_ms));
+        let limit = limit_ms.map(|ms| (ms.saturating_sub(notice_ms), Timed::Limit(ms)));
+        every.into_iter().chain(limit).min()
+    }
+}
+
+/// What the file of the request says of a stop.
+fn word_of(cause: ExitCause) -> &'static str {
+    match cause {
+        ExitCause::TimedOut => "time limit",
+        ExitCause::Drained => "drain",
+        ExitCause::Suspended => "suspend",
+        ExitCause::Requeued => "requeue",
+        ExitCause::PlannedEvent => "planned event",
+        ExitCause::Resized => "resize",
+        ExitCause::Preempted => "preemption",
+        _ => "stop",
+    }
+}
 
 impl Shim {
-    /// When the task that runs is asked by itself.
-    pub(super) fn checkpoint_due_ms(&self) -> Option<u64> {
-        self.running.as_ref().and_then(|running| running.checkpoint_at_ms)
+    /// The next request by the clock, and when it is due by the boot clock.
+    fn timed_request(&self) -> Option<(u64, Timed)> {
+        let (sandbox, running) = self.sandbox.as_ref().zip(self.running.as_ref())?;
+        let checkpoint = sandbox.launch.checkpoint.as_ref()?;
+        if self.signal_by_ms.is_some() || self.journal.is_stopping() || self.is_killing {
+            return None;
+        }
+        let limit_ms = self.time_limit_ms.or(sandbox.orders.assignment.time_limit_ms);
+        let (ms, why) = running.asked.next(checkpoint.every_ms, limit_ms, checkpoint.notice_ms)?;
+        Some((running.started_ms.saturating_add(ms), why))
     }
 
-    /// Asks the task that runs if its time limit is near.
+    /// When the task that runs is asked by itself.
+    pub(super) fn checkpoint_due_ms(&self) -> Option<u64> {
+        self.timed_request().map(|(at_ms, _)| at_ms)
+    }
+
+    /// Asks the task that runs if it is time for that.
     pub(super) fn look_at_checkpoint(&mut self) {
-        let is_due = self.checkpoint_due_ms().is_some_and(|at_ms| sys::boot_ms() >= at_ms);
-        let Some(running) = self.running.as_mut().filter(|_| is_due) else { return };
-        running.checkpoint_at_ms = None;
-        if let Err(problem) = self.ask_for_checkpoint(None, "time limit") {
+        let now_ms = sys::boot_ms();
+        let due = self.timed_request().filter(|(at_ms, _)| now_ms >= *at_ms);
+        let Some(((_, why), running)) = due.zip(self.running.as_mut()) else { return };
+        match why {
+            Timed::Limit(limit_ms) => {
+                running.asked.limit_ms = Some(limit_ms);
+                self.ask_unprompted(word_of(ExitCause::TimedOut));
+            }
+            Timed::Every => {
+                running.asked.every_ms = now_ms - running.started_ms;
+                self.ask_unprompted("every");
+            }
+        }
+    }
+
+    /// A stop has begun, whose signal comes by then at the latest: the task is asked once.
+    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
+        if self.signal_by_ms.replace(signal_by_ms).is_none() {
+            self.ask_unprompted(word_of(cause));
+        }
+    }
+
+    /// Asks where nobody waits for an answer.
+    fn ask_unprompted(&mut self, why: &str) {
+        if let Err(problem) = self.ask_for_checkpoint(None, why) {
             log(format_args!("no checkpoint was asked for: {problem}"));
         }
     }
@@ -53,5 +137,24 @@ impl Shim {
             }
         }
         Ok(running.mains.len() as u32)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_keep_to_their_grid_and_follow_the_limit() {
+        let mut asked = Asked::default();
+        assert_eq!(asked.next(None, None, 500), None);
+        assert_eq!(asked.next(Some(1), None, 500), Some((CHECKPOINT_PAUSE_MS, Timed::Every)));
+        // A machine that was frozen for two periods asks once.
+        asked.every_ms = 6_100;
+        assert_eq!(asked.next(Some(2_000), Some(9_000), 500), Some((8_000, Timed::Every)));
+        assert_eq!(asked.next(Some(2_000), Some(8_000), 500), Some((7_500, Timed::Limit(8_000))));
+        asked.limit_ms = Some(8_000);
+        assert_eq!(asked.next(None, Some(8_000), 500), None);
+        assert_eq!(asked.next(None, Some(9_000), 500), Some((8_500, Timed::Limit(9_000))));
     }
 }

@@ -10,6 +10,7 @@ use super::record::{Entry, History, Writer};
 use crate::sys;
 use crate::wire::Wire;
 use yard_common::limits::SHIM_FLUSH_MS;
+use yard_core::agent::CheckpointReport;
 
 /// How often a record that waits for room on the disk is tried again.
 const ROOM_LOOK_MS: u64 = 500;
@@ -27,6 +28,8 @@ pub(super) struct Journal {
     pub(super) durable: u32,
     /// When the record is flushed unless the agent was quicker.
     pub(super) flush_at_ms: Option<u64>,
+    /// The last checkpoint that the job has reported.
+    pub(super) checkpoint: Option<CheckpointReport>,
 }
 
 impl Journal {
@@ -38,6 +41,7 @@ impl Journal {
             events: EventBatch::default(),
             durable: 0,
             flush_at_ms: None,
+            checkpoint: None,
         }
     }
 
@@ -107,6 +111,7 @@ impl Journal {
             endings: history.endings.iter().map(|ending| (*ending).into()).collect(),
             reaped: history.reaped,
             version: env!("CARGO_PKG_VERSION").to_string(),
+            checkpoint: self.checkpoint.clone(),
         }
     }
 

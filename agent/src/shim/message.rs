@@ -6,7 +6,7 @@
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
-use yard_core::agent::Ending;
+use yard_core::agent::{CheckpointReport, Ending};
 
 /// From the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -38,6 +38,12 @@ pub(crate) enum ToShim {
     /// End a task that has run for so many milliseconds, whether an agent is there or not.
     #[n(8)]
     TimeLimit(#[n(0)] Option<u64>),
+    /// A stop has begun: ask for a checkpoint. Its signal comes by this time of the boot clock.
+    #[n(9)]
+    AskBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
+    /// The checkpoint of this number is published.
+    #[n(10)]
+    Published(#[n(0)] u64),
 }
 
 /// From the shim.
@@ -73,6 +79,12 @@ pub(crate) enum FromShim {
     /// A step of preparing takes its time: which, and since when, in UTC milliseconds.
     #[n(9)]
     Preparing(#[n(0)] String, #[n(1)] u64),
+    /// The job has reported a checkpoint.
+    #[n(10)]
+    Checkpoint(#[n(0)] CheckpointReport),
+    /// It gets on with one.
+    #[n(11)]
+    CheckpointProgress,
 }
 
 /// The state of a shim.
@@ -95,6 +107,9 @@ pub(crate) struct State {
     /// The release of the shim, for people.
     #[n(7)]
     pub(crate) version: String,
+    /// The last checkpoint that the job has reported.
+    #[n(8)]
+    pub(crate) checkpoint: Option<CheckpointReport>,
 }
 
 /// How a task ended.
@@ -120,7 +135,7 @@ impl From<End> for Ending {
     }
 }
 
-/// Asks for a program on a node of the gang.
+/// What a process of the job asks for: a program on a node of the gang, or to take a report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct RshRequest {
     /// The node; none: the one that is asked.
@@ -129,6 +144,23 @@ pub(crate) struct RshRequest {
     /// The words.
     #[n(1)]
     pub(crate) words: Vec<String>,
+    /// In place of a program.
+    #[n(2)]
+    pub(crate) report: Option<JobReport>,
+}
+
+/// What a job reports of itself.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct JobReport {
+    /// Where a checkpoint is that is whole, and its step.
+    #[n(0)]
+    pub checkpoint: Option<(Box<str>, u64)>,
+    /// Whether it gets on with one that it writes.
+    #[n(1)]
+    pub progress: bool,
+    /// Whether the answer comes only once the checkpoint is published.
+    #[n(2)]
+    pub waits: bool,
 }
 
 /// How the program ended, or why there was none.

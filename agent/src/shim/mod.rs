@@ -37,6 +37,7 @@ mod rank_server;
 mod reap;
 pub mod record;
 mod remote_exec;
+mod reports;
 mod rsh;
 mod run;
 mod standby;
@@ -45,8 +46,10 @@ mod task;
 mod time_limit;
 mod write_order;
 
+pub use message::JobReport;
 pub use mpi_watch::main as mpi_watch_main;
-pub use rsh::main as rsh_main;
+pub(crate) use reports::read_checkpoint;
+pub use rsh::{main as rsh_main, report};
 pub(crate) use standby::assign_standby;
 
 use std::ffi::OsString;
@@ -71,6 +74,8 @@ pub(crate) const LOCK: &str = "lock";
 pub(crate) const LOG: &str = "shim.log";
 /// See [`DETAIL`]: the CPUs that the agent has chosen, if the job has some for itself.
 pub(crate) const CPUS: &str = "cpus";
+/// See [`DETAIL`]: the last checkpoint that the job has reported.
+const CHECKPOINT: &str = "checkpoint";
 /// The group of all shims, apart from those of their ranks.
 pub(crate) const GROUP: &str = "shims";
 

@@ -342,6 +342,8 @@ impl History {
             len: self.len,
             endings: self.endings.clone(),
             failed: self.failed,
+            // It has a file of its own: a record must not grow with the weeks that a job runs.
+            checkpoint: None,
         };
         let rebooted = self.boot != Some(boot);
         if let (true, Some(len)) = (rebooted, ordered) {

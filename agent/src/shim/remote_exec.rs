@@ -7,7 +7,7 @@
 //! hand at a time, and leaves the others where they are.
 
 use super::ShimError;
-use super::message::{RshReply, RshRequest};
+use super::message::{JobReport, RshReply, RshRequest};
 use super::run::Shim;
 use super::task::start_one;
 use crate::launch::Part;
@@ -141,6 +141,19 @@ impl RemoteExec {
         }
     }
 
+    /// Processes that have something to report, and want no program.
+    fn take_reports(&mut self) -> Vec<(Wire, JobReport)> {
+        let reports = |client: &mut Client| match (&client.asker, &client.state) {
+            (Asker::Process(_), ClientState::Waits(request)) => request.report.is_some(),
+            _ => false,
+        };
+        let parts = |client: Client| match (client.asker, client.state) {
+            (Asker::Process(wire), ClientState::Waits(request)) => Some((wire, request.report?)),
+            _ => None,
+        };
+        self.clients.extract_if(.., reports).filter_map(parts).collect()
+    }
+
     /// The answers to other nodes that are ready: to which, and to which question.
     fn take_replies(&mut self) -> Vec<(u32, u64, RshReply)> {
         let mut replies = Vec::new();
@@ -209,6 +222,9 @@ impl Shim {
         let Some(sandbox) = &self.sandbox else { return Ok(()) };
         self.remote_exec.accept(sandbox.owner().0);
         self.remote_exec.hear();
+        for (wire, report) in self.remote_exec.take_reports() {
+            self.on_report(wire, &report);
+        }
         self.serve_waiting()?;
         for (node, number, reply) in self.remote_exec.take_replies() {
             let reply = minicbor::to_vec(&reply).expect("writing to memory does not fail");
@@ -338,7 +354,7 @@ mod tests {
     fn half_asked(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let words = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
-        let request = frame(&RshRequest { host: None, words });
+        let request = frame(&RshRequest { host: None, words, report: None });
         let (first, rest) = request.split_at(request.len() / 2);
         ours.write_all(first).unwrap();
         asks(remote_exec, theirs);

@@ -12,6 +12,7 @@ use super::preparation::Preparation;
 use super::rank_server::RankServer;
 use super::record::Entry;
 use super::remote_exec::RemoteExec;
+use super::reports::Reports;
 use super::startup::Assigned;
 use super::task::Running;
 use super::{GROUP, RECORD, ShimError};
@@ -66,6 +67,10 @@ pub(super) struct Shim {
     pub(super) fence: Fence,
     /// How long a task may run, as its agent has told.
     pub(super) time_limit_ms: Option<u64>,
+    /// Once a stop has asked for a checkpoint: when its signal comes at the latest.
+    pub(super) signal_by_ms: Option<u64>,
+    /// What the job has reported of its checkpoints.
+    pub(super) reports: Reports,
     /// A start waits for the lease.
     pub(super) waits_for_lease: bool,
     /// Processes are being killed, and looked at again.
@@ -108,6 +113,8 @@ impl Shim {
             output_at_ms: None,
             fence: Fence::default(),
             time_limit_ms: None,
+            signal_by_ms: None,
+            reports: Reports::default(),
             waits_for_lease: false,
             is_killing: false,
             kill_timer: KillTimer::default(),
@@ -151,6 +158,7 @@ impl Shim {
             self.look_at_deadline()?;
             self.look_at_time_limit();
             self.look_at_checkpoint();
+            self.serve_reports();
             self.go_on()?;
             self.look_at_output();
             self.make_durable()?;
@@ -275,6 +283,7 @@ impl Shim {
             output,
             exec_sessions,
             checkpoint,
+            self.reports_due_ms(),
             limit,
             background,
         ];

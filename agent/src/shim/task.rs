@@ -1,6 +1,7 @@
 //! The running task of a chain: how it starts, and how its end is told.
 
 use super::background_processes::BackgroundProcesses;
+use super::checkpoint::Asked;
 use super::mpi_watch::MpiWatch;
 use super::pipes::Pipes;
 use super::pmi::PmiRanks;
@@ -61,8 +62,8 @@ pub(super) struct Running {
     pub(super) mpi_watch: MpiWatch,
     /// What the kernel had done for lack of memory before it started.
     out_of_memory: OutOfMemory,
-    /// When it is asked for a checkpoint by itself.
-    pub(super) checkpoint_at_ms: Option<u64>,
+    /// For which checkpoints the clock has asked it.
+    pub(super) asked: Asked,
 }
 
 /// A main process of the task.
@@ -81,12 +82,11 @@ impl Running {
         sandbox: &Sandbox,
         out_of_memory: OutOfMemory,
     ) -> Running {
-        let checkpoint = sandbox.checkpoint().inspect(CheckpointRequest::clear);
-        let due_ms = checkpoint.and_then(|checkpoint| checkpoint.due_ms);
+        sandbox.checkpoint().iter().for_each(CheckpointRequest::clear);
         Running {
             position,
             started_ms: sys::boot_ms(),
-            checkpoint_at_ms: due_ms.map(|due_ms| sys::boot_ms() + due_ms),
+            asked: Asked::default(),
             out_of_memory,
             mains: Vec::new(),
             blame: None,
@@ -282,7 +282,9 @@ impl Shim {
         let Some(running) = self.running.take() else { return Ok(()) };
         // All that it wrote is there before anybody hears of its end.
         self.pipes.finish();
-        let stopped = self.journal.is_stopping();
+        self.tell_checkpoint();
+        // One that saves its work when a stop asks for it, and leaves with 0, is not done.
+        let stopped = self.journal.is_stopping() || self.signal_by_ms.is_some();
         if let Some(remark) = running.background.as_ref().and_then(BackgroundProcesses::remark)
             && let Some(sandbox) = &self.sandbox
         {

@@ -25,7 +25,9 @@ impl Shim {
             (true, None) | (false, _) => 0,
         };
         let limit_ms = self.time_limit_ms?.saturating_add(COORDINATOR_MS);
-        Some(running.started_ms.saturating_add(limit_ms).saturating_add(grace_ms))
+        // A stop that waits for a checkpoint may go beyond the limit.
+        let signal_ms = running.started_ms.saturating_add(limit_ms);
+        Some(signal_ms.max(self.signal_by_ms.unwrap_or(0)).saturating_add(grace_ms))
     }
 
     /// Ends the task that has run for too long.

@@ -101,6 +101,7 @@ pub(crate) fn set(generation: u64, allocations: &[u64]) -> Desired {
         isolation: Isolation::Fenced,
         time_limit_ms: None,
         lease_extra_ms: None,
+        checkpoint_ms: None,
     };
     let assignments = allocations.iter().map(one).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }

@@ -303,6 +303,23 @@ pub(crate) struct JobsArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("news").required(true).args(["checkpoint", "progress"]))]
+pub(crate) struct ReportArgs {
+    /// A checkpoint that is whole: a URI, or a path from $YARD_CHECKPOINT_DIR
+    #[arg(long, value_name = "URI", requires = "step")]
+    pub(crate) checkpoint: Option<String>,
+    /// How far the job has come, as it counts
+    #[arg(long, value_name = "N")]
+    pub(crate) step: Option<u64>,
+    /// Return only when the cluster has published it: older ones may be deleted then
+    #[arg(long, conflicts_with = "progress")]
+    pub(crate) wait: bool,
+    /// A checkpoint is still being written: a stop waits for another checkpoint.notice
+    #[arg(long)]
+    pub(crate) progress: bool,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct CancelArgs {
     #[command(flatten)]
     pub(crate) jobs: JobsArgs,

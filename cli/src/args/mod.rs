@@ -93,6 +93,8 @@ pub(crate) enum Verb {
     Forward(ForwardArgs),
     /// Ask jobs that run for a checkpoint
     Checkpoint(JobsArgs),
+    /// Inside a job: report a checkpoint, from which its next attempt goes on
+    Report(ReportArgs),
     /// End jobs, or tasks of them
     Cancel(CancelArgs),
     /// Start nothing more of a job until it is released
@@ -226,9 +228,9 @@ mod tests {
             command().get_subcommands().map(|verb| verb.get_name().to_string()).collect();
         assert_eq!(
             verbs.join(" "),
-            "run submit ls show why logs files top exec forward checkpoint cancel hold release \
-             set wait retry results rm node pool queue workspace mount fileserver secret user \
-             login cluster dev coordinator agent doctor init schema explain config events \
+            "run submit ls show why logs files top exec forward checkpoint report cancel hold \
+             release set wait retry results rm node pool queue workspace mount fileserver secret \
+             user login cluster dev coordinator agent doctor init schema explain config events \
              completion"
         );
         for verb in verbs {

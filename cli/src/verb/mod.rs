@@ -20,6 +20,7 @@ mod nodes;
 mod places;
 mod printer;
 mod remove;
+mod report;
 mod retry;
 mod run;
 mod secrets;
@@ -56,6 +57,7 @@ pub(crate) async fn run(cli: Cli, build: Build) -> Result<u8, Failure> {
         }
         Verb::Exec(args) if exec_pipes::is_due(args) => return exec_pipes::lead(),
         Verb::Schema => return local::schema(),
+        Verb::Report(args) => return report::report(args),
         Verb::Explain { code } => return local::explain(code),
         Verb::Completion(completion) => return local::completion(completion.shell),
         Verb::Config(crate::args::ConfigVerb::Contexts) => return local::contexts(&global),
@@ -159,6 +161,7 @@ async fn ask(session: &Session, verb: &Verb) -> Result<u8, Failure> {
         | Verb::Doctor
         | Verb::Init(_)
         | Verb::Schema
+        | Verb::Report(_)
         | Verb::Explain { .. }
         | Verb::Completion(_) => Ok(0),
     }

@@ -51,6 +51,10 @@ fn parts(event: &Event) -> (&'static str, String) {
             };
             ("silence", format!("{}{tasks} attempt {} {what}", changed.job_id, changed.attempt))
         }
+        Some(What::Checkpoint(new)) => {
+            let (job, tasks, attempt) = (new.job_id, range(new.tasks.as_ref()), new.attempt);
+            ("saved", format!("{job}{tasks} attempt {attempt}: checkpoint of step {}", new.step))
+        }
         Some(What::Forgotten(forgotten)) => ("forgotten", format!("job {}", forgotten.job_id)),
         None => ("unknown", "an event of a later version".into()),
     }

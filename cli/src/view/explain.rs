@@ -42,6 +42,9 @@ pub(crate) fn details(answer: &v1::ExplainResponse) -> String {
     if let Some(progress) = &explanation.progress {
         progress_lines(&mut out, progress, now);
     }
+    if let Some(last) = &explanation.checkpoint {
+        let _ = writeln!(out, "last checkpoint: {}", super::checkpoint::line(last, false, &now));
+    }
     if let Some(failure) = &explanation.failure {
         failure_lines(&mut out, failure, now, &name(&job, &explanation));
     }
@@ -95,6 +98,16 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
         let _ = writeln!(out, "  {left} are left until its limit");
     }
     out.extend(progress.unheard.as_ref().map(super::isolation::unheard));
+    let waits = progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
+    if let Some((until_ms, until_max_ms)) = waits {
+        let left = |at_ms: u64| text::duration(at_ms.saturating_sub(now.cluster_ms));
+        let cause = progress.stop_cause.as_ref().map(text::cause).unwrap_or_default();
+        let _ = write!(out, "  {cause}: a checkpoint is awaited for {} more", left(until_ms));
+        if until_max_ms > until_ms {
+            let _ = write!(out, ", or {} if the job reports progress", left(until_max_ms));
+        }
+        out.push('\n');
+    }
     for one in &progress.preparing {
         let _ = writeln!(out, "  {}", step(one, now));
     }
@@ -272,6 +285,9 @@ pub(crate) fn value(answer: &v1::ExplainResponse) -> Value {
             "mounts": progress.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
             "unheard": progress.unheard.as_ref().map(super::isolation::unheard_value),
             "stall_cluster_ms": progress.stall_cluster_ms,
+            "stop_cause": super::cause(progress.stop_cause.as_ref()),
+            "checkpoint_until_cluster_ms": progress.checkpoint_until_cluster_ms,
+            "checkpoint_until_max_cluster_ms": progress.checkpoint_until_max_cluster_ms,
             "silent_nodes": progress.silent_nodes,
             "contrast": progress.contrast.as_ref().map(contrast),
         })
@@ -285,6 +301,7 @@ pub(crate) fn value(answer: &v1::ExplainResponse) -> Value {
         "changes": changes,
         "failure": failure,
         "progress": progress,
+        "checkpoint": explanation.checkpoint.as_ref().map(super::checkpoint::value),
         "remarks": explanation.remarks,
     })
 }

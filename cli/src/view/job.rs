@@ -209,6 +209,7 @@ pub(crate) fn value(job: &v1::Job) -> Value {
         "nodes_held_count": job.nodes_held_count,
         "silent_attempts": job.silent_attempts,
         "silent_cluster_ms": job.silent_cluster_ms,
+        "checkpoint": job.checkpoint.as_ref().map(super::checkpoint::value),
     })
 }
 
@@ -229,6 +230,7 @@ pub(crate) fn describe(
     let ran = job
         .granted_cluster_ms
         .map(|since| text::duration(now.cluster_ms - since.min(now.cluster_ms)));
+    let last = job.checkpoint.as_ref().map(|last| super::checkpoint::line(last, job.is_array, now));
     let mut out = facts(&[
         ("job", format!("{}  {}", job.id, job.name)),
         ("state", explained(job, Some(now))),
@@ -242,6 +244,7 @@ pub(crate) fn describe(
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
         ("on", on(job).trim_matches('-').to_string()),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
+        ("checkpoint", last.unwrap_or_default()),
         ("held", held.unwrap_or_default()),
         ("cancelled", cancelled(job)),
         ("submitted", moment(&job.submitted)),

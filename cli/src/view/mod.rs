@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+mod checkpoint;
 pub(crate) mod cluster;
 mod constraint;
 pub(crate) mod escapes;

@@ -199,12 +199,24 @@ record! {
         mode: CheckpointMode = CheckpointMode::Simple,
         /// A signal beside the request file; none: the file only.
         signal: Option<Signal> = None,
-        /// How long before the time limit one is asked for.
+        /// How long a stop waits for one, and how long before the time limit one is asked for.
         notice: DurationMs = DurationMs::seconds(120),
         /// How often one is asked for; none: when it is needed.
         every: Option<DurationMs> = None,
-        /// How long a job may go on writing one after it should have stopped.
-        max_grace: DurationMs = DurationMs::minutes(10),
+        /// How long a stop waits at most while the job reports progress.
+        max_grace: DurationMs = Checkpoint::MAX_GRACE,
+    }
+}
+
+impl Checkpoint {
+    const MAX_GRACE: DurationMs = DurationMs::minutes(10);
+
+    /// Whether it asks for something that nodes which take no reports would leave undone.
+    #[must_use]
+    pub fn needs_reports(&self) -> bool {
+        self.mode == CheckpointMode::Published
+            || self.every.is_some()
+            || self.max_grace != Checkpoint::MAX_GRACE
     }
 }
 

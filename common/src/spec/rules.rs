@@ -298,7 +298,10 @@ impl<'n> Rules<'_, '_, 'n> {
             "YARD_CODE_DIR" if job.code.is_none() && self.is_clean("code") => {
                 bad("no code is shipped", "add code: .")
             }
-            "YARD_CHECKPOINT_DIR" | "YARD_RESUME_FROM" | "YARD_CHECKPOINT_REQUEST"
+            "YARD_CHECKPOINT_DIR"
+            | "YARD_RESUME_FROM"
+            | "YARD_RESUME_STEP"
+            | "YARD_CHECKPOINT_REQUEST"
                 if job.checkpoint.is_none() && self.is_clean("checkpoint") =>
             {
                 bad("the job has no checkpoints", "add checkpoint: { dir: /path }")

@@ -316,6 +316,9 @@ fn progress(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport 
         deadline_cluster_ms: allocation.deadline_ms,
         ready: count(ready.count()),
         shares: count(allocation.shares.len()),
+        checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_ms),
+        checkpoint_until_max_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_max_ms),
+        stop_cause: allocation.cause.map(Into::into),
         ..v1::ProgressReport::default()
     };
     report.set_state(allocation.state.into());

@@ -244,6 +244,7 @@ impl Watch {
             | Event::Tasks { job, .. }
             | Event::Granted { job, .. }
             | Event::AttemptEnded { job, .. }
+            | Event::Checkpoint { job, .. }
             | Event::Silence { job, .. } => Some(*job),
             // It is not in the state any more.
             Event::Freed(allocation) | Event::ShareLost { allocation, .. } => {
@@ -276,7 +277,9 @@ fn kind_of(event: &Event) -> v1::EventKind {
         Event::Changed(_) | Event::Desired { .. } => v1::EventKind::Objects,
         Event::Job { .. } | Event::Forgotten(_) => v1::EventKind::Jobs,
         Event::Tasks { .. } => v1::EventKind::Tasks,
-        Event::Silence { .. } | Event::ShareLost { .. } => v1::EventKind::Attempts,
+        Event::Silence { .. } | Event::Checkpoint { .. } | Event::ShareLost { .. } => {
+            v1::EventKind::Attempts
+        }
         Event::Granted { .. } | Event::AttemptEnded { .. } | Event::Freed(_) => {
             v1::EventKind::Attempts
         }

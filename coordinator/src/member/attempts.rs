@@ -243,6 +243,8 @@ impl Books {
                 | ReportKind::Recalled(_)
                 | ReportKind::Reaped
                 | ReportKind::Silent { .. }
+                | ReportKind::Checkpoint(_)
+                | ReportKind::CheckpointProgress
                 | ReportKind::Active => continue,
             };
             for exit in exits.iter().filter(|exit| !exit.cause.is_success()) {
@@ -290,6 +292,7 @@ impl Books {
             | Event::Freed(_)
             | Event::Node { .. }
             | Event::Desired { .. }
+            | Event::Checkpoint { .. }
             | Event::Silence { .. } => {}
             Event::ShareLost { allocation, node } => {
                 if let Some(kept) = self.kept.get_mut(allocation) {

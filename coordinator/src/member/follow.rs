@@ -147,6 +147,7 @@ impl News {
                 | Event::Granted { .. }
                 | Event::AttemptEnded { .. }
                 | Event::Freed(_)
+                | Event::Checkpoint { .. }
                 | Event::Silence { .. }
                 | Event::ShareLost { .. } => {}
             }

@@ -196,6 +196,8 @@ impl Session {
             }
             answer = self.batches.next(), if is_busy => {
                 if let Some(upto) = answer.map_err(|error| error.to_string())? {
+                    // The set first: by it the agent knows which checkpoints were refused.
+                    self.push()?;
                     self.say(What::Reported(Reported { sequence: upto.0 }));
                 }
                 Ok(())

@@ -81,6 +81,8 @@ impl Agent {
             Input::Tick => self.timer_ms = self.timer_ms.filter(|at_ms| *at_ms > self.now_ms),
             Input::Fault { id, xid, ends } => self.on_fault(id, xid, ends, &mut turn),
             Input::Full(id) => self.on_full(id, &mut turn),
+            Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut turn),
+            Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut turn),
             Input::Silence { id, position, news } => {
                 self.on_silence(id, position, news, &mut turn);
             }
@@ -142,6 +144,8 @@ impl Agent {
             (_, Some(stop)) => {
                 if now_ms >= stop.kill_at_ms {
                     turn.kill(record);
+                } else if record.signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
+                    turn.order(id, Action::SignalStop(id));
                 }
             }
             (_, None) => {
@@ -369,7 +373,7 @@ impl Agent {
         let deadlines = waiting.filter_map(|record| {
             let kill_ms = record.stop.map(|stop| stop.kill_at_ms);
             let lease_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
-            kill_ms.into_iter().chain(lease_ms).min()
+            kill_ms.into_iter().chain(lease_ms).chain(record.signal_at_ms).min()
         });
         let Some(next_ms) = deadlines.min() else { return };
         if self.timer_ms.is_none_or(|at_ms| next_ms < at_ms) {

@@ -107,6 +107,10 @@ pub struct DesiredAssignment {
     /// By how much the lease of its job is longer than that of the node; none: it is not.
     #[n(7)]
     pub lease_extra_ms: Option<u64>,
+    /// Under a stop: the ranks are asked for a checkpoint, and the stop signal is held back until a
+    /// set comes without this, at most for so many milliseconds. The grace counts from the signal.
+    #[n(8)]
+    pub checkpoint_ms: Option<u64>,
 }
 
 /// How long an attempt goes on while its node is out of touch. The holder of the node's lease
@@ -232,6 +236,9 @@ impl DesiredAssignment {
         if self.keep > found {
             return Err(DesiredError::Keep { id, found: self.keep, len: found });
         }
+        if let Some(found) = self.checkpoint_ms.filter(|ms| *ms > DURATION_MS_MAX) {
+            return Err(DesiredError::TooLong { field: "checkpoint_ms", id, found });
+        }
         match self.phase {
             DesiredPhase::Stop { grace_ms, .. } if grace_ms > DURATION_MS_MAX => {
                 Err(DesiredError::TooLong { field: "grace_ms", id, found: grace_ms })
@@ -259,6 +266,7 @@ mod tests {
             isolation: Isolation::Fenced,
             time_limit_ms: None,
             lease_extra_ms: None,
+            checkpoint_ms: None,
         };
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
         let assignments = (0..count).map(assignment).collect();

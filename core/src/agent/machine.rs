@@ -11,6 +11,7 @@
 //! 4. The events of one shim come in the order in which they happened; repeats are fine.
 //! 5. What is `Found` is asked after the orders of an earlier agent can no longer arrive.
 
+use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, Desired, Isolation};
 use super::persistent_state::Change;
 use super::report::Report;
@@ -43,6 +44,11 @@ pub enum Input {
         /// Whether what runs is ended for it. If not, it is blamed if what runs fails.
         ends: bool,
     },
+    /// The job of an assignment has reported a checkpoint; repeats are fine. It comes before the
+    /// end of the task.
+    Checkpoint(AssignmentId, CheckpointReport),
+    /// It has reported that it gets on with one.
+    CheckpointProgress(AssignmentId),
     /// The assignment uses more of the disk than it may, and ends for it.
     Full(AssignmentId),
     /// The ranks of an assignment fell silent, or do something again.
@@ -220,4 +226,6 @@ pub struct Found {
     pub endings: Vec<Ending>,
     /// Why it gave up before any rank started.
     pub failed: Option<ExitCause>,
+    /// The last checkpoint that its job has reported.
+    pub checkpoint: Option<CheckpointReport>,
 }

@@ -34,6 +34,7 @@
 
 mod automaton;
 mod chain;
+mod checkpoint;
 mod desired;
 mod log_replicas;
 mod machine;
@@ -48,6 +49,7 @@ mod tests;
 
 pub use automaton::Agent;
 pub use chain::{Chain, ChainLink};
+pub use checkpoint::CheckpointReport;
 pub use desired::{
     AssignmentId, Desired, DesiredAssignment, DesiredError, DesiredPhase, Fence, Isolation,
 };

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::{AttemptNumber, JobId, TaskRange};
+use yard_common::state::AssignmentState;
 
 impl Agent {
     /// Takes over a desired set, unless one that is as new was obeyed before.
@@ -100,8 +101,16 @@ fn want(record: &mut Record, assignment: DesiredAssignment, now_ms: u64, turn: &
         turn.order(record.id(), Action::Cut { id: record.id(), len: keep });
     }
     record.assignment = assignment;
-    if let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase {
-        ask_to_stop(record, cause, grace_ms, now_ms, turn);
+    let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
+    let is_unsignalled = record.stop.is_none() || record.signal_at_ms.is_some();
+    let may_wait = record.state == AssignmentState::Running && is_unsignalled;
+    match record.assignment.checkpoint_ms.filter(|_| may_wait) {
+        Some(wait_ms) => {
+            let at_ms = now_ms.saturating_add(wait_ms).min(record.signal_at_ms.unwrap_or(u64::MAX));
+            record.signal_at_ms = Some(at_ms);
+            record.stop_at(cause, at_ms.saturating_add(grace_ms), true);
+        }
+        None => ask_to_stop(record, cause, grace_ms, now_ms, turn),
     }
 }
 
@@ -117,7 +126,8 @@ fn ask_to_stop(record: &mut Record, cause: ExitCause, grace_ms: u64, now_ms: u64
         return;
     }
     let grace_ms = if record.order == Order::Start { grace_ms } else { 0 };
-    if record.stop.is_none() && grace_ms > 0 {
+    let was_held_back = record.signal_at_ms.take().is_some();
+    if (record.stop.is_none() || was_held_back) && grace_ms > 0 {
         turn.order(record.id(), Action::SignalStop(record.id()));
     }
     record.stop_at(cause, now_ms.saturating_add(grace_ms), true);

@@ -12,7 +12,7 @@ use crate::stall::StallReport;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::TaskRange;
+use yard_common::id::{Sequence, TaskRange};
 use yard_common::state::AssignmentState;
 
 /// How far the machine was told to go. Written down before the order is given.
@@ -82,6 +82,12 @@ pub struct Record {
     #[n(10)]
     #[cbor(default)]
     pub silent: bool,
+    /// When the stop signal is sent, by the boot clock, while it is held back for a checkpoint.
+    #[n(11)]
+    pub signal_at_ms: Option<u64>,
+    /// The number of the last checkpoint that was passed on, and the report that did so.
+    #[n(12)]
+    pub checkpoint: Option<(u64, Sequence)>,
 }
 
 impl Record {
@@ -101,6 +107,8 @@ impl Record {
             killed: false,
             fault: None,
             silent: false,
+            signal_at_ms: None,
+            checkpoint: None,
         }
     }
 

@@ -46,6 +46,10 @@ impl Agent {
 
     /// Brings one record up to date with what was found of it.
     fn adopt(&mut self, id: AssignmentId, found: Option<Found>, rebooted: bool, turn: &mut Turn) {
+        // Before its end, after which the coordinator takes none.
+        if let Some(report) = found.as_ref().and_then(|shim| shim.checkpoint.as_ref()) {
+            self.on_checkpoint(id, report, turn);
+        }
         let now_ms = self.now_ms;
         let Some(record) = self.kept.records.get_mut(&id) else { return };
         if record.state == AssignmentState::Reaped {
@@ -128,7 +132,7 @@ fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, turn: &mut Turn
             }
         }
         (Order::Start, Some(stop)) => {
-            if now_ms < stop.kill_at_ms {
+            if now_ms < stop.kill_at_ms && record.signal_at_ms.is_none() {
                 turn.orders.push(Action::SignalStop(id));
             }
         }

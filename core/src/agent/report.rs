@@ -1,7 +1,9 @@
 //! Reports of an agent about its assignments.
 
 use super::chain::{Chain, ChainLink};
+use super::checkpoint::CheckpointReport;
 use super::desired::AssignmentId;
+use crate::command::RECOVERY_SINCE;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -52,6 +54,12 @@ pub enum ReportKind {
     /// They do something again.
     #[n(6)]
     Active,
+    /// The job has written a checkpoint.
+    #[n(7)]
+    Checkpoint(#[n(0)] CheckpointReport),
+    /// It is writing one, and gets on.
+    #[n(8)]
+    CheckpointProgress,
 }
 
 impl Report {
@@ -92,6 +100,7 @@ impl Report {
             | ReportKind::Reaped
             | ReportKind::Silent { .. }
             | ReportKind::Active => FeatureLevel(0),
+            ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => RECOVERY_SINCE,
         }
     }
 
@@ -102,7 +111,9 @@ impl Report {
             ReportKind::Ready
             | ReportKind::Reaped
             | ReportKind::Silent { .. }
-            | ReportKind::Active => 1,
+            | ReportKind::Active
+            | ReportKind::Checkpoint(_)
+            | ReportKind::CheckpointProgress => 1,
             ReportKind::Started(chain) | ReportKind::Recalled(chain) => chain.0.len(),
             ReportKind::Exited(exits) => exits.len(),
         }

@@ -93,12 +93,13 @@ impl State {
                     self.push_desired(context, id);
                 }
             }
-            return;
+            return self.stop_again(context, id, cause);
         }
         assert!(allocation.state.may_become(AttemptState::Stopping), "allocation {id} has ended");
         allocation.state = AttemptState::Stopping;
         allocation.cause = Some(cause);
         self.forget_silence(id);
+        self.begin_checkpoint_wait(context, id, cause);
         let allocation = &mut self.allocations[id];
         allocation.keep = allocation.keep.min(allocation.started.max(allocation.ended + 1));
         let (job, current) = (allocation.job, allocation.left().tasks().next());
@@ -230,6 +231,9 @@ impl State {
         }
         if let Some(at_ms) = allocation.stall_ms {
             self.timers.unset(at_ms, Timer::Stall(id));
+        }
+        if let Some(wait) = allocation.checkpoint_wait() {
+            self.timers.unset(wait.until_ms, Timer::Checkpoint(id));
         }
         if let Some(since_ms) = allocation.turn_ms {
             self.timers.unset(since_ms + AHEAD_MS, Timer::Turn(id));

@@ -7,6 +7,7 @@
 mod access;
 mod attempt;
 mod authorise;
+mod checkpoint;
 mod cluster;
 mod context;
 mod health;
@@ -21,6 +22,7 @@ mod reclaim;
 mod report;
 mod rollback;
 mod stall;
+mod stop;
 mod submit;
 mod task;
 mod timer;

@@ -305,7 +305,7 @@ impl State {
         }
         self.maintenance(context, id, for_ms)?;
         for allocation in self.allocations_on(id) {
-            self.begin_stop(context, allocation, ExitCause::PlannedEvent);
+            self.begin_stop_within(context, allocation, ExitCause::PlannedEvent, for_ms);
         }
         Ok(Reply::Done)
     }

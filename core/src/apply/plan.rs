@@ -126,6 +126,8 @@ impl State {
             turn_ms: None,
             limit_from_ms: None,
             saves,
+            stop: None,
+            reports: None,
         });
         self.begin_turn(context.now_ms, id);
         self.push_desired(context, id);

@@ -51,6 +51,8 @@ impl State {
         let Some(share) = share else {
             if report.what == ReportKind::Reaped {
                 self.reap_leftover(context, node, report);
+            } else if let ReportKind::Checkpoint(checkpoint) = &report.what {
+                self.checkpoint_came_late(context, node, report.assignment, checkpoint);
             }
             return;
         };
@@ -64,6 +66,8 @@ impl State {
                 self.share_silent(context, id, share, Some(*for_ms));
             }
             ReportKind::Active => self.share_silent(context, id, share, None),
+            ReportKind::Checkpoint(report) => self.checkpoint_reported(context, id, report),
+            ReportKind::CheckpointProgress => self.checkpoint_progressed(context, id),
         }
     }
 
@@ -204,6 +208,11 @@ impl State {
             if allocation.cause.is_none() { exit.cause } else { ExitCause::StoppedWithGang };
         if decides || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
+        }
+        // Under a stop the cause is the stop's. Ranks that left well may have done their part of
+        // the checkpoint; without one that failed, or the one that decides, none will come.
+        if decides || !exit.status.unwrap_or(exit.cause).is_success() {
+            self.end_checkpoint_wait(context, id);
         }
         if self.allocations[id].state != AttemptState::Stopping {
             // Those that are left may all be silent.

@@ -61,6 +61,7 @@ impl State {
             cancels: Vec::new(),
             task_duration: None,
             failures: None,
+            checkpoints: None,
             bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });

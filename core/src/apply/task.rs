@@ -38,6 +38,7 @@ impl State {
         if state.is_terminal() {
             context.ended.push((id, run));
             self.drop_promises(id, run);
+            self.forget_checkpoints(id, run);
         }
         context.touch(id);
     }

@@ -35,6 +35,7 @@ impl State {
                 Timer::Stall(allocation) => self.pass_stall(context, allocation),
                 Timer::Turn(allocation) => self.pass_turn(context, allocation),
                 Timer::Missing => self.end_missing(context),
+                Timer::Checkpoint(allocation) => self.pass_checkpoint_wait(context, allocation),
             }
             self.settle_jobs(context);
         }
@@ -64,6 +65,7 @@ impl State {
             | Timer::Check(_)
             | Timer::Stall(_)
             | Timer::Turn(_)
+            | Timer::Checkpoint(_)
             | Timer::Missing => None,
         });
         for (at_ms, id) in waiting.collect::<Vec<_>>() {

@@ -34,6 +34,8 @@ pub const INPUTS: &str = "inputs";
 pub const SAVE: &str = "save";
 /// Agents that report it follow files, take them, and show those on volumes.
 pub const FILES: &str = "files";
+/// Agents that report it take reports of checkpoints, and ask for one before they stop a job.
+pub const CHECKPOINT: &str = "checkpoint";
 
 /// Agents that report it ask arbiters and are one, stop ranks before their fence kills them, and
 /// keep to leases of jobs.

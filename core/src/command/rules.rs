@@ -288,8 +288,8 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
-    // An earlier leader would not wait it out.
-    if plan.isolation.lease_ms.is_some() {
+    // An earlier leader would not wait the lease out, nor for a checkpoint.
+    if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() {
         return RECOVERY_SINCE;
     }
     if plan.locality.is_some() {
@@ -324,6 +324,11 @@ impl JobPlan {
     pub fn at_level(mut self, level: FeatureLevel) -> JobPlan {
         self.needs = self.needs.filter(|_| level >= THIRD);
         self.locality = self.locality.filter(|_| level >= EIGHTH);
+        // A job that cannot do without is refused for it.
+        let mut needs = self.shape.place.needs.iter().flatten();
+        if level < RECOVERY_SINCE && !needs.any(|name| **name == *capability::CHECKPOINT) {
+            self.checkpoint = None;
+        }
         if let Some(needs) = self.needs.as_mut().filter(|_| level < SEVENTH) {
             needs.inputs = None;
         }

@@ -1,8 +1,8 @@
 //! The job compiler: from the validated spec to what decisions need of it.
 
 use super::{
-    Array, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan, NodeSelector,
-    RequestedAmount, RequiredPaths, Shape,
+    Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
+    NodeSelector, RequestedAmount, RequiredPaths, Shape,
 };
 use crate::command::capability;
 use crate::launch::{self, Sources, launcher, needs_shared};
@@ -103,6 +103,10 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             context.account,
             context.packages.as_ref(),
         ),
+        checkpoint: spec.checkpoint.as_ref().map(|checkpoint| CheckpointPolicy {
+            notice_ms: checkpoint.notice.ms(),
+            max_grace_ms: checkpoint.max_grace.ms(),
+        }),
         shape: main,
     }
 }

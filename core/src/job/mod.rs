@@ -81,6 +81,20 @@ pub struct JobPlan {
     /// Names what nodes may have of it already; none: there is nothing to copy or install.
     #[n(18)]
     pub locality: Option<Box<LocalityKeys>>,
+    /// How long a stop waits for a checkpoint; none: the job reports none.
+    #[n(19)]
+    pub checkpoint: Option<CheckpointPolicy>,
+}
+
+/// How long a stop waits for a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CheckpointPolicy {
+    /// From the request, and from each report of progress, in milliseconds.
+    #[n(0)]
+    pub notice_ms: u64,
+    /// From the request at most, unless the notice is longer, in milliseconds.
+    #[n(1)]
+    pub max_grace_ms: u64,
 }
 
 /// Paths that a job needs on its machines.
@@ -142,12 +156,14 @@ impl JobPlan {
 
     /// Whether tasks of it can run in turn on one allocation. A strict attempt ends when nothing
     /// of it is left on the node, which cannot be told apart within one allocation. Where the end
-    /// of a task waits until its output is saved, the next one would wait too.
+    /// of a task waits until its output is saved, the next one would wait too. Tasks with
+    /// checkpoints are long, and each resumes from its own.
     #[must_use]
     pub fn chains(&self) -> bool {
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
             && !self.saves()
+            && self.checkpoint.is_none()
     }
 }
 

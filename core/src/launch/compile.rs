@@ -144,6 +144,11 @@ fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(number),
         notice_ms: checkpoint.notice.ms(),
+        every_ms: checkpoint.every.map(|every| every.ms()),
+        published: checkpoint.mode == policy::CheckpointMode::Published,
+        // The state knows these.
+        reports: false,
+        resume: None,
     }
 }
 

@@ -4,6 +4,7 @@
 use super::data::{Sources, mounts};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
+use yard_common::spec::policy::Checkpoint;
 
 /// Capabilities that a job needs for what it gets and leaves, in no order. A volume that is not
 /// there needs none: whoever takes jobs refuses it.
@@ -19,6 +20,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (python.ends_with("uv.lock"), capability::PACKAGES_LOCKED),
         (!spec.secrets.is_empty(), capability::SECRETS),
         (!spec.inputs.is_empty(), capability::INPUTS),
+        (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),
     ];
     let needs = needs.into_iter().filter(|(is_asked, _)| *is_asked).map(|(_, name)| name.into());

@@ -357,6 +357,20 @@ pub struct Checkpoint {
     /// How long before the time limit they are asked, in milliseconds.
     #[n(2)]
     pub notice_ms: u64,
+    /// How often they are asked, in milliseconds; none: when one is needed.
+    #[n(3)]
+    pub every_ms: Option<u64>,
+    /// Whether each attempt has a directory of its own below `dir`.
+    #[n(4)]
+    #[cbor(default)]
+    pub published: bool,
+    /// Whether the cluster takes their reports.
+    #[n(5)]
+    #[cbor(default)]
+    pub reports: bool,
+    /// Where the last checkpoint of the task is, and its step; none: it has reported none.
+    #[n(6)]
+    pub resume: Option<(Box<str>, u64)>,
 }
 
 /// What becomes of output.

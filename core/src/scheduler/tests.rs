@@ -146,6 +146,7 @@ fn job(tasks: Tasks) -> Job {
         needs: None,
         code: None,
         locality: None,
+        checkpoint: None,
     };
     Job {
         owner: PrincipalId(0),
@@ -166,6 +167,7 @@ fn job(tasks: Tasks) -> Job {
         cancels: Vec::new(),
         task_duration: None,
         failures: None,
+        checkpoints: None,
         bytes: None,
     }
 }

@@ -1,5 +1,6 @@
 //! Allocations: what attempts hold, and how far they are.
 
+use super::checkpoint::{CheckpointWait, StopTimes};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
@@ -72,6 +73,12 @@ pub struct Allocation {
     /// its pool are written by jobs that ask for nothing.
     #[n(19)]
     pub saves: Option<bool>,
+    /// The times of its stop, if that waits for a checkpoint or has a bound.
+    #[n(20)]
+    pub stop: Option<Box<StopTimes>>,
+    /// Present once its job has reported a checkpoint, or progress with one.
+    #[n(21)]
+    pub reports: Option<bool>,
 }
 
 /// The part of an allocation for one group on one node.
@@ -130,6 +137,18 @@ impl Allocation {
             last_ms = last_ms.max(Some(share.silent_ms?));
         }
         last_ms
+    }
+
+    /// The times of its stop, where they are not just the grace of its job.
+    #[must_use]
+    pub fn stop_times(&self) -> Option<StopTimes> {
+        self.stop.as_deref().copied()
+    }
+
+    /// How long its stop waits for a checkpoint; none: it does not.
+    #[must_use]
+    pub fn checkpoint_wait(&self) -> Option<CheckpointWait> {
+        self.stop_times()?.wait
     }
 
     /// Whether its tasks end one by one, as the node reports them; else the exit of each share is

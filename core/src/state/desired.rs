@@ -53,13 +53,14 @@ impl State {
         }
         let plan = &self.jobs[allocation.job].plan;
         let lease_ms = self.lease_ms(self.nodes[share.node].pool);
+        let times = allocation.stop_times();
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
             AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
                 cause: allocation.cause.unwrap_or(ExitCause::StoppedWithGang),
-                grace_ms: plan.grace_ms,
+                grace_ms: times.map_or(plan.grace_ms, |times| times.grace_ms(plan.grace_ms)),
             },
         };
         Some(DesiredAssignment {
@@ -74,6 +75,7 @@ impl State {
                 .time_limit_ms
                 .filter(|_| self.feature_level > FeatureLevel(0) && !mutant!("limit_not_told")),
             lease_extra_ms: Some(plan.isolation.extra_ms(lease_ms)).filter(|ms| *ms > 0),
+            checkpoint_ms: times.and_then(|times| times.wait_ms()),
         })
     }
 
@@ -89,6 +91,7 @@ impl State {
             isolation: class.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,
             lease_extra_ms: None,
+            checkpoint_ms: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Jobs, and the order in which they wait.
 
+use super::checkpoint::Checkpoint;
 use super::failures::Failures;
 use super::quota_usage::Holding;
 use super::task::Tasks;
@@ -76,6 +77,9 @@ pub struct Job {
     /// counts nothing.
     #[n(18)]
     pub bytes: Option<u64>,
+    /// The last checkpoint of each task that has reported one.
+    #[n(19)]
+    pub checkpoints: Option<Box<Ordered<TaskIndex, Checkpoint>>>,
 }
 
 /// What a job with this file takes of the memory of each member, in bytes.

@@ -46,6 +46,9 @@ pub enum Timer {
     /// A path that nobody was found to have may be forgotten.
     #[n(11)]
     Missing,
+    /// A stop has waited for a checkpoint long enough.
+    #[n(12)]
+    Checkpoint(#[n(0)] AllocationId),
 }
 
 /// Timers by time, in `cluster_ms`.

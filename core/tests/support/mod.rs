@@ -8,7 +8,7 @@ use yard_common::amount::Amounts;
 use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
 use yard_common::id::*;
 use yard_common::{Bytes, gpu::GPU_PARTS};
-use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
+use yard_core::agent::{AssignmentId, ChainLink, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::event::{Applied, Event};
 use yard_core::job::*;
@@ -163,6 +163,14 @@ impl Lab {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
         }
+    }
+
+    /// The agent of a node reports one capability.
+    pub fn enable(&mut self, node: NodeId, name: &str) {
+        let can = Capability { name: name.into(), found: "".into(), lacks: None };
+        let facts = (*self.state.nodes[node].facts).clone();
+        let inventory = Inventory { capabilities: Some([can].into()), ..facts };
+        self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     }
 
     pub fn request(&mut self) -> RequestId {
@@ -344,6 +352,12 @@ pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory 
     }
 }
 
+/// A checkpoint that a job reports.
+pub fn checkpoint(step: u64, answers_stop: bool) -> ReportKind {
+    let uri = format!("/c/{step}").into();
+    ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })
+}
+
 /// A job of one task on one node with one CPU.
 pub fn single() -> JobPlan {
     JobPlan {
@@ -371,6 +385,7 @@ pub fn single() -> JobPlan {
         needs: None,
         code: None,
         locality: None,
+        checkpoint: None,
     }
 }
 

@@ -10,7 +10,7 @@ const MARK: &str = "# job";
 const LEAST: usize = 12;
 
 /// The root of the repository.
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate lies in the repository")
 }
 
@@ -25,7 +25,7 @@ fn pages() -> Vec<PathBuf> {
 }
 
 /// Blocks of YAML, each with the number of its first line.
-fn blocks(text: &str) -> Vec<(usize, String)> {
+pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let mut open: Option<(usize, String)> = None;
     for (at, line) in text.lines().enumerate() {

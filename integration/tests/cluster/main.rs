@@ -15,6 +15,7 @@ mod calls;
 #[path = "../shared/chance.rs"]
 mod chance;
 mod checkpoint;
+mod checkpoint_reports;
 mod code;
 mod coordinator;
 mod coordinator_disk;

@@ -11,7 +11,7 @@ use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use yard_common::spec::JobSpec;
 use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
-use yard_core::job::{JobPlan, Shape};
+use yard_core::job::Shape;
 use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
 use yard_core::state::{Job, Share, State};
 
@@ -79,7 +79,7 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         ),
         owner: named(owner.map(|owner| &*owner.name)),
         unix_login: named(owner.and_then(|owner| owner.unix.as_deref())),
-        launch: launch(text, &gang, place, &sources, &job.plan, of_pool.collect()),
+        launch: launch(text, &gang, place, &sources, (job, &allocation.chain), of_pool.collect()),
         spec: text.earlier.clone(),
         group_name: group_name(shape, share.group),
         node_rank: u32::try_from(at).ok()?,
@@ -113,7 +113,7 @@ fn launch(
     gang: &[GangNode],
     place: launch::Gang<'_>,
     sources: &Sources<'_>,
-    plan: &JobPlan,
+    (job, chain): (&Job, &Chain),
     of_pool: Vec<(WorkspaceId, MountSpec)>,
 ) -> Bytes {
     let nodes = gang.iter().map(|node| launch::GangNode {
@@ -124,8 +124,16 @@ fn launch(
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
     let gang = launch::Gang { nodes: &nodes, ..place };
     let launch = text.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
+    // Tasks that report checkpoints form no chains.
+    let last = chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
+    let checkpoint = |own| launch::Checkpoint {
+        reports: job.plan.checkpoint.is_some(),
+        resume: last.map(|last| (last.uri.clone(), last.step)),
+        ..own
+    };
     let launch = launch.map(|launch| LaunchSpec {
-        locality: plan.locality.clone(),
+        locality: job.plan.locality.clone(),
+        checkpoint: launch.checkpoint.clone().map(checkpoint),
         ..launch::with_pool(launch, of_pool)
     });
     launch.and_then(|launch| launch.to_payload().ok()).unwrap_or_default()

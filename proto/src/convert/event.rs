@@ -14,7 +14,9 @@ use yard_core::state::State;
 /// one tells as much about what is still there.
 #[must_use]
 pub fn event(state: &State, event: &Event) -> Vec<What> {
-    let one = match event {
+    let one =
+        |job: &JobId, task: &u32| shown(state, *job, TaskRange::one(*task)).pop().map(Into::into);
+    let what = match event {
         Event::Changed(object) => What::Changed(changed(state, *object)),
         Event::Job { job, state } => {
             let mut moved = v1::JobMoved { job_id: job.0, state: 0 };
@@ -69,20 +71,21 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         // told by the end of their attempt.
         Event::Desired { .. } | Event::ShareLost { .. } => return Vec::new(),
         Event::Forgotten(job) => What::Forgotten(v1::JobForgotten { job_id: job.0 }),
+        Event::Checkpoint { job, task, attempt, step } => {
+            let (job_id, tasks, attempt, step) = (job.0, one(job, task), attempt.0, *step);
+            What::Checkpoint(v1::CheckpointReported { job_id, tasks, attempt, step })
+        }
         Event::Silence { job, task, attempt, since_ms } => {
-            let told = |tasks: TaskRange| {
-                What::Silence(v1::SilenceChanged {
-                    job_id: job.0,
-                    tasks: Some(tasks.into()),
-                    attempt: attempt.0,
-                    since_cluster_ms: *since_ms,
-                })
-            };
-            let task = TaskRange::one(*task);
-            return shown(state, *job, task).into_iter().map(told).collect();
+            let (job_id, tasks, attempt) = (job.0, one(job, task), attempt.0);
+            What::Silence(v1::SilenceChanged {
+                job_id,
+                tasks,
+                attempt,
+                since_cluster_ms: *since_ms,
+            })
         }
     };
-    vec![one]
+    vec![what]
 }
 
 /// The message of an event at its place in the log.

@@ -29,6 +29,7 @@ pub fn explanation(
         task_index: indices.shown_one(explanation.task.index),
         constraints: explanation.constraints.iter().map(told).collect(),
         changes: explanation.changes.iter().map(Into::into).collect(),
+        checkpoint: job.and_then(|job| super::checkpoint::of_task(job, explanation.task.index)),
         ..v1::Explanation::default()
     };
     message.set_state(explanation.state.into());

@@ -57,6 +57,7 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         cancelled_by: cancel.map_or(String::new(), |cancel| state.name_of_actor(cancel.by)),
         cancel_reason: cancel.map_or(String::new(), |cancel| cancel.reason.to_string()),
         cut_off_ms: state.cut_off_ms(plan, job.queue),
+        checkpoint: super::checkpoint::latest(job),
         ..v1::Job::default()
     };
     message.set_state(job.state.into());

@@ -8,6 +8,7 @@
 
 mod amount;
 mod cause;
+mod checkpoint;
 mod enums;
 mod event;
 mod explain;

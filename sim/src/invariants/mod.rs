@@ -8,7 +8,7 @@
 //!   [`cancel_sticks`], [`every_job_ends`]
 //! - **P2**: a task has one attempt with effect; what was replaced is stopped, and its reports
 //!   count no more: [`attempts_rise`], [`start_once`], [`fences_rise`], [`reaped_before_granted`],
-//!   [`no_overlap_strict`], [`fenced_overlap_bounded`]
+//!   [`no_overlap_strict`], [`fenced_overlap_bounded`], [`checkpoints_fenced`]
 //! - **P3**: a gang holds all of its resources or none, nothing is granted twice, and queues and
 //!   limits are kept to: [`gang_all_or_nothing`], [`gpu_one_holder`], [`less_is_no_loss`],
 //!   [`limits_kept`], [`waits_respected`], [`queue_order`], [`first_not_overtaken`],
@@ -29,6 +29,7 @@ pub mod acked_submissions_survive;
 pub mod attempts_rise;
 pub mod cancel_sticks;
 pub mod capable_only;
+pub mod checkpoints_fenced;
 pub mod cordons_explained;
 pub mod dates_kept;
 pub mod every_job_ends;
@@ -173,6 +174,7 @@ pub fn all() -> Checks {
         Box::<attempts_rise::AttemptsRise>::default(),
         Box::<cancel_sticks::CancelSticks>::default(),
         Box::<capable_only::CapableOnly>::default(),
+        Box::<checkpoints_fenced::CheckpointsFenced>::default(),
         Box::<cordons_explained::CordonsExplained>::default(),
         Box::<dates_kept::DatesKept>::default(),
         Box::<exit_status_true::ExitStatusTrue>::default(),

@@ -8,6 +8,7 @@ use yard_sim::ground_truth::Run;
 planted! {
     "capable_only": a_start_where_the_agent_cannot,
     "attempts_rise": an_attempt_number_that_comes_twice,
+    "checkpoints_fenced": a_checkpoint_of_an_attempt_that_was_replaced,
     "exit_status_true": a_success_that_nobody_saw,
     "retries_within_budget": a_retry_beyond_the_budget,
     "retries_within_budget": a_failure_within_the_budget,
@@ -49,6 +50,12 @@ fn an_attempt_number_that_comes_twice() -> Found {
 fn attempt_numbers_that_rise() {
     let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2)];
     assert_eq!(Shown::begun().facts(events, &State::default()), None);
+}
+
+fn a_checkpoint_of_an_attempt_that_was_replaced() -> Found {
+    let late = Event::Checkpoint { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
+    let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2), late];
+    Shown::begun().facts(events, &State::default())
 }
 
 fn a_success_that_nobody_saw() -> Found {

@@ -116,6 +116,7 @@ fn play(world: &mut World, op: Op) {
             let Some(id) = pick(&wanted, which) else { return };
             world.want(id, |a| {
                 a.phase = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms };
+                a.checkpoint_ms = (which % 3 == 0).then_some(2_000);
             });
         }
         Op::Cut { which, keep } => {

@@ -83,6 +83,7 @@ fn ranks_that_the_agent_killed_ended_for_the_stop() {
         len: 1,
         endings: vec![KILLED],
         failed: None,
+        checkpoint: None,
     };
     let kept = world.disk.clone();
     let boot = kept.boot;

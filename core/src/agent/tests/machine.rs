@@ -213,6 +213,7 @@ impl Machine {
             len: shim.len,
             endings: shim.endings.clone(),
             failed: shim.failed,
+            checkpoint: None,
         };
         self.shims.iter().map(found).collect()
     }

@@ -68,6 +68,8 @@ pub(super) fn said(world: &mut World) -> Vec<String> {
             ReportKind::Reaped => lines.push(format!("{id}: reaped")),
             ReportKind::Silent { for_ms } => lines.push(format!("{id}: silent for {for_ms} ms")),
             ReportKind::Active => lines.push(format!("{id}: active")),
+            ReportKind::Checkpoint(one) => lines.push(format!("{id}: checkpoint {}", one.step)),
+            ReportKind::CheckpointProgress => lines.push(format!("{id}: progress")),
         }
         world.deliver_report();
     }

@@ -117,6 +117,7 @@ impl World {
             isolation,
             time_limit_ms,
             lease_extra_ms,
+            checkpoint_ms: None,
         };
         self.made.insert(id, assignment.clone());
         self.wanted.insert(id, assignment);
@@ -187,7 +188,10 @@ impl World {
         assert!(!told.reaped, "{id}: {report:?} after the last word");
         match report.what {
             ReportKind::Ready => told.ready = true,
-            ReportKind::Silent { .. } | ReportKind::Active => {
+            ReportKind::Silent { .. }
+            | ReportKind::Active
+            | ReportKind::Checkpoint(_)
+            | ReportKind::CheckpointProgress => {
                 let runs = told.started.iter().any(|at| !told.exits.contains_key(at));
                 assert!(runs, "{id}: {report:?} while nothing runs");
             }

@@ -28,6 +28,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             expect_timer(state, since_ms + AHEAD_MS, Timer::Turn(id), findings);
         }
         check_silence(state, id, allocation, findings);
+        check_stop(state, id, allocation, findings);
         let may_hang = allocation.state == AttemptState::Preparing;
         findings.expect(Rule::Timers, !may_hang || allocation.deadline_ms.is_some(), || {
             format!("allocation {id} may prepare for ever")
@@ -66,6 +67,25 @@ fn check_silence(
     });
 }
 
+/// A stop that waits for a checkpoint has a timer, within all of its bounds.
+fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, findings: &mut Findings) {
+    let Some(times) = allocation.stop_times() else { return };
+    let in_order = times.wait.is_none_or(|wait| {
+        wait.until_ms <= wait.until_max_ms
+            && times.kill_by_ms.is_none_or(|by_ms| wait.until_max_ms <= by_ms)
+    });
+    findings.expect(Rule::Timers, in_order && allocation.state == AttemptState::Stopping, || {
+        format!("allocation {id} is {} with {times:?}", allocation.state)
+    });
+    if let Some(wait) = times.wait {
+        let is_whole = allocation.shares.iter().all(|share| share.state != AssignmentState::Gone);
+        findings.expect(Rule::Timers, is_whole && allocation.cancelled.is_empty(), || {
+            format!("allocation {id} is cancelled or has lost a node, and waits for a checkpoint")
+        });
+        expect_timer(state, wait.until_ms, Timer::Checkpoint(id), findings);
+    }
+}
+
 fn expect_timer(state: &State, at_ms: u64, timer: Timer, findings: &mut Findings) {
     let set = state.timers.contains(at_ms, timer);
     findings.expect(Rule::Timers, set, || format!("{timer:?} is not set for {at_ms}"));
@@ -93,6 +113,7 @@ fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u
         | Timer::Check(_)
         | Timer::Stall(_)
         | Timer::Turn(_)
+        | Timer::Checkpoint(_)
         | Timer::Missing => false,
     })
 }

@@ -1,0 +1,39 @@
+//! What a job with checkpoints finds: `yard` to report them with, and where they are published, the
+//! directory of its attempt.
+
+use super::{Step, StepProgram, scripts};
+use crate::launch::{PrepareError, Sandbox};
+use yard_common::cause::PrepareStep;
+use yard_common::limits::CHECKPOINT_DIR_MS;
+
+pub(super) struct Checkpoints;
+
+impl Step for Checkpoints {
+    fn name(&self) -> &'static str {
+        "checkpoint.dir"
+    }
+
+    /// The agent's own program comes first on `PATH`, wherever it is installed.
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        let directory = sandbox.wrappers().filter(|_| sandbox.launch.checkpoint.is_some());
+        let Some(directory) = directory else { return Ok(()) };
+        let quoted = sandbox.orders.settings.program.replace('\'', "'\\''");
+        let text = format!("#!/bin/sh\nexec '{quoted}' \"$@\"\n");
+        scripts::write(&directory.join("yard"), &text, 0o500, &sandbox.account)
+    }
+
+    /// As the job's user, with its volumes, and where storage that hangs holds up nobody.
+    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let (task, attempt) = sandbox.first_task()?;
+        let Some(path) = sandbox.attempt_checkpoints(task, attempt) else { return Ok(None) };
+        let words = ["/bin/sh", "-c", "mkdir -p -- \"$0\"", &path.to_string_lossy()];
+        Ok(Some(StepProgram {
+            process: sandbox.tool(&words)?,
+            name: "making the attempt's directory below checkpoint.dir",
+            timeout_ms: CHECKPOINT_DIR_MS,
+            late: format!("checkpoint.dir does not answer within {} s", CHECKPOINT_DIR_MS / 1_000),
+            step: PrepareStep::Setup,
+            explains: false,
+        }))
+    }
+}

@@ -1,0 +1,282 @@
+//! What a job reports of its checkpoints: `yard report`, through the job's own socket.
+//!
+//! **Invariants.** However often a job reports, one checkpoint is on its way to the log at a time,
+//! and its last one is told before its end. The last one is also in a file, for an agent that comes
+//! after this shim has died.
+
+use super::message::{FromShim, JobReport, RshReply};
+use super::run::Shim;
+use super::{CHECKPOINT, log};
+use crate::sys;
+use crate::wire::Wire;
+use std::path::{Component, Path};
+use yard_common::limits::{CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAITERS_MAX};
+use yard_core::agent::CheckpointReport;
+
+/// Progress is told so many times within a notice at most: enough to keep it from running out.
+const PROGRESS_PER_NOTICE: u64 = 4;
+
+/// What is on its way from a job to its agent.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    /// The number of the last checkpoint that the agent was told of, and when.
+    told: Option<(u64, u64)>,
+    /// Whether that one answered a stop.
+    is_stop_answered: bool,
+    /// The number of the last one that is published.
+    pub(super) published: u64,
+    /// Whether the job has reported progress that was not told.
+    has_progress: bool,
+    /// When progress was told last.
+    progress_ms: Option<u64>,
+    waiters: Vec<Waiter>,
+}
+
+/// A process that waits for the answer to its report.
+#[derive(Debug)]
+struct Waiter {
+    wire: Wire,
+    /// The checkpoint that must be published first; 0: none.
+    published: u64,
+    /// It has answered a stop, and gets its answer with the stop signal: a step that the job made
+    /// meanwhile would be lost.
+    awaits_signal: bool,
+}
+
+impl Reports {
+    /// When the last checkpoint is to be told; none: it was, or the one before is still on its way.
+    fn checkpoint_due_ms(&self, last: &CheckpointReport) -> Option<u64> {
+        let Some((number, at_ms)) = self.told else { return Some(0) };
+        let is_urgent = last.answers_stop && !self.is_stop_answered;
+        match () {
+            () if number >= last.number => None,
+            () if is_urgent => Some(0),
+            () => (self.published >= number).then_some(at_ms + CHECKPOINT_PAUSE_MS),
+        }
+    }
+
+    /// When progress is to be told. Unless a stop waits, it says only that the job reports at all.
+    fn progress_due_ms(&self, notice_ms: u64, stop_waits: bool) -> Option<u64> {
+        let pause_ms = (notice_ms / PROGRESS_PER_NOTICE).max(CHECKPOINT_PAUSE_MS / 2);
+        let again = |at_ms: u64| stop_waits.then_some(at_ms.saturating_add(pause_ms));
+        self.progress_ms.map_or(Some(0), again).filter(|_| self.has_progress)
+    }
+}
+
+/// The last checkpoint that the job of a shim has reported, by the file in its directory.
+pub(crate) fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
+    let bytes = std::fs::read(home.join(CHECKPOINT)).ok()?;
+    let (sum, body) = bytes.split_first_chunk::<4>()?;
+    // It is not flushed: a loss of power may leave anything there.
+    let is_whole = u32::from_le_bytes(*sum) == crc32fast::hash(body);
+    minicbor::decode(body).ok().filter(|_| is_whole)
+}
+
+fn write_checkpoint(home: &Path, report: &CheckpointReport) -> std::io::Result<()> {
+    use std::io::Write;
+    use std::os::unix::fs::OpenOptionsExt;
+    let body = minicbor::to_vec(report).map_err(std::io::Error::other)?;
+    let new = home.join(CHECKPOINT).with_extension("new");
+    let mut options = std::fs::OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
+    std::fs::rename(new, home.join(CHECKPOINT))
+}
+
+/// Checks where a job says that its checkpoint is. `own`: the directory that a path must lie in.
+fn check_uri(uri: &str, own: Option<&Path>) -> Result<(), String> {
+    if uri.is_empty() || uri.len() > CHECKPOINT_URI_BYTES_MAX {
+        let (len, max) = (uri.len(), CHECKPOINT_URI_BYTES_MAX);
+        return Err(format!("--checkpoint has {len} bytes; give 1 to {max}"));
+    }
+    if uri.contains(char::is_control) {
+        return Err(format!("--checkpoint {uri:?} has a control character; name it without"));
+    }
+    let path = Path::new(uri);
+    let climbs = path.components().any(|part| part == Component::ParentDir);
+    match own.filter(|own| path.is_absolute() && (climbs || !path.starts_with(own))) {
+        Some(own) => Err(format!(
+            "--checkpoint {uri} is not in the directory of this attempt, so another attempt could \
+             write over it; write it below $YARD_CHECKPOINT_DIR, {}",
+            own.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+fn answer(mut wire: Wire, problem: Option<String>) {
+    // Whoever has gone does not need it.
+    let _ = wire.send(&RshReply { code: i32::from(problem.is_some()), problem });
+}
+
+impl Shim {
+    /// A process of the job reports.
+    pub(super) fn on_report(&mut self, wire: Wire, report: &JobReport) {
+        // Those that gave up waiting make room.
+        self.reports.waiters.retain_mut(|waiter| waiter.wire.receive::<()>().is_ok());
+        match self.take_report(report) {
+            Ok(Some(taken)) => {
+                let published = if report.waits { taken.number } else { 0 };
+                self.reports.waiters.push(Waiter {
+                    wire,
+                    published,
+                    awaits_signal: taken.answers_stop,
+                });
+            }
+            taken => answer(wire, taken.err()),
+        }
+    }
+
+    /// Returns the checkpoint, if one was reported.
+    fn take_report(&mut self, report: &JobReport) -> Result<Option<CheckpointReport>, String> {
+        let is_over = self.journal.history.killing.is_some();
+        let Some((sandbox, running)) = self.sandbox.as_ref().zip(self.running.as_ref()) else {
+            return Err("no rank of the job runs on this node; report from its command".into());
+        };
+        let Some(checkpoint) = sandbox.launch.checkpoint.as_ref() else {
+            return Err("the job has no checkpoints: add checkpoint: { dir: /path }".into());
+        };
+        if !checkpoint.reports {
+            return Err(
+                "the job was submitted to a cluster below feature level 8, which takes no \
+                        reports; after `yard cluster raise-level`, submit it again"
+                    .into(),
+            );
+        }
+        if is_over {
+            return Err("this attempt has ended; the task may have gone on elsewhere".into());
+        }
+        self.reports.has_progress |= report.progress;
+        let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
+        let task = sandbox.orders.chain.tasks().nth(running.position as usize);
+        let own = task.and_then(|(task, attempt)| sandbox.attempt_checkpoints(task, attempt));
+        // A job that has made no step since says so by the checkpoint that it began with.
+        let is_resumed = checkpoint.resume.as_ref().is_some_and(|(from, _)| *from == uri);
+        check_uri(&uri, own.as_deref().filter(|_| !is_resumed))?;
+        let last = self.journal.checkpoint.as_ref();
+        if let Some(last) = last.filter(|last| last.step > step) {
+            return Err(format!(
+                "--step {step} is below {}, which this attempt has reported; count upwards",
+                last.step
+            ));
+        }
+        if self.reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
+            let max = CHECKPOINT_WAITERS_MAX;
+            return Err(format!("{max} reports wait for an answer here; let one rank report"));
+        }
+        let number = last.map_or(0, |last| last.number) + 1;
+        let new = CheckpointReport { number, uri, step, answers_stop: self.signal_by_ms.is_some() };
+        if let Err(error) = write_checkpoint(&sandbox.home, &new) {
+            log(format_args!("the checkpoint of step {step} is in memory alone: {error}"));
+        }
+        sandbox.checkpoint().iter().for_each(|request| request.clear());
+        self.journal.checkpoint = Some(new.clone());
+        Ok(Some(new))
+    }
+
+    fn checkpoint_told_ms(&self) -> Option<u64> {
+        self.reports.checkpoint_due_ms(self.journal.checkpoint.as_ref()?)
+    }
+
+    fn progress_told_ms(&self) -> Option<u64> {
+        let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.notice_ms;
+        let stop_waits = self.signal_by_ms.is_some() && !self.journal.is_stopping();
+        // It is in no state that a later agent would be told.
+        self.journal.agent.as_ref()?;
+        self.reports.progress_due_ms(notice_ms, stop_waits)
+    }
+
+    /// When something is told by itself.
+    pub(super) fn reports_due_ms(&self) -> Option<u64> {
+        self.checkpoint_told_ms().into_iter().chain(self.progress_told_ms()).min()
+    }
+
+    /// Tells the agent what is due, and answers those whose wait is over.
+    pub(super) fn serve_reports(&mut self) {
+        let now_ms = sys::boot_ms();
+        if self.checkpoint_told_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+            self.tell_checkpoint();
+        }
+        if self.progress_told_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+            (self.reports.has_progress, self.reports.progress_ms) = (false, Some(now_ms));
+            self.journal.tell(FromShim::CheckpointProgress);
+        }
+        let is_well = self.running.as_ref().is_some_and(|running| running.blame.is_none());
+        let holds_signal = is_well && !self.journal.is_stopping();
+        let published = self.reports.published;
+        let is_over =
+            |one: &mut Waiter| one.published <= published && !(one.awaits_signal && holds_signal);
+        self.reports.waiters.extract_if(.., is_over).for_each(|one| answer(one.wire, None));
+    }
+
+    /// Tells the agent of the last checkpoint, unless it was told.
+    pub(super) fn tell_checkpoint(&mut self) {
+        let told = self.reports.told.map_or(0, |(number, _)| number);
+        if let Some(last) = self.journal.checkpoint.clone().filter(|last| last.number > told) {
+            self.reports.told = Some((last.number, sys::boot_ms()));
+            self.reports.is_stop_answered = last.answers_stop;
+            self.journal.tell(FromShim::Checkpoint(last));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nth(number: u64, answers_stop: bool) -> CheckpointReport {
+        CheckpointReport { number, uri: "/c/a".into(), step: number, answers_stop }
+    }
+
+    #[test]
+    fn one_checkpoint_is_on_its_way_and_only_a_stop_passes_it() {
+        let mut reports = Reports::default();
+        assert_eq!(reports.checkpoint_due_ms(&nth(1, false)), Some(0));
+        reports.told = Some((1, 50));
+        assert_eq!(reports.checkpoint_due_ms(&nth(900, false)), None);
+        assert_eq!(reports.checkpoint_due_ms(&nth(900, true)), Some(0));
+        reports.published = 1;
+        assert_eq!(reports.checkpoint_due_ms(&nth(1, false)), None);
+        assert_eq!(reports.checkpoint_due_ms(&nth(900, false)), Some(50 + CHECKPOINT_PAUSE_MS));
+        (reports.told, reports.is_stop_answered) = (Some((900, 60)), true);
+        assert_eq!(reports.checkpoint_due_ms(&nth(901, true)), None, "a stop is answered once");
+    }
+
+    #[test]
+    fn progress_is_told_once_unless_a_stop_waits() {
+        let mut reports = Reports::default();
+        assert_eq!(reports.progress_due_ms(8_000, true), None);
+        reports.has_progress = true;
+        assert_eq!(reports.progress_due_ms(8_000, false), Some(0));
+        reports.progress_ms = Some(70);
+        assert_eq!(reports.progress_due_ms(8_000, false), None);
+        assert_eq!(reports.progress_due_ms(8_000, true), Some(2_070));
+        assert_eq!(reports.progress_due_ms(1, true), Some(570));
+    }
+
+    #[test]
+    fn a_published_path_lies_in_the_directory_of_its_attempt() {
+        let own = Some(Path::new("/c/7/attempt-1"));
+        let longest = "x".repeat(CHECKPOINT_URI_BYTES_MAX);
+        for good in ["/c/7/attempt-1", "/c/7/attempt-1/a/b", "s3://bucket/a", &longest] {
+            assert_eq!(check_uri(good, own), Ok(()), "{good}");
+        }
+        for elsewhere in ["/c/7/attempt-10/a", "/c/7/attempt-1/../attempt-2/a"] {
+            assert!(check_uri(elsewhere, own).is_err() && check_uri(elsewhere, None).is_ok());
+        }
+        for bad in ["", "/a\0b", "/a\n", &format!("{longest}x")] {
+            assert!(check_uri(bad, None).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_names_no_checkpoint() {
+        let home = tempfile::tempdir().unwrap();
+        write_checkpoint(home.path(), &nth(3, false)).unwrap();
+        assert_eq!(read_checkpoint(home.path()), Some(nth(3, false)));
+        let mut bytes = std::fs::read(home.path().join(CHECKPOINT)).unwrap();
+        bytes[8] ^= 1;
+        std::fs::write(home.path().join(CHECKPOINT), bytes).unwrap();
+        assert_eq!(read_checkpoint(home.path()), None);
+    }
+}

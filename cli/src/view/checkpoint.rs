@@ -1,0 +1,25 @@
+//! The last checkpoint of a task.
+
+use crate::text;
+use serde_json::{Value, json};
+use yard_proto::v1;
+
+/// For people: how far, how old, and where.
+pub(crate) fn line(last: &v1::Checkpoint, names_task: bool, now: &v1::Stamp) -> String {
+    let at_ms = last.reported.map_or(now.cluster_ms, |at| at.cluster_ms);
+    let age = text::duration(now.cluster_ms.saturating_sub(at_ms));
+    let task = if names_task { format!("task {}, ", last.task_index) } else { String::new() };
+    let (step, attempt, uri) = (last.step, last.attempt, text::harmless(&last.uri));
+    format!("step {step}, {age} ago ({task}attempt {attempt}): {uri}")
+}
+
+/// For machines.
+pub(crate) fn value(last: &v1::Checkpoint) -> Value {
+    json!({
+        "step": last.step,
+        "uri": last.uri,
+        "task_index": last.task_index,
+        "attempt": last.attempt,
+        "reported": super::stamp(last.reported.as_ref()),
+    })
+}
