@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use yard_common::decode;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
-use yard_common::spec::policy::Isolation;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
 
@@ -64,16 +63,9 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    /// The job as it is sent: its canonical text. That leaves out what is as by default, where a
-    /// pool would put its own default, so an isolation that was named is put back in.
+    /// The job as it is sent.
     pub(crate) fn text(&self) -> String {
-        let text = self.spec.to_json();
-        match text.strip_prefix('{') {
-            Some(rest) if self.names_isolation && self.spec.isolation == Isolation::DEFAULT => {
-                format!("{{\"isolation\":\"fenced\",{rest}")
-            }
-            Some(_) | None => text,
-        }
+        if self.names_isolation { self.spec.to_json_with_class() } else { self.spec.to_json() }
     }
 }
 
@@ -310,7 +302,7 @@ impl Unchecked {
             code,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
-            names_isolation: draft.has("isolation"),
+            names_isolation: draft.names_isolation(),
         })
     }
 

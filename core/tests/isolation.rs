@@ -161,8 +161,20 @@ fn many_go_one_by_one_until_their_ranks_have_ended_anyway() {
     fleet.runs_for(15_000);
     let turn = LossWait::EvictionLimit { every_ms: 10_000 };
     assert_eq!((fleet.lost(), fleet.waits(4)), (vec![0, 1], Some(turn)));
-    fleet.runs_for(3_000);
+    fleet.runs_for(6_000);
     assert_eq!(fleet.lost(), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn when_a_cut_heals_the_first_to_be_heard_does_not_outvote_the_rest_at_once() {
+    let mut fleet = Fleet::of(5);
+    fleet.cut(&[0, 1, 2], FENCED);
+    fleet.runs_for(600_000);
+    fleet.silent.remove(&NodeId(0));
+    fleet.runs_for(9_000);
+    fleet.silent.remove(&NodeId(1));
+    fleet.runs_for(2_000);
+    assert_eq!(fleet.lost(), [2]);
 }
 
 #[test]
@@ -217,6 +229,7 @@ fn a_pool_says_how_long_ranks_outlive_a_cut_and_what_jobs_get_that_name_nothing(
     lab.ok(lab.user(), Command::Holder(Holder::AddPool("other".into(), PoolChange::default())));
     let classes = [None, own].map(|pool| lab.state.default_isolation(pool, queue));
     assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
+    assert_eq!(lab.state.fence_ms(PoolId(1), false), 90_000, "its arbiters are of every pool");
     for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
         let set = Holder::SetPool(lab.pool, PoolChange { fence_ms, ..PoolChange::default() });
         assert!(lab.refused(lab.user(), Command::Holder(set)).to_string().contains("fence_ms"));

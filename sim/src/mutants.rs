@@ -74,6 +74,7 @@ pub const MUTANTS: &[Mutant] = &[
         "retries_within_budget",
     ),
     mutant("job_lease_ignored", "the lease of a job is not waited out", "strict_cut"),
+    mutant("last_heard_is_lost", "after a cut the quickest nodes outvote the rest", "outage"),
     mutant("leader_not_fenced", "commands of deposed leaders count", "leader_fenced"),
     mutant(
         "leave_is_silence",

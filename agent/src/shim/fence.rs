@@ -69,6 +69,6 @@ impl Shim {
         // Whoever leaves with 0 on the signal has not done its work.
         running.blame = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
         running.signal(sandbox);
-        running.kill_at_ms = Some(kill_at_ms);
+        (running.is_fenced, running.kill_at_ms) = (true, Some(kill_at_ms));
     }
 }

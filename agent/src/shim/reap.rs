@@ -148,7 +148,7 @@ impl Shim {
         }
         // Where everybody was asked to stop, everybody has the time for it: the agent ends it.
         let has_time = running.has_asked_all
-            && self.journal.history.signalled
+            && (self.journal.history.signalled || running.is_fenced)
             && self.journal.history.killing.is_none();
         self.is_killing |= !has_time && (stopping || self.is_time_to_kill());
         Ok(())

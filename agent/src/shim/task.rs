@@ -50,6 +50,8 @@ pub(super) struct Running {
     pub(super) has_helped: bool,
     /// Whether what the main processes had started was asked to stop with them.
     pub(super) has_asked_all: bool,
+    /// Whether it was asked to stop as its machine is out of touch; it has until the deadline.
+    pub(super) is_fenced: bool,
     /// What its main processes left behind; none: they run, or nothing is left.
     pub(super) background: Option<BackgroundProcesses>,
     /// What such programs left behind to serve the launcher.
@@ -91,6 +93,7 @@ impl Running {
             mains: Vec::new(),
             blame: None,
             kill_at_ms: None,
+            is_fenced: false,
             has_helped: false,
             has_asked_all: false,
             background: None,

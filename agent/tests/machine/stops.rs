@@ -92,10 +92,12 @@ fn ranks_kill_themselves_at_the_deadline() {
 
 #[tokio::test]
 async fn ranks_that_are_cut_off_are_asked_to_stop_before_they_are_killed() {
+    // Its shell ends at once, and what that waited for takes longer than leftovers get.
     let mut node = Node::start().await;
     node.run(
         1,
-        "command: 'trap \"echo saved; exit 0\" TERM; echo on; while :; do sleep 0.01; done'",
+        "command: '(trap \"sleep 4; echo saved; exit 0\" TERM; echo on; \
+         while :; do sleep 0.01; done); :'",
     )
     .await;
     node.until(|heard| heard.started(id(1)) == 1).await;

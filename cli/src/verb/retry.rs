@@ -54,9 +54,12 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     if parts.is_empty() {
         parts.push(&[]);
     }
-    let class = job.isolation();
+    // It stays fenced, whatever its pool has made the default since.
+    let spec = JobSpec::from_json(&answer.spec).ok();
+    let spec = spec.filter(|_| job.isolation() == v1::IsolationClass::Fenced);
+    let spec = spec.map_or(answer.spec.clone(), |spec| spec.to_json_with_class());
     let specs: Result<Vec<String>, Failure> =
-        parts.iter().map(|part| again(&answer.spec, class, part, &before)).collect();
+        parts.iter().map(|part| again(&spec, part, &before)).collect();
     for (spec, part) in specs?.into_iter().zip(parts) {
         submit(session, (spec, answer.code.clone()), &job, part).await?;
     }
@@ -129,22 +132,13 @@ fn listed(tasks: &[TaskRange]) -> String {
 
 /// The spec of a job that does the same. Tasks keep their index and their parameters. What the old
 /// one waited for is over.
-fn again(
-    spec: &str,
-    class: v1::IsolationClass,
-    tasks: &[TaskRange],
-    before: &[u64],
-) -> Result<String, Failure> {
+fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Failure> {
     let read: Result<Value, _> = serde_json::from_str(spec);
     let Ok(Value::Object(mut fields)) = read else {
         return Err(Failure::new(exit::REFUSED, "the job's spec cannot be read", ""));
     };
     for waits in ["after", "not_before", "hold"] {
         fields.remove(waits);
-    }
-    if class == v1::IsolationClass::Fenced {
-        // A spec leaves it out also where it was named, and its pool may have another default.
-        fields.entry("isolation").or_insert("fenced".into());
     }
     if !before.is_empty() {
         fields.insert("after".into(), json!({ "ok": before }));
@@ -179,10 +173,7 @@ mod tests {
 
     fn spec(yaml: &str, tasks: &[TaskRange], before: &[u64]) -> JobSpec {
         let old = JobSpec::from_yaml(yaml).unwrap();
-        JobSpec::from_json(
-            &again(&old.to_json(), v1::IsolationClass::Fenced, tasks, before).unwrap(),
-        )
-        .unwrap()
+        JobSpec::from_json(&again(&old.to_json(), tasks, before).unwrap()).unwrap()
     }
 
     #[test]
@@ -210,6 +201,6 @@ mod tests {
             assert_eq!(rows.parameters(3), [("lr", "2".into()), ("seed", "0".into())], "{yaml}");
         }
         let one = JobSpec::from_yaml("command: x\n").unwrap().to_json();
-        assert_eq!(again(&one, v1::IsolationClass::Fenced, &tasks, &[]).unwrap_err().exit, 64);
+        assert_eq!(again(&one, &tasks, &[]).unwrap_err().exit, 64);
     }
 }

@@ -216,6 +216,12 @@ impl Draft {
         }
     }
 
+    /// Whether it names a class of isolation, also the default one: else its pool does.
+    #[must_use]
+    pub fn names_isolation(&self) -> bool {
+        self.text("isolation").or(self.text("isolation.class")).is_some()
+    }
+
     /// Puts the rows of a file of parameters (a table, a list in JSON, or JSON lines) in place of
     /// its name: a task for each row. An array that is there already picks rows by their index, and
     /// says how many tasks run at a time; `%16` is the short form for that alone.

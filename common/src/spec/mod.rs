@@ -66,6 +66,7 @@ pub use problem::{Problem, Problems, Warning};
 use crate::id::TaskIndex;
 use array::Array;
 use each::Each;
+use json::Json;
 use walk::Detail;
 
 /// A valid job. Only validation makes one; its fields are read through `Deref`.
@@ -112,6 +113,18 @@ impl JobSpec {
     #[must_use]
     pub fn to_json(&self) -> String {
         self.fields.write_record(Detail::Changed).to_string()
+    }
+
+    /// The same with its class of isolation also where that is the default, which a pool would
+    /// replace by its own.
+    #[must_use]
+    pub fn to_json_with_class(&self) -> String {
+        let mut json = self.fields.write_record(Detail::Changed);
+        if let Json::Map(fields) = &mut json {
+            fields.retain(|(key, _)| key != "isolation");
+            fields.push(("isolation".into(), self.isolation.write_record(Detail::Whole)));
+        }
+        json.to_string()
     }
 
     /// The job's name.

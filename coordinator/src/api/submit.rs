@@ -345,7 +345,7 @@ impl Api {
         let (wall_ms, packages) = (self.env.wall_ms(), read.packages);
         let context = Context { pool, wall_ms, rows, sources, account, packages };
         let mut plan = compile(spec, &context).at_level(state.feature_level);
-        if !read.draft.has("isolation") {
+        if !read.draft.names_isolation() {
             plan.isolation.class = state.default_isolation(pool, queue);
         } else if state.membership.is_alone() {
             check_strict(plan.isolation)?;

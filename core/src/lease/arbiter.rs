@@ -11,7 +11,7 @@
 //!        |                                 |------- Receipt ---------------->|  half: commits Lost
 //! ```
 //!
-//! The two counts exclude each other ([`may_go_on`], [`is_outvoted`](super::roll::is_outvoted)):
+//! The two counts exclude each other ([`may_go_on`], [`outvote`](super::Rolls::outvote)):
 //! after a loss is committed, no poll that begins wins. So the ranks of a lost node end within a
 //! fence's time of that, whatever is cut and whoever is away. No clocks are compared.
 

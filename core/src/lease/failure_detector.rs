@@ -24,6 +24,10 @@ pub const MUTE_MS: u64 = 3_000;
 /// A loss is near from so long before the end of a lease to so long after it, in milliseconds.
 const NEAR_MS: (u64, u64) = (600, 2_000);
 
+/// How long a node is waited for once most of its arbiters are heard again, in milliseconds. Nodes
+/// do not all notice at the same moment that a cut has healed, and their ranks have outlived it.
+const HEALING_MS: u64 = 10_000;
+
 /// What a leader knows about silent nodes.
 #[derive(Debug, Default)]
 pub struct FailureDetector {
@@ -40,10 +44,19 @@ pub struct FailureDetector {
     on_leave: BTreeMap<NodeId, Option<u64>>,
     /// When the limit let a node go last.
     evicted_ms: Option<u64>,
-    /// Since when a majority is known to have promised a lease away, by the leader's boot clock.
-    over_ms: BTreeMap<NodeLease, u64>,
+    /// Leases that a majority has promised away.
+    over: BTreeMap<NodeLease, Over>,
     /// What arbiters have written down.
     outvoting: Outvoting,
+}
+
+/// A lease that is over, of a node that is not given up yet. Times are of the leader's boot clock.
+#[derive(Clone, Copy, Debug)]
+struct Over {
+    /// Since when that is known.
+    since_ms: u64,
+    /// When most of its arbiters were silent last, and its ranks may have gone on with their help.
+    in_company_ms: Option<u64>,
 }
 
 /// What a leader does about silence now.
@@ -71,8 +84,7 @@ impl FailureDetector {
         self.silent_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.since_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.on_leave.retain(|id, _| state.nodes.get(*id).is_some());
-        self.over_ms
-            .retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|n| n.lease == *lease));
+        self.over.retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|n| n.lease == *lease));
         self.outvoting.prepare(state);
         self.votes.retain(|id, (lease, under, _)| {
             let node = state.nodes.get(*id);
@@ -211,20 +223,32 @@ impl FailureDetector {
     /// Gives a node up whose lease is over, unless what runs there has more time than the lease.
     fn give_up(&mut self, state: &State, node: &Node, lost: Lost, now_ms: u64, to: &mut Verdict) {
         let (id, lease) = (lost.node, lost.lease);
-        let over_ms = *self.over_ms.entry((id, lease)).or_insert(now_ms);
-        if now_ms.saturating_sub(over_ms) < state.patience_ms(node) && !mutant!("job_lease_ignored")
-        {
+        let first = Over { since_ms: now_ms, in_company_ms: None };
+        let over = self.over.entry((id, lease)).or_insert(first);
+        let needs_arbiters = state.outlives_lease(node) && !mutant!("arbiters_not_asked");
+        let is_heard = |one| state.nodes.get(one).is_some() && !self.since_ms.contains_key(&one);
+        if needs_arbiters && !state.rolls.outvote(id, is_heard) {
+            over.in_company_ms = Some(now_ms);
+            return to.undecided.push(id);
+        }
+        let heals = over.in_company_ms.is_some_and(|at_ms| now_ms < at_ms + HEALING_MS);
+        let is_patient = now_ms.saturating_sub(over.since_ms) < state.patience_ms(node);
+        if heals && !mutant!("last_heard_is_lost") || is_patient && !mutant!("job_lease_ignored") {
             return;
         }
-        if state.outlives_lease(node) && !mutant!("arbiters_not_asked") {
+        let alone_ms = over.in_company_ms.unwrap_or(over.since_ms);
+        if needs_arbiters {
             Outvoting::ask(state, (id, lease), &mut to.given_up);
             if !self.outvoting.is_outvoted(state, (id, lease)) {
-                return to.undecided.push(id);
+                return;
             }
         }
-        match self.may_evict(state, id, node, now_ms) {
-            true => to.commands.push(NodeCommand::Lost(lost)),
-            false => to.held_back.push(id),
+        // A fence after its last renewal or poll, a network that heals finds nothing running there.
+        let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
+        let is_spared = state.is_evicted_slowly(node) && now_ms < alone_ms + fence_ms;
+        match is_spared && !self.may_evict(state, id, now_ms) {
+            true => to.held_back.push(id),
+            false => to.commands.push(NodeCommand::Lost(lost)),
         }
     }
 
@@ -257,13 +281,8 @@ impl FailureDetector {
     }
 
     /// Whether the limit lets a silent node go.
-    fn may_evict(&mut self, state: &State, id: NodeId, node: &Node, now_ms: u64) -> bool {
+    fn may_evict(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
         let since_ms = self.since_ms.get(&id).copied().unwrap_or(now_ms);
-        // After the fence a network that heals finds nothing running there.
-        let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
-        if !state.is_evicted_slowly(node) || now_ms.saturating_sub(since_ms) > fence_ms {
-            return true;
-        }
         let mut silences: Vec<u64> = self.since_ms.values().copied().collect();
         silences.sort_unstable();
         let nodes = state.nodes.len() as u64;

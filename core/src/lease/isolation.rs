@@ -7,8 +7,8 @@ use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 use yard_common::limits::{FENCE_ALONE_MS, FENCE_MS, TOLERANCE_MS};
 
-/// A fence is so many leases at least: arbiters vouch once their own lease is over, and they are
-/// asked more than once before ranks get their stop signal.
+/// A fence is so many of the longest lease of any pool at least: arbiters vouch once their own
+/// lease is over, and they are asked more than once before ranks get their stop signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl Isolation {
@@ -23,9 +23,15 @@ impl State {
     /// How long `fenced` ranks of a pool outlive the last renewal; `alone`: with one coordinator.
     #[must_use]
     pub fn fence_ms(&self, pool: PoolId, alone: bool) -> u64 {
-        let usual_ms = if alone { FENCE_ALONE_MS } else { FENCE_MS };
-        let fence_ms = self.pools[pool].set.fence_ms.unwrap_or(usual_ms);
-        fence_ms.max(LEASES_PER_FENCE_MIN * self.lease_ms(pool))
+        self.fence_as_set_ms(pool, alone).max(self.fence_least_ms())
+    }
+
+    fn fence_as_set_ms(&self, pool: PoolId, alone: bool) -> u64 {
+        self.pools[pool].set.fence_ms.unwrap_or(if alone { FENCE_ALONE_MS } else { FENCE_MS })
+    }
+
+    fn fence_least_ms(&self) -> u64 {
+        LEASES_PER_FENCE_MIN * self.pools.iter().map(|(id, _)| self.lease_ms(id)).max().unwrap_or(0)
     }
 
     /// The class of a job that names none: that of its pool, or that on which all pools of its
@@ -42,11 +48,12 @@ impl State {
     /// pool it runs.
     #[must_use]
     pub fn cut_off_ms(&self, plan: &JobPlan, queue: QueueId) -> u64 {
+        let (alone, least_ms) = (self.membership.is_alone(), self.fence_least_ms());
         let of = |pool: PoolId| {
             let lease_ms = self.lease_ms(pool);
             let of_class = match plan.isolation.class {
                 IsolationClass::Strict => lease_ms,
-                IsolationClass::Fenced => self.fence_ms(pool, self.membership.is_alone()),
+                IsolationClass::Fenced => self.fence_as_set_ms(pool, alone).max(least_ms),
                 IsolationClass::Tolerant => TOLERANCE_MS,
             };
             of_class.saturating_add(plan.isolation.extra_ms(lease_ms))

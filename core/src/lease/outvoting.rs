@@ -2,7 +2,6 @@
 //! roll may be called.
 
 use super::arbiter::{NodeLease, Receipt, covers};
-use super::roll::is_outvoted;
 use crate::command::{Cluster, RECOVERY_SINCE};
 use crate::mutant;
 use crate::state::State;
@@ -46,11 +45,9 @@ impl Outvoting {
 
     /// Whether the node can win no further poll under this lease, by whichever roll it counts.
     pub(super) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
-        let has_promised = |arbiter: &&NodeId| {
-            self.receipts.get(*arbiter).is_some_and(|receipt| covers(&receipt.given_up, lease))
-        };
-        let mut rolls = state.rolls.arbiters_of(lease.0);
-        rolls.all(|all| is_outvoted(all.iter().filter(has_promised).count(), all.len()))
+        state.rolls.outvote(lease.0, |arbiter| {
+            self.receipts.get(&arbiter).is_some_and(|receipt| covers(&receipt.given_up, lease))
+        })
     }
 
     /// The command for the next roll, if one is due. It takes two to be rid of an old one.

@@ -44,6 +44,16 @@ impl Rolls {
         let rolls = [&self.present, &self.before].into_iter();
         rolls.map(move |roll| arbiters(roll, node)).filter(|arbiters| !arbiters.is_empty())
     }
+
+    /// Whether the arbiters for which `is_against` holds keep a node from winning a poll, by
+    /// whichever roll it counts.
+    #[must_use]
+    pub fn outvote(&self, node: NodeId, is_against: impl Fn(NodeId) -> bool) -> bool {
+        self.arbiters_of(node).all(|all| {
+            let others = all.iter().filter(|arbiter| !is_against(**arbiter));
+            !may_go_on(others.count(), all.len())
+        })
+    }
 }
 
 /// The arbiters of a node, without itself: all others of a small fleet, and of a large one some at
@@ -61,12 +71,6 @@ pub fn arbiters(roll: &[NodeId], node: NodeId) -> Vec<NodeId> {
 #[must_use]
 pub fn may_go_on(vouching: usize, arbiters: usize) -> bool {
     vouching > 0 && 2 * (vouching + 1) > arbiters + 1
-}
-
-/// Whether a node cannot go on once so many of its arbiters have promised not to vouch for it.
-#[must_use]
-pub fn is_outvoted(promised: usize, arbiters: usize) -> bool {
-    !may_go_on(arbiters.saturating_sub(promised), arbiters)
 }
 
 impl Node {
@@ -140,6 +144,10 @@ mod tests {
             (0..6).map(|others| (0..=others).find(|count| enough(*count, others))).collect()
         };
         assert_eq!(least(may_go_on), [None, Some(1), Some(1), Some(2), Some(2), Some(3)]);
+        let is_outvoted = |against: usize, others: usize| {
+            let rolls = Rolls { present: roll(others as u32 + 1).into(), ..Rolls::default() };
+            rolls.outvote(NodeId(0), |arbiter| arbiter.0 as usize <= 3 * against)
+        };
         assert_eq!(least(is_outvoted), [0, 1, 2, 2, 3, 3].map(Some));
     }
 }

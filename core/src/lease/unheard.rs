@@ -2,7 +2,6 @@
 //! the state alone, so that every member can tell; the leader decides by what it hears.
 
 use super::eviction_limit::EvictionLimitRule;
-use super::roll::is_outvoted;
 use crate::state::{Node, State};
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
@@ -42,15 +41,11 @@ impl State {
             NodeState::Suspect => {}
         }
         let now_ms = self.now_ms();
-        let is_heard = |arbiter: &&NodeId| {
-            let is_up = |node: &Node| node.state == NodeState::Up && !node.is_away(now_ms);
-            self.nodes.get(**arbiter).is_some_and(is_up)
-        };
-        let may_go_on =
-            |all: Vec<NodeId>| !is_outvoted(all.iter().filter(is_heard).count(), all.len());
+        let is_up = |node: &Node| node.state == NodeState::Up && !node.is_away(now_ms);
+        let is_heard = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
         let (rule, nodes) = (EvictionLimitRule::default(), self.nodes.len() as u64);
         let own_ms = self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
-        Some(if self.outlives_lease(node) && self.rolls.arbiters_of(id).any(may_go_on) {
+        Some(if self.outlives_lease(node) && !self.rolls.outvote(id, is_heard) {
             LossWait::Confirmation
         } else if node.maintenance_until_ms > now_ms {
             LossWait::Maintenance { until_ms: node.maintenance_until_ms }

@@ -21,6 +21,9 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
     shows(&cluster.yard(&["pool", "show", "default"]).ok(), &["are tolerant", "end within 20s"]);
     assert_eq!(of(&[]), json!(["Tolerant", 6 * 3_600_000]));
     assert_eq!(of(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
+    assert_eq!(of(&["--set", "isolation.lease=13s"]), json!(["Tolerant", 6 * 3_600_000 + 10_000]));
+    let both = ["--set", "isolation.lease=3s", "--set", "isolation.class=fenced"];
+    assert_eq!(of(&both), json!(["Fenced", 20_000]));
     shows(&cluster.yard(&["show", "last"]).ok(), &["fenced; on a machine that is cut off", "20s"]);
 
     let strict = ["run", "--set", "isolation.class=strict"];

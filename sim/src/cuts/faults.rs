@@ -13,6 +13,8 @@ const CALM_US: Us = 3 * SECOND;
 pub(super) enum Theme {
     /// Coordinators come and go, and all else is well.
     Outages,
+    /// The coordinators go on, cut from all machines, which hear them again one by one.
+    Island,
     /// One machine is cut off for long, and all else is well.
     LoneCut,
     /// Everything at once.
@@ -72,19 +74,24 @@ pub(super) struct Episode {
 
 /// The faults of a trial with so many machines at its begin.
 pub(super) fn draw(rng: &mut Rng, theme: Theme, machines: usize) -> Vec<Episode> {
+    if theme == Theme::Island {
+        return island(rng, machines);
+    }
     let count = if theme == Theme::LoneCut { 1 } else { rng.between(1, 6) };
     let episode = |_| {
         let fault = match (theme, rng.below(20)) {
             (Theme::LoneCut, _) => {
                 let machines = 1 << rng.below(machines as u64);
-                // One that only hears nothing is heard here. Over TCP it is not: no connection opens.
+                // One that is deaf alone would be heard here, and over TCP it is not.
                 Fault::Cut(Cut {
                     members: 0b111,
                     ways: (true, rng.chance(500)),
                     ..cut(rng, machines)
                 })
             }
-            (Theme::Outages, _) | (Theme::Mixture, 0..4) => Fault::Outage(rng.between(1, 7)),
+            (Theme::Outages | Theme::Island, _) | (Theme::Mixture, 0..4) => {
+                Fault::Outage(rng.between(1, 7))
+            }
             (Theme::Mixture, 4..15) => {
                 let share = rng.pick(&[0, 300, 500, 700]);
                 let some =
@@ -101,6 +108,20 @@ pub(super) fn draw(rng: &mut Rng, theme: Theme, machines: usize) -> Vec<Episode>
         Episode { fault, from_us, until_us: from_us + rng.between(shortest_ms, 30_000) * MS }
     };
     (0..count).map(episode).collect()
+}
+
+fn island(rng: &mut Rng, machines: usize) -> Vec<Episode> {
+    let heals_us = CALM_US + rng.between(5_000, 30_000) * MS;
+    let episode = |at: usize| {
+        let cut =
+            Cut { machines: 1 << at, members: 0b111, from_machines: false, ways: (true, true) };
+        Episode {
+            fault: Fault::Cut(cut),
+            from_us: CALM_US,
+            until_us: heals_us + rng.below(3 * SECOND),
+        }
+    };
+    (0..machines).map(episode).collect()
 }
 
 fn cut(rng: &mut Rng, machines: u64) -> Cut {

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `strict_cut` | `strict` ranks are dead when their node is lost |
 //! | `fenced_cut` | `fenced` ranks are dead a fence later |
-//! | `outage` | no outage of coordinators ends a `fenced` rank, or loses a node |
+//! | `outage` | no `fenced` rank is lost since all nodes lose the coordinators |
 //! | `lone_cut` | a node that is cut off alone is lost soon, and ends its ranks within the fence |
 
 mod cluster;

@@ -60,9 +60,10 @@ fn clock(rng: &mut Rng) -> Clock {
 impl Trial<'_> {
     pub(super) fn new(seed: u64, counts: &mut Counts) -> Trial<'_> {
         let mut rng = Rng::new(seed, 9);
-        let theme = match rng.below(10) {
-            0 => Theme::Outages,
-            1 => Theme::LoneCut,
+        let theme = match rng.below(20) {
+            0 | 1 => Theme::Outages,
+            2 => Theme::Island,
+            3 | 4 => Theme::LoneCut,
             _ => Theme::Mixture,
         };
         let joining = if rng.chance(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
@@ -325,9 +326,9 @@ impl Trial<'_> {
         if cut_us.is_some_and(|cut_us| cut_us > lease_us + LOSS_US) && node.lost_us.is_none() {
             return broken("lone_cut", "is cut off alone and not given up");
         }
-        let is_ended =
-            node.ranks.iter().any(|one| is_fenced(one.isolation) && one.dead_us.is_some());
-        if self.theme == Theme::Outages && (is_ended || node.lost_us.is_some()) {
+        let mut fenced = node.ranks.iter().filter(|ranks| is_fenced(ranks.isolation));
+        let is_ended = fenced.any(|ranks| ranks.dead_us.is_some() || node.lost_us.is_some());
+        if is_ended && matches!(self.theme, Theme::Outages | Theme::Island) {
             return broken("outage", "has lost its fenced ranks to an outage");
         }
         Ok(())
