@@ -70,6 +70,12 @@ has_python() {
   /usr/bin/python3 -c "import $*" 2>/dev/null
 }
 
+# need_networks: what makes networks of namespaces, cuts their links and loses their packets.
+need_networks() {
+  command -v ip >/dev/null && command -v nft >/dev/null ||
+    need_packages "networks of the tests" iproute2 nftables
+}
+
 # need_mpi: Open MPI and MPICH are there afterwards, side by side, each with its compiler. Tests of the
 # MPI launcher run programs of both.
 need_mpi() {

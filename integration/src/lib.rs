@@ -19,8 +19,8 @@
 //! - `vm`: an emulated machine with systemd, by `scripts/test-vm`
 //!
 //! `yard-next` is a later version of the program, for tests of upgrades (docs/adr/0014);
-//! `yard-echo` is a server that jobs of tests run. `integration/benches` measures what a cluster
-//! can do.
+//! `yard-echo` is a server that jobs of tests run, and `yard-witness` a job that stamps when it
+//! runs. `integration/benches` measures what a cluster can do.
 //!
 //! **Invariant:** nothing here uses the code that is checked, so that a mistake has to be made
 //! twice to go unnoticed.

@@ -1,14 +1,17 @@
 //! Machines that run jobs: agents in namespaces of their own, on one network.
 //!
 //! What MPI and others take for "the same machine" is different on each: the host name, the
-//! address, shared memory and process ids.
+//! address, shared memory, process ids and the boot id. Machines can be switched off and on, and
+//! frozen; [`Network`] cuts their links.
 
 use crate::world::network::Network;
 use crate::world::process::{Process, started_with};
 use crate::world::yard::{Running, Yard};
 use crate::world::{Home, await_some, await_true, private_folder};
+use serde_json::Value;
 use std::fs;
 use std::future::poll_fn;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Command;
@@ -18,28 +21,34 @@ use tonic::codegen::{Body as _, Service, http};
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, Expect, channel};
 
-/// The machine of the coordinator.
+/// The machine of the first coordinator.
 pub(crate) const COORDINATOR: u8 = 1;
 /// The machine of the user: that of the test itself.
 pub(crate) const USER: u8 = 2;
 /// That of the first host.
 const FIRST: u8 = 3;
-/// Where the coordinator listens.
+/// Where coordinators listen.
 const PORT: u16 = 7100;
 
 /// The first process of a host: it names the machine, which knows its own name and no other, gives
-/// it shared memory of its own, and starts the agent again whenever that ends.
+/// it shared memory and a boot id of its own, and starts the agent again whenever that ends.
 const INIT: &str = r#"
 hostname "$0" && mount -t tmpfs tmpfs /dev/shm || exit 1
+cat /proc/sys/kernel/random/uuid >/dev/shm/boot &&
+  mount --bind /dev/shm/boot /proc/sys/kernel/random/boot_id || exit 1
 printf '127.0.0.1 localhost\n%s %s\n' "$1" "$0" >/dev/shm/names &&
   mount --bind /dev/shm/names /etc/hosts && shift || exit 1
 while :; do "$@"; sleep 0.1; done
 "#;
+/// Runs a program that adds its log to the file `$0`.
+const LOGGED: &str = r#"exec "$@" 2>>"$0""#;
+/// Lines of each log that a test shows when it fails.
+const LINES_SHOWN: usize = 25;
 
-/// A cluster of hosts `n1`, `n2` and so on.
+/// A cluster of hosts `n1`, `n2` and so on, and of coordinators that are counted from 1, too.
 pub(crate) struct Hosts {
     running: Vec<Option<Running>>,
-    coordinator: Option<Running>,
+    coordinators: Vec<Option<Running>>,
     pub(crate) home: Home,
     pub(crate) network: Network,
 }
@@ -52,49 +61,114 @@ impl Hosts {
 
     /// Starts them with further lines in the settings of each agent.
     pub(crate) fn start_with(count: u8, settings: &str) -> Hosts {
-        let (network, home) = (Network::new(FIRST + count - 1), Home::new());
+        Hosts::start_under(1, count, settings)
+    }
+
+    /// Starts them under so many coordinators, each on a machine of its own.
+    pub(crate) fn start_under(members: u8, count: u8, settings: &str) -> Hosts {
+        let (network, home) = (Network::new(USER + count + members - 1), Home::new());
         network.enter(USER);
         private_folder(&home.path("config"));
-        let folder = home.path("coordinator");
-        let text = format!(
-            "folder = {folder:?}\nlisten = {:?}\n",
-            format!("{}:{PORT}", Network::address(COORDINATOR))
-        );
-        fs::write(home.path("coordinator.toml"), text).expect("a file can be written");
-        let mut hosts = Hosts { running: Vec::new(), coordinator: None, home, network };
-        let address = hosts.address();
-        hosts.coordinator_does(&["init", &address, "--name", "hosts"]).ok();
-        hosts.start_coordinator();
-        await_true("the coordinator leads", || hosts.yard(&["cluster", "status"]).run().code == 0);
-        for number in 1..=count {
+        let none = |count| (0..count).map(|_| None).collect();
+        let mut hosts = Hosts { running: none(count), coordinators: none(members), home, network };
+        for member in hosts.members() {
+            hosts.admit(member);
+        }
+        hosts.await_coordinators();
+        for number in hosts.numbers() {
             hosts.join(number, settings);
         }
-        for number in 1..=count {
+        for number in hosts.numbers() {
             await_true(&format!("n{number} is up"), || hosts.is_up(number));
         }
         hosts
     }
 
-    fn address(&self) -> String {
-        format!("{}:{PORT}", Network::address(COORDINATOR))
+    /// The numbers of the hosts.
+    pub(crate) fn numbers(&self) -> RangeInclusive<u8> {
+        1..=self.running.len() as u8
     }
 
-    /// A verb of the coordinator on its machine.
-    fn coordinator_does(&self, words: &[&str]) -> Yard {
-        let file = self.home.path("coordinator.toml").display().to_string();
+    /// The numbers of the coordinators.
+    pub(crate) fn members(&self) -> RangeInclusive<u8> {
+        1..=self.coordinators.len() as u8
+    }
+
+    /// The number of a coordinator's machine in the network: further ones come after the hosts.
+    pub(crate) fn member_machine(&self, member: u8) -> u8 {
+        if member == 1 { COORDINATOR } else { USER + self.numbers().end() + member - 1 }
+    }
+
+    fn address(&self, member: u8) -> String {
+        format!("{}:{PORT}", Network::address(self.member_machine(member)))
+    }
+
+    /// Makes a machine a coordinator, and starts it.
+    fn admit(&mut self, member: u8) {
+        let (folder, own) = (self.home.path(&format!("m{member}")), self.address(member));
+        let text = format!("folder = {folder:?}\nlisten = {own:?}\n");
+        fs::write(folder.with_extension("toml"), text).expect("a file can be written");
+        if member == 1 {
+            self.coordinator_does(1, &["init", &own, "--name", "hosts"]).ok();
+        } else {
+            let token = self.yard(&["cluster", "token"]).ok().out;
+            let join = ["join", &self.address(1), "-", "--address", &own];
+            self.coordinator_does(member, &join).input(&token).ok();
+        }
+        self.start_coordinator(member);
+        await_true("a coordinator leads", || self.yard(&["cluster", "status"]).run().code == 0);
+    }
+
+    /// A verb of a coordinator on its machine.
+    fn coordinator_does(&self, member: u8, words: &[&str]) -> Yard {
+        let file = self.home.path(&format!("m{member}.toml")).display().to_string();
         let words = [&["coordinator"], words, &["--config", &file]].concat();
-        let within = self.network.within(COORDINATOR);
+        let within = self.network.within(self.member_machine(member));
         self.home.yard(&words).within(&within.each_ref().map(String::as_str))
     }
 
-    /// Starts the coordinator, also after [`Hosts::kill_coordinator`].
-    pub(crate) fn start_coordinator(&mut self) {
-        self.coordinator = Some(self.coordinator_does(&["run"]).spawn());
+    /// Starts a daemon with its log in a file, which outlasts it.
+    fn spawn(&self, daemon: Yard, name: &str) -> Option<Running> {
+        let log = self.home.path(&format!("{name}.log")).display().to_string();
+        Some(daemon.within(&["sh", "-c", LOGGED, &log]).spawn())
     }
 
-    /// Kills the coordinator.
-    pub(crate) fn kill_coordinator(&mut self) {
-        self.coordinator = None;
+    /// Starts a coordinator, also after [`Hosts::kill_coordinator`].
+    pub(crate) fn start_coordinator(&mut self, member: u8) {
+        let running = self.spawn(self.coordinator_does(member, &["run"]), &format!("m{member}"));
+        self.coordinators[usize::from(member) - 1] = running;
+    }
+
+    /// Kills a coordinator. Its machine stays, and tells those who were connected.
+    pub(crate) fn kill_coordinator(&mut self, member: u8) {
+        self.coordinators[usize::from(member) - 1] = None;
+    }
+
+    /// Switches the machine of a coordinator off.
+    pub(crate) fn switch_coordinator_off(&mut self, member: u8) {
+        self.network.unplug(self.member_machine(member));
+        self.kill_coordinator(member);
+    }
+
+    /// Switches it on again.
+    pub(crate) fn switch_coordinator_on(&mut self, member: u8) {
+        self.network.replace(self.member_machine(member));
+        self.start_coordinator(member);
+    }
+
+    /// Waits until all coordinators vote and have everything; the one that leads.
+    pub(crate) fn await_coordinators(&self) -> u8 {
+        await_some("all coordinators are up to date", || {
+            let ran = self.yard(&["cluster", "status", "-o", "json"]).run();
+            let status = (ran.code == 0).then(|| ran.json())?;
+            let is_fine = |member: &&Value| {
+                let votes = member["role"] == "Leader" || member["role"] == "Follower";
+                votes && member["reachable"] == true && member["lag_entries"] == 0
+            };
+            let fine = status["members"].as_array()?.iter().filter(is_fine).count();
+            let leader = u8::try_from(status["leader"].as_u64()?).ok()?;
+            (fine == self.coordinators.len()).then_some(leader)
+        })
     }
 
     fn settings(&self, number: u8) -> PathBuf {
@@ -115,14 +189,22 @@ impl Hosts {
         let within = self.network.within(at);
         let within = within.each_ref().map(String::as_str);
         let token = self.yard(&["node", "invite"]).ok().out;
-        let join = ["agent", "join", &self.address(), "-", "--name", &name, "--config", &file];
+        let join = ["agent", "join", &self.address(1), "-", "--name", &name, "--config", &file];
         self.yard(&join).within(&within).input(&token).ok();
+        self.boot(number);
+    }
+
+    fn boot(&mut self, number: u8) {
+        let (name, at) = (format!("n{number}"), self.machine(number));
+        let file = self.settings(number).display().to_string();
+        let within = self.network.within(at);
+        let within = within.each_ref().map(String::as_str);
         let apart = ["--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child"];
         let address = Network::address(at);
         let init = ["--mount-proc", "sh", "-c", INIT, &name, &address];
         let within = [&within[..], &["unshare"], &apart, &init].concat();
         let run = self.yard(&["agent", "run", "--config", &file]).within(&within);
-        self.running.push(Some(run.spawn()));
+        self.running[usize::from(number) - 1] = self.spawn(run, &name);
     }
 
     /// The number of a host's machine in the network.
@@ -158,9 +240,52 @@ impl Hosts {
         assert!(command.status().expect("nsenter is installed").success());
     }
 
-    /// Switches a host off: nothing of it goes on, and nothing says goodbye.
+    /// All processes of a host.
+    pub(crate) fn processes(&self, number: u8) -> Vec<Process> {
+        tree_of(self.running[usize::from(number) - 1].as_ref())
+    }
+
+    /// Switches a host off: nothing of it goes on, and nothing says goodbye. The link goes first,
+    /// since the kernel would close the connections of the dead.
     pub(crate) fn switch_off(&mut self, number: u8) {
+        self.network.unplug(self.machine(number));
         self.running[usize::from(number) - 1] = None;
+    }
+
+    /// Switches it on again: it has its disk, and a new boot id.
+    pub(crate) fn switch_on(&mut self, number: u8) {
+        self.network.replace(self.machine(number));
+        self.boot(number);
+    }
+
+    /// Freezes a machine of the network, as a hypervisor does: nothing runs on it, its kernel
+    /// answers nobody, and its clock goes on.
+    pub(crate) fn freeze(&self, machine: u8) {
+        let mut frozen = Vec::new();
+        // Until none has started another one meanwhile.
+        loop {
+            let all = self.processes_at(machine);
+            if all.iter().all(|process| frozen.contains(process)) {
+                break;
+            }
+            all.iter().for_each(|process| process.freeze());
+            frozen = all;
+        }
+        self.network.forwards(machine, false);
+    }
+
+    /// Lets it go on.
+    pub(crate) fn thaw(&self, machine: u8) {
+        self.network.forwards(machine, true);
+        // Children first: `unshare` stops itself when it finds its child stopped.
+        self.processes_at(machine).into_iter().rev().for_each(Process::thaw);
+    }
+
+    fn processes_at(&self, machine: u8) -> Vec<Process> {
+        match self.members().find(|member| self.member_machine(*member) == machine) {
+            Some(member) => tree_of(self.coordinators[usize::from(member) - 1].as_ref()),
+            None => self.processes(machine - FIRST + 1),
+        }
     }
 
     /// From now on a host throws packets away, as by a rule of `ip`.
@@ -185,7 +310,7 @@ impl Hosts {
         let runtime = Builder::new_current_thread().enable_all().build().expect("it can start");
         let text = runtime.block_on(async {
             let tls = tls.expect("the certificate is good");
-            let mut channel = channel(&self.address(), &tls, member).expect("it is an address");
+            let mut channel = channel(&self.address(1), &tls, member).expect("it is an address");
             let request = http::Request::get("/metrics").body(Body::empty()).expect("it is legal");
             poll_fn(|cx| channel.poll_ready(cx)).await.expect("the coordinator answers");
             let answer = channel.call(request).await.expect("the coordinator answers");
@@ -206,4 +331,25 @@ impl Hosts {
         fs::write(&file, job).expect("a file can be written");
         self.yard(&["run", "job.yaml"])
     }
+}
+
+impl Drop for Hosts {
+    /// Shows the end of each log, for a test that fails.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        let members = self.members().map(|member| format!("m{member}"));
+        for name in members.chain(self.numbers().map(|number| format!("n{number}"))) {
+            let log = fs::read_to_string(self.home.path(&format!("{name}.log")));
+            let lines: Vec<&str> = log.iter().flat_map(|log| log.lines()).collect();
+            let last = &lines[lines.len().saturating_sub(LINES_SHOWN)..];
+            eprintln!("--- {name}\n{}", last.join("\n"));
+        }
+    }
+}
+
+fn tree_of(running: Option<&Running>) -> Vec<Process> {
+    let first = running.and_then(|running| Process::find(running.id().cast_signed()));
+    first.map_or(Vec::new(), Process::tree)
 }

@@ -66,9 +66,9 @@ fn a_gang_starts_although_its_coordinator_is_killed_meanwhile() {
     await_true("both nodes prepare", || {
         ["on-n1", "on-n2"].iter().all(|name| work.join(name).exists())
     });
-    hosts.kill_coordinator();
+    hosts.kill_coordinator(1);
     std::fs::write(work.join("go"), "").expect("a file can be written");
-    hosts.start_coordinator();
+    hosts.start_coordinator(1);
     await_true("the coordinator leads", || hosts.yard(&["cluster", "status"]).run().code == 0);
     hosts.yard(&["wait", &job]).ok();
     let out = hosts.yard(&["logs", &job]).ok().out;

@@ -7,3 +7,5 @@ mod frameworks;
 pub(crate) mod hosts;
 mod links;
 mod mpi;
+mod recovery;
+mod trials;

@@ -2,7 +2,8 @@
 //! way. Nothing of it is visible outside, and everything goes with the test.
 //!
 //! What arrives from a machine that is cut off is thrown away by a routing rule, as by a broken
-//! switch: connections that are open stay open and hear nothing.
+//! switch: connections that are open stay open and hear nothing. The switch itself cuts whole
+//! groups and loses packets, by `nft`.
 
 use super::guard::Guard;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -30,22 +31,25 @@ impl Network {
         ip(&format!("netns add {switch}"));
         ip(&format!("-n {switch} link add name sw0 type bridge"));
         ip(&format!("-n {switch} link set sw0 up"));
-        for machine in 1..=machines {
-            let (at, address) = (network.namespace(machine), Network::address(machine));
-            ip(&format!("netns add {at}"));
-            ip(&format!("-n {at} link set lo up"));
-            ip(&format!("-n {at} link add eth0 type veth peer name v{machine} netns {switch}"));
-            ip(&format!("-n {switch} link set v{machine} master sw0 up"));
-            ip(&format!("-n {at} addr add {address}/24 dev eth0"));
-            ip(&format!("-n {at} link set eth0 up"));
-            // Rules come before the table of the machine's own addresses, also for connections
-            // that are open.
-            let early = "echo 0 > /proc/sys/net/ipv4/ip_early_demux";
-            run(&["netns", "exec", &at, "sh", "-c", early]);
-            ip(&format!("-n {at} rule add pref 10 lookup local"));
-            ip(&format!("-n {at} rule del pref 0"));
-        }
+        (1..=machines).for_each(|machine| network.add(machine));
         network
+    }
+
+    fn add(&self, machine: u8) {
+        let (at, address) = (self.namespace(machine), Network::address(machine));
+        let (switch, card) = (self.switch(), format!("address 02:00:00:00:00:{machine:02x}"));
+        ip(&format!("netns add {at}"));
+        ip(&format!("-n {at} link set lo up"));
+        ip(&format!("-n {at} link add eth0 {card} type veth peer name v{machine} netns {switch}"));
+        ip(&format!("-n {switch} link set v{machine} master sw0 up"));
+        ip(&format!("-n {at} addr add {address}/24 dev eth0"));
+        ip(&format!("-n {at} link set eth0 up"));
+        // Rules come before the table of the machine's own addresses, also for connections
+        // that are open.
+        let early = "echo 0 > /proc/sys/net/ipv4/ip_early_demux";
+        run(&["netns", "exec", &at, "sh", "-c", early]);
+        ip(&format!("-n {at} rule add pref 10 lookup local"));
+        ip(&format!("-n {at} rule del pref 0"));
     }
 
     fn switch(&self) -> String {
@@ -94,6 +98,55 @@ impl Network {
     /// Ends such a cut.
     pub(crate) fn heal(&self, from: u8, to: u8) {
         ip(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole(from)));
+    }
+
+    /// Takes the link of a machine down.
+    pub(crate) fn unplug(&self, machine: u8) {
+        ip(&format!("-n {} link set v{machine} down", self.switch()));
+    }
+
+    /// Gives a machine a new kernel, as far as the network goes. The old one would still say
+    /// goodbye on the connections of processes that it has lost.
+    pub(crate) fn replace(&self, machine: u8) {
+        ip(&format!("-n {} link del v{machine}", self.switch()));
+        ip(&format!("netns del {}", self.namespace(machine)));
+        self.add(machine);
+    }
+
+    /// Whether the switch passes on what a machine sends and gets. Its link stays up.
+    pub(crate) fn forwards(&self, machine: u8, does: bool) {
+        let state = if does { "3" } else { "0" };
+        ip(&format!("-n {} link set v{machine} type bridge_slave state {state}", self.switch()));
+    }
+
+    /// From now on, all at one moment, the switch throws away what goes from any of the first
+    /// machines of a pair to any of the second. What it threw away before, it no longer does.
+    pub(crate) fn switch_cuts(&self, pairs: &[(&[u8], &[u8])]) {
+        let set = |machines: &[u8]| {
+            machines.iter().map(|at| Network::address(*at)).collect::<Vec<_>>().join(", ")
+        };
+        let rule = |(from, to): &(&[u8], &[u8])| {
+            format!("ip saddr {{ {} }} ip daddr {{ {} }} drop;", set(from), set(to))
+        };
+        self.switch_rules("cuts", &pairs.iter().map(rule).collect::<String>());
+    }
+
+    /// From now on the switch loses so many of a hundred packets, by chance.
+    pub(crate) fn switch_loses(&self, percent: u8) {
+        self.switch_rules("loss", &format!("numgen random mod 100 < {percent} drop;"));
+    }
+
+    /// Replaces a table of the switch, in one transaction.
+    fn switch_rules(&self, table: &str, rules: &str) {
+        let chain = format!("chain links {{ type filter hook forward priority 0; {rules} }}");
+        let table = format!("table bridge {table}");
+        let script = format!("add {table}; delete {table}; {table} {{ {chain}; }}");
+        run(&["netns", "exec", &self.switch(), "nft", &script]);
+    }
+
+    /// All machines.
+    pub(crate) fn machines(&self) -> Vec<u8> {
+        (1..=self.machines).collect()
     }
 }
 

@@ -44,6 +44,11 @@ impl Process {
         pids.filter_map(|pid| Process::find(pid.parse().ok()?)).collect()
     }
 
+    /// It, and all processes below it; parents come first.
+    pub(crate) fn tree(self) -> Vec<Process> {
+        std::iter::once(self).chain(self.children().into_iter().flat_map(Process::tree)).collect()
+    }
+
     /// The words that it was started with.
     pub(crate) fn words(self) -> String {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();

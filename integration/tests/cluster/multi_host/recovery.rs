@@ -1,0 +1,142 @@
+//! Machines die, boot, freeze and are cut off under running jobs, and a witness says who ran when.
+//!
+//! These tests assert order and outcome; durations are for `scripts/bench resume`. With
+//! `YARD_ALL_MOMENTS=1` each fault also meets each other death, in both classes of isolation.
+
+use super::trials::fault::{Also, Fault, Old, Outcome, Trial};
+use super::trials::stop::{Stop, steps_lost};
+use super::trials::{FENCE_S, Fleet, calm};
+use std::time::Duration;
+
+const DEATHS: [Also; 5] = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
+
+fn is_long() -> bool {
+    std::env::var_os("YARD_ALL_MOMENTS").is_some()
+}
+
+/// Runs a trial, and asserts what holds for all of them.
+fn run(fleet: &mut Fleet, trial: Trial) -> Vec<Outcome> {
+    eprintln!("{trial:?}");
+    let outcomes = trial.run(fleet);
+    for outcome in &outcomes {
+        eprintln!("    runs again after {:.0} ms", outcome.resumed_ms);
+        assert!(outcome.wrongs.is_empty(), "{trial:?}: {outcome:#?}");
+        let ranks = [&outcome.old, &outcome.new].map(Vec::len);
+        assert_eq!(ranks, [trial.gang.0; 2], "no rank starts twice: {trial:?}: {outcome:#?}");
+        // A machine that stood still runs its ranks for a moment before it can end them.
+        let is_strict = trial.isolation == "strict" && trial.fault != Fault::Freeze;
+        let all_died = matches!(trial.fault, Fault::Off | Fault::Reboot) && trial.gang == (1, 1);
+        if is_strict || all_died {
+            assert_eq!(outcome.overlap_ms, 0.0, "{trial:?}: {outcome:#?}");
+        }
+    }
+    outcomes
+}
+
+fn strict(fault: Fault, also: Also) -> Trial {
+    Trial { isolation: "strict", ..Trial::of(fault, also) }
+}
+
+#[test]
+fn a_job_goes_on_when_its_host_and_the_leader_die_together_and_when_its_host_boots() {
+    let mut fleet = Fleet::start(3);
+    let outcome = run(&mut fleet, Trial::of(Fault::Off, Also::Leader)).remove(0);
+    assert_ne!(outcome.new[0].host, outcome.old[0].host);
+    run(&mut fleet, Trial::of(Fault::Reboot, Also::Nothing));
+}
+
+#[test]
+fn a_strict_job_never_runs_twice_at_once() {
+    let mut fleet = Fleet::start(5);
+    run(&mut fleet, Trial { jobs: 2, ..strict(Fault::Mute, Also::Agent) });
+}
+
+#[test]
+fn a_fenced_job_that_was_replaced_has_no_effect() {
+    let mut fleet = Fleet::start(3);
+    let trial = Trial { old: Old::Exits, ..Trial::of(Fault::Cut, Also::Nothing) };
+    let outcome = run(&mut fleet, trial).remove(0);
+    assert!(outcome.overlap_ms > 0.0, "the witness sees both: {outcome:#?}");
+    run(&mut fleet, Trial::of(Fault::Freeze, Also::Nothing));
+}
+
+#[test]
+fn a_gang_that_loses_two_of_four_hosts_goes_on_with_the_others_and_two_more() {
+    let trial = Trial { gang: (4, 2), ..Trial::of(Fault::Off, Also::Nothing) };
+    let outcome = run(&mut Fleet::start(7), trial).remove(0);
+    assert_eq!(outcome.survivors_kept(), 2, "{outcome:#?}");
+}
+
+#[test]
+fn a_job_that_is_drained_or_out_of_time_loses_no_step() {
+    let fleet = Fleet::start(2);
+    for stop in [Stop::Drain, Stop::TimeLimit] {
+        assert_eq!(steps_lost(&fleet, stop, Duration::ZERO), 0, "{stop:?}");
+    }
+}
+
+#[test]
+fn no_rank_notices_that_all_coordinators_are_away_for_longer_than_its_fence() {
+    let mut fleet = Fleet::start_with_short_fence(3);
+    let calm = calm::outage(&mut fleet, Duration::from_secs(u64::from(FENCE_S) + 1));
+    assert_eq!((calm.ranks, calm.disturbed, calm.lost), (3, 0, 0), "{calm:?}");
+}
+
+#[test]
+fn no_machine_is_given_up_for_lost_packets_and_short_freezes() {
+    if !is_long() {
+        return;
+    }
+    let (calm, freezes) = calm::noise(&Fleet::start(8), 4, 1);
+    assert_eq!((calm.disturbed, calm.lost), (0, 0), "{calm:?} after freezes of {freezes:?} ms");
+    assert!(calm.pause_ms > 1_000.0 && calm.suspected > 0, "the freezes were felt: {calm:?}");
+}
+
+/// A cut with each other death, for two jobs at once.
+fn with_each_death(fault: Fault) {
+    if !is_long() {
+        return;
+    }
+    let mut fleet = Fleet::start_with_short_fence(5);
+    for also in DEATHS {
+        run(&mut fleet, Trial { jobs: 2, ..strict(fault, also) });
+        for outcome in run(&mut fleet, Trial { jobs: 2, ..Trial::of(fault, also) }) {
+            assert!(outcome.lingered_ms <= f64::from(FENCE_S) * 1e3, "{also:?}: {outcome:#?}");
+        }
+    }
+    run(&mut fleet, Trial { old: Old::Returns, ..Trial::of(fault, Also::Nothing) });
+}
+
+#[test]
+fn whatever_else_dies_when_hosts_are_cut_off() {
+    with_each_death(Fault::Cut);
+}
+
+#[test]
+fn whatever_else_dies_when_hosts_hear_nothing() {
+    with_each_death(Fault::Deaf);
+}
+
+#[test]
+fn whatever_else_dies_when_hosts_are_not_heard() {
+    with_each_death(Fault::Mute);
+}
+
+#[test]
+fn whatever_else_dies_when_hosts_reach_no_coordinator() {
+    with_each_death(Fault::Unled);
+}
+
+#[test]
+fn whatever_else_dies_when_hosts_stop() {
+    if !is_long() {
+        return;
+    }
+    let mut fleet = Fleet::start(5);
+    for fault in [Fault::Off, Fault::Reboot, Fault::Freeze] {
+        for also in [Also::Nothing, Also::Leader, Also::LeaderOff] {
+            run(&mut fleet, Trial { jobs: 2, ..Trial::of(fault, also) });
+            run(&mut fleet, strict(fault, also));
+        }
+    }
+}
