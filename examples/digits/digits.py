@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 # Double precision costs nothing at this size. Sums differ with the number of ranks in their last
 # digit only, too little to change the answer for an image.
@@ -123,17 +123,21 @@ def layers(parts: dict[str, Floats], pixels: Floats) -> tuple[Floats, Floats, Fl
 
 
 def save(folder: Path, flat: Floats, test_accuracy: float) -> Path:
-    """Writes the model so that whoever finds the file finds all of it, even after a power cut."""
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / MODEL_FILE
-    temporary = folder / f".{MODEL_FILE}.{os.getpid()}"
+    """Writes the model."""
+    return write(folder / MODEL_FILE, test_accuracy=test_accuracy, **views(flat))
+
+
+def write(path: Path, **arrays: ArrayLike) -> Path:
+    """Writes arrays so that whoever finds the file finds all of it, even after a power cut."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     with temporary.open("wb") as file:
-        np.savez(file, test_accuracy=test_accuracy, **views(flat))
+        np.savez(file, **arrays)
         file.flush()
         os.fsync(file.fileno())
     temporary.rename(path)
     # The new name is durable only when its folder is.
-    directory = os.open(folder, os.O_RDONLY)
+    directory = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(directory)
     finally:

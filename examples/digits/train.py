@@ -12,12 +12,16 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import math
+import time
 from pathlib import Path
 
 import numpy as np
 from mpi4py import MPI
 
+import checkpoints
 import digits
+from checkpoints import State
 from digits import Floats, Images, Labels, tell
 
 
@@ -48,23 +52,33 @@ def add_gradient(
     return loss, right
 
 
-def train(comm: MPI.Comm, shard: Images, count: int, flat: Floats, velocity: Floats) -> None:
-    """Trains in place. `count` is the number of images of all ranks."""
-    gradient = np.empty_like(flat)
-    parts, gradient_parts = digits.views(flat), digits.views(gradient)
-    for epoch in range(digits.EPOCHS):
-        totals = np.zeros(2)
+def train(comm: MPI.Comm, shard: Images, count: int, state: State, pace: float) -> None:
+    """Trains in place, from the step of `state` on. `count` is the number of all ranks' images."""
+    gradient = np.empty_like(state.flat)
+    parts, gradient_parts = digits.views(state.flat), digits.views(gradient)
+    per_epoch = math.ceil(count / digits.BATCH)
+    for epoch in range(state.step // per_epoch, digits.EPOCHS):
         batches = digits.own_batches(epoch, count, comm.rank, comm.size)
-        for step, own in enumerate(batches):
-            totals += add_gradient(parts, gradient_parts, shard.pixels[own], shard.labels[own])
+        for batch in range(state.step % per_epoch, per_epoch):
+            own, images = batches[batch], digits.batch_len(batch, count)
+            sums = np.array(
+                add_gradient(parts, gradient_parts, shard.pixels[own], shard.labels[own])
+            )
             comm.Allreduce(MPI.IN_PLACE, gradient, op=MPI.SUM)
-            gradient /= digits.batch_len(step, count)
-            velocity *= digits.MOMENTUM
-            velocity += gradient
-            flat -= digits.LEARNING_RATE * velocity
-        comm.Allreduce(MPI.IN_PLACE, totals, op=MPI.SUM)
+            comm.Allreduce(MPI.IN_PLACE, sums, op=MPI.SUM)
+            state.velocity *= digits.MOMENTUM
+            state.velocity += gradient / images
+            state.flat -= digits.LEARNING_RATE * state.velocity
+            state.totals = sums if batch == 0 else state.totals + sums
+            state.step += 1
+            if comm.rank == 0 and pace > 0:
+                tell(f"step {state.step}/{digits.EPOCHS * per_epoch}  loss {sums[0] / images:.4f}")
+            # All replicas are the same, so one rank saves for all.
+            if comm.rank == 0 and checkpoints.is_asked_for():
+                checkpoints.save(state)
+            time.sleep(pace)
         if comm.rank == 0:
-            loss, right = totals / count
+            loss, right = state.totals / count
             tell(f"epoch {epoch + 1:2}/{digits.EPOCHS}  loss {loss:.4f}  accuracy {right:6.1%}")
 
 
@@ -88,7 +102,12 @@ def main() -> None:
     parser.add_argument(
         "--out", type=Path, default=Path("model"), help="folder for the model (default: model)"
     )
-    out: Path = parser.parse_args().out
+    parser.add_argument(
+        "--pace", type=float, default=0.0, help="seconds to wait in each step, which is then told"
+    )
+    arguments = parser.parse_args()
+    if not arguments.pace >= 0:
+        parser.error(f"--pace is {arguments.pace}; give 0 or more seconds")
 
     comm = MPI.COMM_WORLD
     digits.tell_rank(comm.rank, comm.size)
@@ -98,21 +117,21 @@ def main() -> None:
     shard = training.shard(comm.rank, comm.size)
     tell(f"read {len(shard.labels)} of {count} training images")
 
-    flat, velocity = digits.initial(), np.zeros(digits.SIZE)
+    state = checkpoints.resume()
     comm.Barrier()  # or the first epoch would take as long as the slowest rank reads
-    tell("training")
-    train(comm, shard, count, flat, velocity)
+    tell(f"resumed at step {state.step}" if state.step else "training")
+    train(comm, shard, count, state, arguments.pace)
 
-    checksum = check_replicas(comm, flat, velocity)
+    checksum = check_replicas(comm, state.flat, state.velocity)
     tell(f"replica has checksum {checksum}, as all {comm.size} have")
 
     own = test.shard(comm.rank, comm.size)
-    answers = digits.layers(digits.views(flat), own.pixels)[-1].argmax(axis=1)
+    answers = digits.layers(digits.views(state.flat), own.pixels)[-1].argmax(axis=1)
     right = comm.allreduce(int((answers == own.labels).sum()), op=MPI.SUM)
     if comm.rank == 0:
         accuracy = right / test_count
         tell(f"test accuracy {accuracy:.2%} ({right} of {test_count} images it never saw)")
-        tell(f"saved {digits.save(out, flat, accuracy)}")
+        tell(f"saved {digits.save(arguments.out, state.flat, accuracy)}")
 
 
 if __name__ == "__main__":

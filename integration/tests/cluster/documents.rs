@@ -45,7 +45,7 @@ pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
 #[test]
 fn the_jobs_of_the_example_are_right() {
     let home = Home::new();
-    for name in ["job.yaml", "job-torch.yaml"] {
+    for name in ["job.yaml", "job-torch.yaml", "job-checkpoints.yaml"] {
         let path = root().join("examples/digits").join(name).display().to_string();
         home.yard(&["submit", "--dry-run", &path]).ok();
     }
