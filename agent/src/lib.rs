@@ -32,6 +32,7 @@
 //! - [`secret_files`]: what jobs are told in confidence, in memory alone.
 //! - `samples`, `disk`: what assignments use, and what their directories take.
 //! - [`health`]: whether the machine and its GPUs are well; [`inventory`]: what it has and can do.
+//! - [`cloud`]: what its provider announces of the machine (docs/adr/0049).
 //! - [`setup`]: what the pool has the machine do before it takes work (docs/adr/0020);
 //!   [`path_checks`]: whether it has the paths that its pool and its jobs need (docs/adr/0030).
 //! - [`tree`] walks over what users leave, and removes it (docs/adr/0033).
@@ -48,6 +49,7 @@
 
 mod cache;
 pub mod cgroup;
+pub mod cloud;
 pub mod code;
 mod disk;
 pub mod driver;

@@ -155,7 +155,7 @@ pub struct Handle {
     shared: Arc<Shared>,
     driver: Arc<driver::Handle>,
     tasks: Tasks,
-    /// What says that the agent is back, until it is said.
+    /// What speaks of maintenance while the agent works; it ends before the agent leaves.
     returning: Tasks,
     fatal: mpsc::Receiver<Fatal>,
     certificates: watch::Sender<u64>,
@@ -229,6 +229,7 @@ impl Service {
             looks: watch::Sender::new(None),
             volumes: Volumes::new(volumes),
             file_server: FileServer { wanted: watch::Sender::new(None), told: served.subscribe() },
+            cloud: options.cloud.clone(),
             linked,
         });
         start.serve_files(&shared, &cgroups, served);
@@ -517,13 +518,11 @@ impl Start {
         self.tasks.spawn("certificate", told(self.fatal.clone(), renewed));
     }
 
-    /// Says that the agent is back, if it was away.
+    /// Says that the agent is back, if it was away; then follows the notices of its cloud.
     fn returning(&self, shared: &Arc<Shared>) -> Tasks {
         let mut returning = Tasks::default();
-        if self.node_files.is_away() {
-            let back = leaving::come_back(shared.clone(), returning.token());
-            returning.spawn("return", told(self.fatal.clone(), back));
-        }
+        let back = leaving::attend(shared.clone(), returning.token());
+        returning.spawn("return", told(self.fatal.clone(), back));
         returning
     }
 

@@ -133,6 +133,8 @@ words! {
     node_state(NodeState, "NODE_STATE_");
     /// Why a node takes no work.
     node_condition(NodeCondition, "NODE_CONDITION_");
+    /// What its provider does to a machine.
+    notice_kind(NoticeKind, "NOTICE_KIND_");
     /// What is wrong with a machine.
     condition_kind(ConditionKind, "CONDITION_KIND_");
     /// How far the setup of its pool is on a machine.

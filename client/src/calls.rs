@@ -80,6 +80,12 @@ calls! {
         change hold = hold(HoldRequest) -> JobChanged;
         /// Ends a hold.
         change release = release(ReleaseRequest) -> JobChanged;
+        /// Stops the attempts that run, and queues their tasks again.
+        change requeue = requeue(RequeueRequest) -> JobChanged;
+        /// Stops the attempts that run, and starts nothing of a job until it is resumed.
+        change suspend = suspend(SuspendRequest) -> JobChanged;
+        /// Ends a suspension.
+        change resume = resume(ResumeRequest) -> JobChanged;
         /// Forgets a job that has ended, with its output.
         change remove_job = remove(RemoveJobRequest) -> RemoveJobResponse;
         /// What an attempt has left.

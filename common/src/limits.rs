@@ -7,12 +7,14 @@ mod cache;
 mod checkpoints;
 mod code;
 mod fencing;
+mod notices;
 mod volumes;
 
 pub use cache::*;
 pub use checkpoints::*;
 pub use code::*;
 pub use fencing::*;
+pub use notices::*;
 pub use volumes::*;
 
 // --- Names and text -------------------------------------------------------------------------

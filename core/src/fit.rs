@@ -206,13 +206,13 @@ pub fn open(node: &Node, now_ms: u64, time_limit_ms: Option<u64>) -> Result<(), 
     if node.allocations.len() + node.leftovers.len() >= NODE_ASSIGNMENTS_MAX {
         return Err(Unfit::Full);
     }
-    match &node.drain {
+    match node.drain_ms() {
         None => Ok(()),
         Some(_) if mutant!("drain_ignored") => Ok(()),
-        Some(drain) if drain.at_ms <= now_ms => Err(Unfit::Draining),
-        Some(drain) => {
+        Some(at_ms) if at_ms <= now_ms => Err(Unfit::Draining),
+        Some(at_ms) => {
             let ends_ms = time_limit_ms.and_then(|limit_ms| now_ms.checked_add(limit_ms));
-            if ends_ms.is_some_and(|ends_ms| ends_ms <= drain.at_ms) {
+            if ends_ms.is_some_and(|ends_ms| ends_ms <= at_ms) {
                 Ok(())
             } else {
                 Err(Unfit::PlannedDrain)

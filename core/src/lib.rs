@@ -28,6 +28,7 @@
 //! - `lease`: leases of nodes, judged by a majority of the coordinators, and the argument for their
 //!   safety
 //! - `retry`: whether a task gets another attempt, and when
+//! - `notice`: what follows when a cloud announces the end of a machine (docs/adr/0049)
 //! - `health`: what errors of GPU drivers mean, and which conditions follow (docs/adr/0017)
 //! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
@@ -51,6 +52,7 @@ pub mod launch;
 pub mod lease;
 pub mod locality;
 pub mod mutant;
+pub mod notice;
 pub mod retry;
 pub mod scheduler;
 pub mod stall;

@@ -132,9 +132,10 @@ fn who_of_node(command: &NodeCommand) -> &'static str {
     match command {
         NodeCommand::Join { .. } => "B",
         NodeCommand::Update { .. } => "n",
-        NodeCommand::Maintenance { .. } | NodeCommand::GoesDown { .. } | NodeCommand::Back(_) => {
-            "nAO"
-        }
+        NodeCommand::Maintenance { .. }
+        | NodeCommand::GoesDown { .. }
+        | NodeCommand::Notice { .. }
+        | NodeCommand::Back(_) => "nAO",
         NodeCommand::Suspect { .. }
         | NodeCommand::Lost(_)
         | NodeCommand::Returned { .. }
@@ -212,6 +213,7 @@ fn node_commands(cast: &Cast) -> Vec<Command> {
         NodeCommand::Update { node, inventory },
         NodeCommand::Maintenance { node, for_ms: 1_000 },
         NodeCommand::GoesDown { node, for_ms: 1_000 },
+        NodeCommand::Notice { node, plan: None },
         NodeCommand::Back(node),
         NodeCommand::Suspect { node, lease },
         NodeCommand::Lost(Lost { node, lease, membership }),

@@ -14,6 +14,7 @@ use yard_common::state::NodeState;
 use yard_core::command::*;
 use yard_core::job::{Isolation, IsolationClass, JobPlan};
 use yard_core::lease::{FailureDetector, LeaseVote, LossWait, Promise, Verdict};
+use yard_core::notice::{NoticeKind, NoticePlan};
 
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
@@ -134,6 +135,22 @@ fn most_of_a_fleet_waits_for_somebodys_word_however_many_machines_join() {
     fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
     assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
     assert!(fleet.lab.state.nodes[NodeId(2)].lease > before, "members answer that one no more");
+}
+
+#[test]
+fn most_of_a_fleet_is_given_up_at_the_time_at_which_its_provider_takes_it() {
+    let mut fleet = Fleet::of(5);
+    fleet.cut(&[0, 1, 2, 3], FENCED);
+    for node in [0, 1, 2].map(NodeId) {
+        let (kind, name) = (NoticeKind::Gone, "Preempt".into());
+        let plan = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
+        fleet.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
+    }
+    fleet.runs_for(29_000);
+    assert_eq!(fleet.lost(), [0; 0]);
+    fleet.runs_for(1_000);
+    assert_eq!(fleet.lost(), [0, 1, 2]);
+    assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
 }
 
 #[test]

@@ -21,6 +21,7 @@ use yard_core::agent::{AssignmentId, Chain, ChainLink, Exit, Report, ReportKind}
 use yard_core::command::*;
 use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::lease::{Lift, Lost};
+use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::Node;
 
 /// One command: which, and numbers that its fields are drawn by.
@@ -259,7 +260,12 @@ impl World {
         let membership = self.lab.state.membership.id;
         let deadline_ms = c.is_multiple_of(2).then(|| wild(c));
         let plan = DrainPlan { in_ms: wild(c), deadline_ms, reason: String::new() };
-        Command::Node(match b % 16 {
+        let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
+        let (kind, lead_ms) = (kinds[usize::from(a / 16 % 4)], wild(a));
+        let notice = NoticePlan { kind, name: String::new(), in_ms: wild(c), lead_ms };
+        Command::Node(match b % 18 {
+            16 => NodeCommand::Notice { node, plan: Some(notice) },
+            17 => NodeCommand::Notice { node, plan: None },
             0 => NodeCommand::Suspect { node, lease },
             1 | 2 => NodeCommand::Lost(Lost { node, lease, membership }),
             3..=5 => NodeCommand::Returned { node, lease },
@@ -281,7 +287,8 @@ impl World {
         for (node, lease) in nodes {
             let returned = NodeCommand::Returned { node, lease };
             self.say(Actor::Leader, Command::Node(returned));
-            for command in [NodeCommand::Undrain(node), NodeCommand::Back(node)] {
+            let withdrawn = NodeCommand::Notice { node, plan: None };
+            for command in [NodeCommand::Undrain(node), NodeCommand::Back(node), withdrawn] {
                 self.say(self.lab.user(), Command::Node(command));
             }
         }

@@ -17,6 +17,7 @@ use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::job::{IsolationClass, JobPlan, RequiredPaths};
+use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::State;
 
 /// One thing that happens; numbers pick among what exists.
@@ -236,7 +237,12 @@ impl World {
             reason: String::new(),
         };
         let gpu = || format!("GPU-n{}-{}", node.0, what % 3);
-        let command = match what % 15 {
+        let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
+        let (kind, in_ms) = (kinds[usize::from(what % 4)], plan.in_ms);
+        let notice = NoticePlan { kind, name: String::new(), in_ms, lead_ms: 10_000 };
+        let command = match what % 17 {
+            15 => NodeCommand::Notice { node, plan: Some(notice) },
+            16 => NodeCommand::Notice { node, plan: None },
             0 => NodeCommand::Suspect { node, lease },
             1 | 2 => NodeCommand::Lost(yard_core::lease::Lost { node, lease, membership }),
             3 | 4 => NodeCommand::Returned { node, lease },
@@ -262,6 +268,7 @@ impl World {
             | NodeCommand::DrainGpu { .. }
             | NodeCommand::UndrainGpu { .. }
             | NodeCommand::GoesDown { .. }
+            | NodeCommand::Notice { .. }
             | NodeCommand::Check(_) => self.lab.user(),
             _ => Actor::Leader,
         };

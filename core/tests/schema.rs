@@ -19,6 +19,7 @@ use yard_core::command::*;
 use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths};
 use yard_core::launch::CodeRef;
 use yard_core::locality::{LocalityKey, LocalityKeys};
+use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::{Schema, State, slice_name};
 
 /// A little of everything: what is in no record is hashed as nothing, and could change unseen.
@@ -45,6 +46,9 @@ fn story(level: FeatureLevel) -> State {
     if level >= RECOVERY_SINCE {
         fencing(&mut lab);
         checkpoints(&mut lab);
+        let (node, kind) = (lab.join("spot", 4, &[]), NoticeKind::Down);
+        let plan = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
+        lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
     }
     people(&mut lab);
     // Until the digest has seen all of it.

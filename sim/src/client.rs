@@ -245,6 +245,9 @@ impl World {
                 let gpu = held.gpu.to_string();
                 return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu }));
             }
+            if node.notice.is_some() {
+                return Some(Command::Node(NodeCommand::Notice { node: id, plan: None }));
+            }
             // This would end a cordon too.
             if node.drain.is_some() && !node.cordoned {
                 return Some(Command::Node(NodeCommand::Undrain(id)));

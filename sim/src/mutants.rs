@@ -42,6 +42,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("dependency_any", "a failure satisfies whoever waits for success", "waits_respected"),
     mutant("doubt_forgotten", "a lost node's share is free at once", "reaped_before_granted"),
     mutant("drain_keeps_dealt", "what a drained node was given starts there", "waits_respected"),
+    mutant("notice_stops_nothing", "jobs stay on a machine that goes", "notice_empties_node"),
     mutant("drain_ignored", "nodes that are drained take work", "waits_respected"),
     mutant("fence_ignored", "an agent obeys sets that are older", "fences_rise"),
     mutant("fence_not_persisted", "a restart forgets which set was obeyed", "fences_rise"),

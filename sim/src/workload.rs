@@ -15,6 +15,7 @@ use yard_core::job::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
     NodeSelector, RequestedAmount, Shape,
 };
+use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::retry::RetryPolicy;
 
 /// Below what clients draw, and what they change it to.
@@ -261,7 +262,15 @@ impl Workload {
         let in_ms = self.rng.pick(&[0, 0, 4_000]);
         // Of four, so that what needs most of them finds enough.
         let gpu = format!("GPU-n{node}-0");
-        Command::Node(match self.rng.below(15) {
+        Command::Node(match self.rng.below(20) {
+            // No machine is said to be gone: these live on, and that would be a lie.
+            15 | 16 => {
+                let kinds = [NoticeKind::Down, NoticeKind::Down, NoticeKind::AtRisk];
+                let (kind, in_ms) = (self.rng.pick(&kinds), in_ms + 6_000);
+                let plan = NoticePlan { kind, name: reason, in_ms, lead_ms: 6_000 };
+                NodeCommand::Notice { node, plan: Some(plan) }
+            }
+            17..20 => NodeCommand::Notice { node, plan: None },
             0..3 => NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } },
             3..9 if !cordoned => NodeCommand::Undrain(node),
             3..9 => NodeCommand::Check(node),

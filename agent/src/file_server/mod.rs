@@ -81,6 +81,11 @@ impl FileServer {
         exports.any(|export| *export.directory == *directory)
     }
 
+    /// Whether it is to serve any, or has not heard yet.
+    pub(crate) fn may_serve(&self) -> bool {
+        self.wanted.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
+    }
+
     /// Checks a directory for who uses it beside the server: what is below a disk that is not
     /// mounted is no volume.
     ///

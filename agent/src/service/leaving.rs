@@ -1,6 +1,7 @@
 //! Agents that stop on purpose, or with their machine, and come back.
 
 use super::{GRACE, Handle, ServiceError};
+use crate::cloud;
 use crate::fatal::Fatal;
 use crate::session::Shared;
 use crate::session::lease::held_now;
@@ -48,6 +49,7 @@ impl Handle {
     pub async fn go_down(mut self, manager: &Manager) -> Result<(), ServiceError> {
         self.end_return().await;
         self.shared.node_files.save_away()?;
+        cloud::last_look(&self.shared).await;
         let go_down = Ask::GoDown { for_ms: self.maintenance_ms };
         let ended = match maintenance::ask(&self.shared, go_down, LEAVE).await {
             Ok(()) => self.await_ends(manager).await,
@@ -102,10 +104,20 @@ impl Handle {
     }
 }
 
+/// Speaks of maintenance while the agent works. One after the other: what is given back at a return
+/// must not be what was granted for a freeze.
+pub(super) async fn attend(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
+    if shared.node_files.is_away() {
+        come_back(&shared, &stop).await?;
+    }
+    cloud::follow(&shared, stop).await;
+    Ok(())
+}
+
 /// Says that the agent is back, and gives back what was granted if no rank counts on it. Not before
 /// it holds its lease, which members may have promised away meanwhile: work comes at once, and a
 /// node without a lease is given up.
-pub(super) async fn come_back(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
+async fn come_back(shared: &Shared, stop: &CancellationToken) -> Result<(), Fatal> {
     let mut held = shared.held.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
@@ -122,7 +134,7 @@ pub(super) async fn come_back(shared: Arc<Shared>, stop: CancellationToken) -> R
     };
     let asked = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        asked = maintenance::ask(&shared, what, RETURN) => asked,
+        asked = maintenance::ask(shared, what, RETURN) => asked,
     };
     if let Err(error) = asked {
         tracing::warn!(%error, "maintenance goes on until its time is over");

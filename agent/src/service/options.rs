@@ -2,6 +2,7 @@
 
 use crate::cache;
 use crate::cgroup::{GpuNodes, Support};
+use crate::cloud;
 use crate::driver;
 use crate::health::{self, OwnProcesses};
 use crate::inventory;
@@ -82,6 +83,8 @@ pub struct Options {
     pub refused_addresses: Vec<IpAddr>,
     /// How long it may be away when it is stopped on purpose.
     pub maintenance_ms: u64,
+    /// Whose notices it follows; none: no cloud is asked anything.
+    pub cloud: Option<cloud::Settings>,
     /// How its health is looked at.
     pub health: health::Options,
     /// How the setup of its pool runs.
@@ -119,6 +122,7 @@ impl Options {
             root_logins: Vec::new(),
             refused_addresses: METADATA.iter().filter_map(|text| text.parse().ok()).collect(),
             maintenance_ms: MAINTENANCE_MS,
+            cloud: None,
             health: health::Options::default(),
             setup: setup::Options::default(),
             cache_size: None,
@@ -205,6 +209,7 @@ impl Options {
             "What packages and copies of inputs may take of the disk; if not set, a quarter",
         );
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
+        options.cloud = cloud::Settings::read(root);
         options.health = root.section("health", super::health::read);
         options.setup = root.section("setup", read_setup);
         options.packages = root.section("packages", read_packages);
@@ -547,6 +552,8 @@ mod tests {
             ("listen = \"10.0.0.17:7101\"", "listen = \"10.0.0.17\""),
             ("listen = \"none\"", "listen = \"no\""),
             ("packages.index = \"/srv/wheels\"", "packages.index = \"pypi.example.org\""),
+            ("cloud = \"ec2\"", "cloud = \"aws\""),
+            ("cloud_endpoint = \"[::1]:80\"", "cloud_endpoint = \"http://[::1]\""),
             ("packages.ca = \"/etc/ca.pem\"", "packages.ca = \"ca.pem\""),
         ] {
             assert!(read(good).is_ok(), "{good}");

@@ -9,11 +9,13 @@ use crate::sys::wall_ms;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 use yard_common::id::RequestId;
 use yard_common::limits::MEMBERS_MAX;
+use yard_core::notice::NoticePlan;
 use yard_proto::convert::request_id_bytes;
-use yard_proto::v1::MaintenanceRequest;
 use yard_proto::v1::node_service_client::NodeServiceClient;
+use yard_proto::v1::{MaintenanceRequest, NoticeKind, SetNoticeRequest};
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{ConnectError, Expect, channel};
 
@@ -39,9 +41,17 @@ pub(crate) enum MaintenanceError {
     Status(Box<tonic::Status>),
 }
 
+impl MaintenanceError {
+    /// Whether the cluster is too old for what was asked: its program, or its feature level.
+    pub(crate) fn is_unknown_call(&self) -> bool {
+        let codes = [Code::Unimplemented, Code::PermissionDenied, Code::FailedPrecondition];
+        matches!(self, MaintenanceError::Status(status) if codes.contains(&status.code()))
+    }
+}
+
 /// What is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Ask<'a> {
     /// To be left alone.
     Leave {
         /// For how long, in milliseconds.
@@ -56,12 +66,14 @@ pub(crate) enum Ask {
     Back,
     /// The end of it.
     End,
+    /// That the cluster knows what the machine's provider announces; none: nothing.
+    Notice(Option<&'a NoticePlan>),
 }
 
 /// Asks until a member commits it or the patience is over.
 pub(crate) async fn ask(
     shared: &Shared,
-    what: Ask,
+    what: Ask<'_>,
     patience: Duration,
 ) -> Result<(), MaintenanceError> {
     // One request, however often it is asked.
@@ -86,21 +98,35 @@ async fn ask_one(
     shared: &Shared,
     address: &str,
     request: RequestId,
-    what: Ask,
+    what: Ask<'_>,
 ) -> Result<(), MaintenanceError> {
     let channel = channel(address, &shared.tls, Expect::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
     let (request_id, node) = (request_id_bytes(request), shared.name.clone());
-    let (for_ms, back, goes_down) = match what {
-        Ask::Leave { for_ms } => (for_ms, false, false),
-        Ask::GoDown { for_ms } => (for_ms, false, true),
-        Ask::Back => (0, true, false),
-        Ask::End => (0, false, false),
+    let asked = async {
+        let (for_ms, back, goes_down) = match what {
+            Ask::Leave { for_ms } => (for_ms, false, false),
+            Ask::GoDown { for_ms } => (for_ms, false, true),
+            Ask::Back => (0, true, false),
+            Ask::End => (0, false, false),
+            Ask::Notice(plan) => {
+                return client
+                    .set_notice(SetNoticeRequest { request_id, node, ..told(plan) })
+                    .await;
+            }
+        };
+        client.maintenance(MaintenanceRequest { request_id, node, for_ms, back, goes_down }).await
     };
-    let request = MaintenanceRequest { request_id, node, for_ms, back, goes_down };
-    let asked = client.maintenance(request);
     let answered = timeout(ANSWER, asked).await.map_err(|_| MaintenanceError::Late)?;
     answered.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
     tracing::info!(?what, at_wall_ms = wall_ms(), "maintenance is committed");
     Ok(())
+}
+
+fn told(plan: Option<&NoticePlan>) -> SetNoticeRequest {
+    let Some(NoticePlan { kind, name, in_ms, lead_ms }) = plan.cloned() else {
+        return SetNoticeRequest::default();
+    };
+    let kind = NoticeKind::from(kind).into();
+    SetNoticeRequest { kind, name, in_ms, lead_ms, ..SetNoticeRequest::default() }
 }

@@ -37,6 +37,7 @@ pub(crate) use data::Visits;
 pub use data::file_access_main;
 
 use crate::cache;
+use crate::cloud;
 use crate::driver;
 use crate::file_server::FileServer;
 use crate::mounts::Volumes;
@@ -119,6 +120,8 @@ pub(crate) struct Shared {
     pub(crate) volumes: Volumes,
     /// What this node serves to others.
     pub(crate) file_server: FileServer,
+    /// Whose notices it follows.
+    pub(crate) cloud: Option<cloud::Settings>,
     /// New assignments whose shims speak to those of other nodes.
     pub(crate) linked: mpsc::Sender<AssignmentId>,
 }

@@ -434,6 +434,7 @@ node_service! {
     drain: DrainRequest -> Changed;
     undrain: UndrainRequest -> Changed;
     confirm_dead: ConfirmDeadRequest -> Changed;
+    set_notice: SetNoticeRequest -> Changed;
     check: CheckNodeRequest -> Changed;
     remove: RemoveNodeRequest -> Changed;
     create_join_token: CreateJoinTokenRequest -> CreateJoinTokenResponse;

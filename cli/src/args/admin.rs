@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
-use yard_common::spec::time::DurationMs;
+use yard_common::spec::time::{DurationMs, read_rfc3339};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
@@ -17,7 +17,7 @@ pub(crate) enum NodeVerb {
         /// Its name
         node: String,
     },
-    /// Place nothing new on machines
+    /// Place nothing new on machines, now or from a later time on; move their jobs off
     Drain(DrainArgs),
     /// End a drain or a cordon
     Undrain {
@@ -77,14 +77,32 @@ pub(crate) struct DrainArgs {
     #[arg(long, default_value = "")]
     pub(crate) reason: String,
     /// Only this GPU, by its UUID, and from now on; what runs on it goes on
-    #[arg(long, value_name = "UUID", conflicts_with_all = ["after", "deadline"])]
+    #[arg(long, value_name = "UUID", conflicts_with_all = ["after", "at", "deadline"])]
+    #[arg(conflicts_with_all = ["evict", "wait"])]
     pub(crate) gpu: Option<String>,
     /// From when on, such as 2h; without it, now
     #[arg(long = "in", value_name = "DURATION")]
     pub(crate) after: Option<DurationMs>,
+    /// The same as a time, such as 2027-01-31T08:00+01:00; until then only what ends before starts
+    #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = moment)]
+    pub(crate) at: Option<u64>,
     /// How long running attempts may go on after that; without it, to their end
     #[arg(long, value_name = "DURATION")]
     pub(crate) deadline: Option<DurationMs>,
+    /// Stop what runs there when the drain begins, after a checkpoint, and queue it again
+    #[arg(long, conflicts_with = "deadline")]
+    pub(crate) evict: bool,
+    /// Return when the machines are empty
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
+/// Milliseconds since 1970 of a time.
+fn moment(text: &str) -> Result<u64, &'static str> {
+    read_rfc3339(text).ok_or(
+        "write date, time and offset from UTC, such as 2027-01-31T08:00Z or \
+         2027-01-31T09:00+01:00; or a delay: --in 2h",
+    )
 }
 
 #[derive(Debug, Subcommand)]

@@ -101,6 +101,12 @@ pub(crate) enum Verb {
     Hold(HoldArgs),
     /// Let a held job start
     Release(JobsArgs),
+    /// Stop jobs after a checkpoint, and keep them queued until they are resumed
+    Suspend(HoldArgs),
+    /// Let a suspended job start again
+    Resume(JobsArgs),
+    /// Stop what runs of jobs after a checkpoint, and queue it again at its place
+    Requeue(JobsArgs),
     /// Change a job that is queued or running
     Set(SetArgs),
     /// Wait until jobs have ended, and end as they ended
@@ -229,9 +235,9 @@ mod tests {
         assert_eq!(
             verbs.join(" "),
             "run submit ls show why logs files top exec forward checkpoint report cancel hold \
-             release set wait retry results rm node pool queue workspace mount fileserver secret \
-             user login cluster dev coordinator agent doctor init schema explain config events \
-             completion"
+             release suspend resume requeue set wait retry results rm node pool queue workspace \
+             mount fileserver secret user login cluster dev coordinator agent doctor init schema \
+             explain config events completion"
         );
         for verb in verbs {
             let line = help.lines().find(|line| line.trim().starts_with(&format!("{verb} ")));
@@ -297,6 +303,9 @@ mod tests {
         for line in [
             "yard logs 8 --attempt 2 --previous",
             "yard set 8",
+            "yard node drain n1 --in 1h --at 2027-01-31T08:00:00Z",
+            "yard node drain n1 --evict --deadline 1h",
+            "yard node drain n1 --evict --gpu GPU-1",
             "yard run",
             "yard submit",
             "yard show",

@@ -1,4 +1,4 @@
-//! Changes to jobs: cancel, hold, release, set, checkpoint.
+//! Changes to jobs: cancel, hold, release, suspend, resume, requeue, set, checkpoint.
 
 use crate::args::{CancelArgs, HoldArgs, JobsArgs, SetArgs};
 use crate::failure::{Failure, exit};
@@ -9,6 +9,7 @@ use crate::session::Session;
 use crate::text;
 use crate::view;
 use serde_json::json;
+use yard_common::ErrorCode;
 use yard_common::spec::time::DurationMs;
 use yard_proto::v1;
 
@@ -136,6 +137,60 @@ pub(crate) async fn release(session: &Session, args: &JobsArgs) -> Result<u8, Fa
         Ok(0)
     })
     .await
+}
+
+/// Stops what runs of jobs, and keeps all of them from starting.
+pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
+    to_each(chosen(session, &args.jobs, "suspend").await?, async |one| {
+        let request = v1::SuspendRequest {
+            job_id: one.whole("suspend")?,
+            reason: args.reason.clone(),
+            ..v1::SuspendRequest::default()
+        };
+        session.client.suspend(request).await?;
+        say(&format!("{one}: suspended; it goes on with `yard resume {one}`"));
+        Ok(0)
+    })
+    .await
+}
+
+/// Lets suspended jobs start again.
+pub(crate) async fn resume(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    to_each(chosen(session, args, "resume").await?, async |one| {
+        let job_id = one.whole("resume")?;
+        let request = v1::ResumeRequest { job_id, ..v1::ResumeRequest::default() };
+        session.client.resume(request).await?;
+        say(&format!("{one}: resumed"));
+        Ok(0)
+    })
+    .await
+}
+
+/// Stops what runs of jobs, and queues it again.
+pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    to_each(chosen(session, args, "requeue").await?, async |one| {
+        let mut tasks = 0;
+        for range in ranges(one) {
+            let request =
+                v1::RequeueRequest { job_id: one.job, tasks: range, ..Default::default() };
+            let answer = session.client.requeue(request).await.map_err(Failure::from);
+            tasks += answer.map_err(|failure| hint_retry(failure, one))?.tasks;
+        }
+        match tasks {
+            0 => say(&format!("{one}: nothing of it runs")),
+            tasks => say(&format!("{one}: {} stopped and queued again", affected(tasks))),
+        }
+        Ok(0)
+    })
+    .await
+}
+
+/// In Slurm the same word starts a job again that has ended.
+fn hint_retry(mut failure: Failure, job: &SelectedJob) -> Failure {
+    if failure.code == Some(ErrorCode::WrongState.to_string()) {
+        failure.hint = format!("it has ended; this submits it once more: yard retry {}", job.job);
+    }
+    failure
 }
 
 /// Changes a job, and says what was and what is.

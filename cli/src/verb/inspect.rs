@@ -98,7 +98,8 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
         fields.insert("timeline".into(), view::timeline::value(&job, &latest.attempts));
         fields.insert("attempts".into(), view::timeline::attempts(&latest.attempts));
     }
-    let mut timeline = view::timeline::render(&job, &latest.attempts, more);
+    let mut timeline = view::lines_of(&answer.leaving);
+    timeline.push_str(&view::timeline::render(&job, &latest.attempts, more));
     if let Ok(spec) = JobSpec::from_json(&answer.spec) {
         timeline.push_str(&view::outputs::render(&job, &spec, &outputs, has_ended(&job)));
     }

@@ -5,6 +5,7 @@ pub(crate) mod backup;
 mod change;
 mod cluster;
 mod download;
+mod drain;
 mod events;
 mod exec;
 mod exec_pipes;
@@ -138,6 +139,9 @@ async fn ask(session: &Session, verb: &Verb) -> Result<u8, Failure> {
         Verb::Cancel(args) => change::cancel(session, args).await,
         Verb::Hold(args) => change::hold(session, args).await,
         Verb::Release(args) => change::release(session, args).await,
+        Verb::Suspend(args) => change::suspend(session, args).await,
+        Verb::Resume(args) => change::resume(session, args).await,
+        Verb::Requeue(args) => change::requeue(session, args).await,
         Verb::Set(args) => change::set(session, args).await,
         Verb::Wait(args) => wait::wait(session, args).await,
         Verb::Retry(args) => retry::retry(session, args).await,

@@ -1,7 +1,7 @@
 //! Nodes of the cluster.
 
-use super::{file_servers, setup};
-use crate::args::{DrainArgs, NodeVerb};
+use super::{drain, file_servers, setup};
+use crate::args::NodeVerb;
 use crate::failure::Failure;
 use crate::input::confirm;
 use crate::output::{Row, say};
@@ -17,17 +17,8 @@ pub(crate) async fn node(session: &Session, verb: &NodeVerb) -> Result<u8, Failu
     match verb {
         NodeVerb::Ls { pool } => ls(session, pool.as_deref()).await?,
         NodeVerb::Show { node } => show(session, node).await?,
-        NodeVerb::Drain(args) => drain(session, args).await?,
-        NodeVerb::Undrain { nodes, gpu } => {
-            for node in nodes {
-                let gpu = gpu.clone().unwrap_or_default();
-                let what = if gpu.is_empty() { String::new() } else { format!(" on {gpu}") };
-                let node = node.clone();
-                let request = v1::UndrainRequest { node: node.clone(), gpu, ..Default::default() };
-                session.client.undrain(request).await?;
-                say(&format!("{node}: takes work again{what}"));
-            }
-        }
+        NodeVerb::Drain(args) => drain::drain(session, args).await?,
+        NodeVerb::Undrain { nodes, gpu } => drain::undrain(session, nodes, gpu.as_deref()).await?,
         NodeVerb::Check { nodes } => {
             for node in nodes {
                 let request = v1::CheckNodeRequest { node: node.clone(), ..Default::default() };
@@ -106,35 +97,9 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
         bytes => format!("has  {} of inputs, packages and code of jobs\n", text::bytes(bytes)),
     };
     let machine = facts.map(view::machine::describe).unwrap_or_default();
-    let text = view::node::describe(&node) + &machine + &kept;
+    let text = view::node::describe(&node) + &view::lines_of(&answer.leaving) + &machine + &kept;
     let row = Row { value, name: node.name.clone(), ..Row::default() };
     session.one("Node", &row, &text)
-}
-
-async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
-    for node in &args.nodes {
-        let request = v1::DrainRequest {
-            node: node.clone(),
-            in_ms: args.after.map_or(0, |after| after.ms()),
-            deadline_ms: args.deadline.map(|deadline| deadline.ms()),
-            reason: args.reason.clone(),
-            gpu: args.gpu.clone().unwrap_or_default(),
-            ..v1::DrainRequest::default()
-        };
-        session.client.drain(request).await?;
-        if let Some(gpu) = &args.gpu {
-            say(&format!("{node}: takes no new work on {gpu}"));
-            continue;
-        }
-        let when =
-            args.after.map_or("now".into(), |after| format!("in {}", text::duration(after.ms())));
-        say(&format!("{node}: takes no new work, from {when} on"));
-        let served = file_servers::of_node(session, node).await;
-        if !served.is_empty() {
-            say(&format!("note: it goes on serving {} to jobs on other nodes", served.join(", ")));
-        }
-    }
-    Ok(())
 }
 
 /// What machines read of a token.

@@ -223,10 +223,10 @@ pub(crate) fn describe(
     let moment = |stamp: &Option<v1::Stamp>| {
         stamp.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms))
     };
-    let held = job.held.as_ref().map(|reason| match reason.as_str() {
-        "" => "yes".to_string(),
-        reason => reason.to_string(),
-    });
+    let because = |reason: &Option<String>| match reason.as_deref() {
+        Some("") => "yes".to_string(),
+        reason => reason.unwrap_or_default().to_string(),
+    };
     let ran = job
         .granted_cluster_ms
         .map(|since| text::duration(now.cluster_ms - since.min(now.cluster_ms)));
@@ -245,7 +245,8 @@ pub(crate) fn describe(
         ("on", on(job).trim_matches('-').to_string()),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
         ("checkpoint", last.unwrap_or_default()),
-        ("held", held.unwrap_or_default()),
+        ("held", because(&job.held)),
+        ("suspended", because(&job.suspended)),
         ("cancelled", cancelled(job)),
         ("submitted", moment(&job.submitted)),
         ("granted", ran.map_or(String::new(), |ran| format!("{ran} ago"))),

@@ -65,3 +65,8 @@ pub(crate) fn facts(list: &[(&str, String)]) -> String {
     let value = |text: &str| crate::text::harmless(text).replace('\n', " ");
     shown.map(|(name, text)| format!("{name:width$}  {}\n", value(text))).collect()
 }
+
+/// What a server says, a line each.
+pub(crate) fn lines_of(told: &[String]) -> String {
+    told.iter().map(|line| crate::text::harmless(line).replace('\n', " ") + "\n").collect()
+}

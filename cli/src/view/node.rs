@@ -70,6 +70,10 @@ fn conditions(node: &v1::Node) -> String {
         node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();
     match (words.is_empty(), &node.drain) {
         (true, _) => NONE.into(),
+        (false, _) if node.conditions.contains(&v1::NodeCondition::Notice.into()) => {
+            let name = node.notice.as_ref().map(|notice| notice.name.as_str());
+            format!("{}: {}", words.join(","), text::harmless(name.unwrap_or_default()))
+        }
         (false, None) if node.conditions.contains(&v1::NodeCondition::Unwell.into()) => {
             let bars = |one: &v1::HealthCondition| one.bars() == v1::Bars::Node;
             format!("{}: {}", words.join(","), kinds(&node.health, bars))
@@ -167,6 +171,8 @@ pub(crate) fn value(node: &v1::Node) -> Value {
         "address": node.address,
         "agent_version": node.agent_version,
         "drain_reason": node.drain.as_ref().map(|drain| drain.reason.clone()),
+        "drain": node.drain.as_ref().map(drain_value),
+        "notice": node.notice.as_ref().map(notice_value),
         "cordoned": node.cordoned,
         "cordon_reason": node.cordon.as_ref().map(|cordon| cordon.reason.clone()),
         "health": health,
@@ -178,6 +184,22 @@ pub(crate) fn value(node: &v1::Node) -> Value {
         "silent_ms": node.silent_ms,
         "through_member": node.through_member_id,
         "capabilities": capabilities,
+    })
+}
+
+fn drain_value(drain: &v1::Drain) -> Value {
+    json!({
+        "at_cluster_ms": drain.at_cluster_ms,
+        "deadline_cluster_ms": drain.deadline_cluster_ms,
+    })
+}
+
+fn notice_value(notice: &v1::Notice) -> Value {
+    json!({
+        "kind": text::notice_kind(notice.kind),
+        "name": notice.name,
+        "at_cluster_ms": notice.at_cluster_ms,
+        "drain_cluster_ms": notice.drain_cluster_ms,
     })
 }
 

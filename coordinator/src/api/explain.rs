@@ -70,6 +70,8 @@ impl Api {
         }
         if status.phase == Phase::Succeeded {
             explanation.remarks = self.last_remarks(id, task, status.attempt).await;
+        } else {
+            explanation.remarks = self.leaving(&view, (id, job), (task, &status), &explanation);
         }
         explanation.progress = self.progress(&view.state, job, &status, now_ms).await;
         if let Some(progress) = &mut explanation.progress {

@@ -124,7 +124,12 @@ impl FailedAttempt<'_> {
                 "wait: the job is not to blame, and is tried again within retry.infra"
             }
             (_, Fault::Infra) => "the job is not to blame: raise retry.infra, and submit it again",
-            (_, Fault::Reclaim) => "the cluster took the resources back; it is queued again",
+            (_, Fault::Reclaim) if self.goes_on => {
+                "the cluster took the resources back; it is queued again"
+            }
+            (_, Fault::Reclaim) => {
+                "the cluster took the resources back: raise retry.preempted, and submit it again"
+            }
             (ExitCause::Cancelled, _) if self.was_array_given_up() => {
                 "see which tasks failed: yard show, yard why; or raise array.max_failures"
             }

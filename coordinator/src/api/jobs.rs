@@ -4,6 +4,7 @@ use super::Api;
 use super::auth::ApiCaller;
 use super::code::told_code;
 use super::explain::ended_attempts;
+use super::leaving;
 use super::pending_reasons::Waiting;
 use super::read::View;
 use super::refusal::Refusal;
@@ -66,6 +67,7 @@ impl Api {
             applied_index: view.applied_index(),
             now: view.now(),
             code: job.plan.code.as_deref().map(told_code),
+            leaving: leaving::of_allocations(&view, held(job)),
         })
     }
 

@@ -22,6 +22,7 @@ mod files;
 mod holders;
 mod jobs;
 mod last_lines;
+mod leaving;
 mod log_replicas;
 mod logs;
 mod member_join;

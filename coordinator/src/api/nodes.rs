@@ -3,6 +3,7 @@
 use super::Api;
 use super::auth::ApiCaller;
 use super::file_servers::check_serves_nothing;
+use super::leaving;
 use super::read::{View, page_of};
 use super::refusal::Refusal;
 use super::serve::serve;
@@ -13,6 +14,8 @@ use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, NodeId};
 use yard_common::state::NodeState;
 use yard_core::command::{Actor, Command, DrainPlan, NodeCommand, Role, Scope, requires};
+use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::v1::node_service_server::NodeService;
 use yard_proto::{convert, v1};
@@ -30,6 +33,7 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     confirm_dead: v1::ConfirmDeadRequest => v1::Changed = confirm_dead;
     remove: v1::RemoveNodeRequest => v1::Changed = remove_node;
     maintenance: v1::MaintenanceRequest => v1::Changed = maintain_node;
+    set_notice: v1::SetNoticeRequest => v1::Changed = set_notice;
     check: v1::CheckNodeRequest => v1::Changed = check_node;
     setup_log: v1::SetupLogRequest => Answers<v1::SetupLogResponse> = setup_log;
     create_join_token: v1::CreateJoinTokenRequest => v1::CreateJoinTokenResponse = join_token;
@@ -45,6 +49,19 @@ fn hide(view: &View, mut node: v1::Node) -> v1::Node {
     node.shares.retain(|share| seen.contains(&share.job_id));
     node.leftovers.retain(|left| seen.contains(&left.job_id));
     node
+}
+
+/// Who speaks of a node, which its own agent may as well as people, and the node.
+fn agent_or_user(who: &ApiCaller, state: &State, name: &str) -> Result<(Actor, NodeId), Refusal> {
+    match who.node() {
+        Ok(own) if state.nodes.find(name) == Some(own) => Ok((Actor::Node(own), own)),
+        // Whether there is another node of this name is no business of an agent.
+        Ok(_) => {
+            let message = "an agent asks for its own node alone";
+            Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
+        }
+        Err(_) => Ok((Actor::User(who.user()?), convert::node_id(state, name)?)),
+    }
 }
 
 impl Api {
@@ -97,7 +114,8 @@ impl Api {
         }
         let (applied_index, now) = (view.applied_index(), view.now());
         let kept_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
-        Ok(v1::GetNodeResponse { node, applied_index, now, facts, kept_bytes })
+        let leaving = leaving::of_nodes(&view, [id]);
+        Ok(v1::GetNodeResponse { node, applied_index, now, facts, kept_bytes, leaving })
     }
 
     /// Adds what its stream tells: how the leader reaches it, and what else is wrong with it.
@@ -182,16 +200,7 @@ impl Api {
         request: v1::MaintenanceRequest,
     ) -> Result<v1::Changed, Refusal> {
         let state = self.fresh(LogIndex(0)).await?;
-        let named = state.nodes.find(&request.node);
-        let (actor, node) = match who.node() {
-            Ok(own) if named == Some(own) => (Actor::Node(own), own),
-            // Whether there is another node of this name is no business of an agent.
-            Ok(_) => {
-                let message = "an agent asks for its own node alone";
-                return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
-            }
-            Err(_) => (Actor::User(who.user()?), convert::node_id(&state, &request.node)?),
-        };
+        let (actor, node) = agent_or_user(who, &state, &request.node)?;
         let command = match (request.back, request.for_ms) {
             (false, for_ms) if request.goes_down => {
                 let command = NodeCommand::GoesDown { node, for_ms };
@@ -206,6 +215,21 @@ impl Api {
             (true, _) => return Err(Refusal::invalid("for_ms", "not with `back`")),
         };
         let written = self.write(actor, &request.request_id, Command::Node(command)).await?;
+        Ok(v1::Changed { applied_index: written.index.0 })
+    }
+
+    async fn set_notice(
+        &self,
+        who: &ApiCaller,
+        request: v1::SetNoticeRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let state = self.fresh(LogIndex(0)).await?;
+        let (actor, node) = agent_or_user(who, &state, &request.node)?;
+        let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
+        let kind = (kind != 0).then(|| convert::known::<v1::NoticeKind, NoticeKind>("kind", kind));
+        let plan = kind.transpose()?.map(|kind| NoticePlan { kind, name, in_ms, lead_ms });
+        let command = Command::Node(NodeCommand::Notice { node, plan });
+        let written = self.write(actor, &request_id, command).await?;
         Ok(v1::Changed { applied_index: written.index.0 })
     }
 

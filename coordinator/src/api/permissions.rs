@@ -131,6 +131,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.NodeService/List", Somewhere(Viewer)),
     ("/yard.v1.NodeService/Maintenance", AgentOrCluster(Operator)),
     ("/yard.v1.NodeService/Remove", Cluster(Operator)),
+    ("/yard.v1.NodeService/SetNotice", AgentOrCluster(Operator)),
     ("/yard.v1.NodeService/SetupLog", Cluster(Operator)),
     ("/yard.v1.NodeService/Undrain", Cluster(Operator)),
     ("/yard.v1.SampleService/Latest", Somewhere(Viewer)),

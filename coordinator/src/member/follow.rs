@@ -167,6 +167,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::Returned { node, .. }
         | NodeCommand::Maintenance { node, .. }
         | NodeCommand::GoesDown { node, .. }
+        | NodeCommand::Notice { node, .. }
         | NodeCommand::Drain { node, .. }
         | NodeCommand::Back(node)
         | NodeCommand::DrainGpu { node, .. }

@@ -17,6 +17,7 @@ mod member;
 mod missing_path;
 mod node;
 mod node_failures;
+mod notice;
 mod plan;
 mod reclaim;
 mod report;

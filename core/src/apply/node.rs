@@ -41,6 +41,7 @@ impl State {
             NodeCommand::Lift(lift) => self.lift(context, lift),
             NodeCommand::Maintenance { node, for_ms } => self.maintenance(context, *node, *for_ms),
             NodeCommand::GoesDown { node, for_ms } => self.goes_down(context, *node, *for_ms),
+            NodeCommand::Notice { node, plan } => self.set_notice(context, *node, plan.as_ref()),
             NodeCommand::Back(node) => self.back(context, *node),
             NodeCommand::Drain { node, plan } => self.drain(context, *node, plan),
             NodeCommand::Undrain(node) => self.undrain(context, *node),
@@ -110,6 +111,7 @@ impl State {
             failing_ms: None,
             losses: None,
             boot_before: None,
+            notice: None,
         };
         let id = self.nodes.push(name, node);
         let gpus = inventory.devices.len() as u32;
@@ -228,6 +230,7 @@ impl State {
         let gone = |state: &State, allocation: &Allocation| !tolerant(state, allocation.job);
         self.note_loss(context, id, gone);
         self.give_up_shares(context, id, gone);
+        self.confirm_notice(context, id);
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= RECOVERY_SINCE {
                 self.forget_tolerance(id);
@@ -303,7 +306,9 @@ impl State {
         if for_ms == 0 {
             return Err(Rejection::invalid("for_ms", "0 ms; how long it may take to stop"));
         }
-        self.maintenance(context, id, for_ms)?;
+        // Once its provider has taken the machine, silence means what it always does.
+        let left_ms = self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
+        self.maintenance(context, id, left_ms.map_or(for_ms, |left_ms| left_ms.clamp(1, for_ms)))?;
         for allocation in self.allocations_on(id) {
             self.begin_stop_within(context, allocation, ExitCause::PlannedEvent, for_ms);
         }
@@ -391,7 +396,7 @@ impl State {
 
     fn remove_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        let stays_out = node.drain.as_ref().is_some_and(|drain| drain.at_ms <= context.now_ms)
+        let stays_out = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
             || node.state == NodeState::Lost;
         if !node.is_idle() {
             let held = node.allocations.len() + node.leftovers.len();
@@ -404,6 +409,7 @@ impl State {
         }
         let until_ms = node.maintenance_until_ms;
         self.forget_drain(id);
+        self.forget_notice(id);
         self.end_cordon(id);
         self.timers.unset(until_ms, Timer::Maintenance(id));
         let (name, pool) = (self.nodes[id].name.clone(), self.nodes[id].pool);

@@ -27,6 +27,7 @@ impl State {
                 Timer::Backoff(job, first) => self.end_backoff(context, job, first),
                 Timer::Deadline(allocation) => self.pass_deadline(context, allocation),
                 Timer::Drain(node) => self.pass_drain(context, node),
+                Timer::Notice(node) => self.pass_notice(context, node),
                 Timer::Maintenance(node) => self.end_maintenance(context, node),
                 Timer::Token(token) => self.expire_token(token),
                 Timer::Dependency(job) => self.resolve_dependencies(context, job),
@@ -58,6 +59,7 @@ impl State {
             Timer::Backoff(..)
             | Timer::Deadline(_)
             | Timer::Drain(_)
+            | Timer::Notice(_)
             | Timer::Maintenance(_)
             | Timer::Token(_)
             | Timer::Dependency(_)

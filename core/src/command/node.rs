@@ -3,6 +3,7 @@
 use super::rules::{CAPABILITIES_SINCE, LOOKED_SINCE, VOLUMES_SINCE};
 use super::{Capability, Incapacity, PathResult, SetupReport, capability};
 use crate::lease::{Lift, Lost};
+use crate::notice::NoticePlan;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::condition::{Bars, ConditionKind};
@@ -136,6 +137,16 @@ pub enum NodeCommand {
     /// The node looks anew at what it found wrong with itself.
     #[n(14)]
     Check(#[n(0)] NodeId),
+    /// What its provider announces of the machine, in the place of what it did before.
+    #[n(16)]
+    Notice {
+        /// The node; the agent itself or an operator says so.
+        #[n(0)]
+        node: NodeId,
+        /// None: nothing, or nothing any more.
+        #[n(1)]
+        plan: Option<NoticePlan>,
+    },
 }
 
 /// When and how a node is emptied.

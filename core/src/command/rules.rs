@@ -243,6 +243,9 @@ fn of_node(command: &NodeCommand) -> Rule {
             Rule::of(Need::AgentOrOperator(*node))
         }
         NodeCommand::GoesDown { node, .. } => Rule::of(Need::AgentOrOperator(*node)).since(SECOND),
+        NodeCommand::Notice { node, .. } => {
+            Rule::of(Need::AgentOrOperator(*node)).since(RECOVERY_SINCE)
+        }
         NodeCommand::Suspect { .. }
         | NodeCommand::Lost(_)
         | NodeCommand::Returned { .. }

@@ -225,6 +225,11 @@ impl FailureDetector {
         let (id, lease) = (lost.node, lost.lease);
         let first = Over { since_ms: now_ms, in_company_ms: None };
         let over = self.over.entry((id, lease)).or_insert(first);
+        if node.is_taken(state.now_ms()) {
+            // Its provider has announced this silence: the network is not to blame.
+            let is_over = now_ms.saturating_sub(over.since_ms) >= state.patience_ms(node);
+            return to.commands.extend(is_over.then_some(NodeCommand::Lost(lost)));
+        }
         let needs_arbiters = state.outlives_lease(node) && !mutant!("arbiters_not_asked");
         let is_heard = |one| state.nodes.get(one).is_some() && !self.since_ms.contains_key(&one);
         if needs_arbiters && !state.rolls.outvote(id, is_heard) {

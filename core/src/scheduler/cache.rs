@@ -45,7 +45,7 @@ impl Cache {
             self.slots.update(id, node, now_ms);
             let kind = self.slots.get(id).map(|slot| slot.kind);
             self.releases.replace(view, now_ms, id, kind);
-            if node.is_some_and(|node| node.drain.is_some() || node.maintenance_until_ms > 0) {
+            if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
                 self.timed.push(id);
             }
         }

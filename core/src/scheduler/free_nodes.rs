@@ -120,7 +120,7 @@ impl NodeSlots {
             kind.open.remove(&slot.free);
         }
         let after = node.filter(|node| is_member(node, now_ms)).map(|node| {
-            let drain_ms = node.drain.as_ref().map(|drain| drain.at_ms);
+            let drain_ms = node.drain_ms();
             let (kind, free) = (self.kind_of(node, drain_ms), Free::of(id, node));
             let slot = NodeSlot { kind, free, left: node.free() };
             let kind = &mut self.free_nodes.kinds[kind];
@@ -178,5 +178,5 @@ pub(super) fn is_member(node: &Node, now_ms: u64) -> bool {
         NodeState::Lost | NodeState::Removed => false,
     };
     let in_use = in_touch && !node.cordoned && !node.unwell && !node.setup_due;
-    in_use && node.drain.as_ref().is_none_or(|drain| drain.at_ms > now_ms)
+    in_use && node.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
 }

@@ -46,7 +46,7 @@ impl Release {
         };
         let newest = held().max().copied().map(place);
         Release {
-            closed: node.drain.is_some() || !takes_tasks(node, now_ms),
+            closed: node.drain_ms().is_some() || !takes_tasks(node, now_ms),
             ends_ms: held().map(|id| ends_ms(id).unwrap_or(u64::MAX)).max().unwrap_or(0),
             newest,
             node: id,

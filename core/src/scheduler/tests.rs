@@ -79,6 +79,7 @@ fn node(models: &[&str], held: &[u16]) -> Node {
         failing_ms: None,
         losses: None,
         boot_before: None,
+        notice: None,
     }
 }
 

@@ -41,7 +41,7 @@ pub use job::{Cancel, Job, Pending, PendingKey, Waits, pending_of, weight_of};
 pub use member::{Joined, Member};
 pub(crate) use missing_path::Verdict;
 pub use missing_path::{MissingPath, PathStatus};
-pub use node::{Cordon, Drain, HeldBack, Leftover, Node};
+pub use node::{Cordon, Drain, HeldBack, Leftover, Node, Notice};
 pub use quota_usage::{Excess, Holding, HoldingKey, Holdings, Payers};
 pub use shape::Shapes;
 pub use slices::{Schema, slice_name};

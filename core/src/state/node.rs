@@ -3,6 +3,7 @@
 use crate::agent::{AssignmentId, Chain};
 use crate::command::Inventory;
 use crate::mutant;
+use crate::notice::NoticeKind;
 use crate::table::{Ordered, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
@@ -99,6 +100,9 @@ pub struct Node {
     /// The boot before this one, and the address that the machine had then.
     #[n(25)]
     pub boot_before: Option<(BootId, Box<str>)>,
+    /// What its provider announces of the machine.
+    #[n(26)]
+    pub notice: Option<Box<Notice>>,
 }
 
 /// A GPU that an operator holds back.
@@ -167,7 +171,54 @@ pub struct Drain {
     pub reason: Box<str>,
 }
 
+/// What a provider announces of a machine. Times are in `cluster_ms`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Notice {
+    /// What becomes of it.
+    #[n(0)]
+    pub kind: NoticeKind,
+    /// The provider's name for that, for people.
+    #[n(1)]
+    pub name: Box<str>,
+    /// When it may begin.
+    #[n(2)]
+    pub at_ms: u64,
+    /// From when on nothing may run there; none: the node works on.
+    #[n(3)]
+    pub drain_ms: Option<u64>,
+    /// When it is forgotten, unless it is told again.
+    #[n(4)]
+    pub kept_ms: u64,
+}
+
+impl Notice {
+    /// The times at which something follows from it.
+    pub fn times_ms(&self) -> impl Iterator<Item = u64> {
+        self.drain_ms.into_iter().chain([self.at_ms, self.kept_ms])
+    }
+}
+
 impl Node {
+    /// From when on nothing may run here, as an operator or a notice has it.
+    #[must_use]
+    pub fn drain_ms(&self) -> Option<u64> {
+        let announced = self.notice.as_ref().and_then(|notice| notice.drain_ms);
+        self.drain.iter().map(|drain| drain.at_ms).chain(announced).min()
+    }
+
+    /// When its provider takes the machine away for good.
+    #[must_use]
+    pub fn taken_ms(&self) -> Option<u64> {
+        let gone = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
+        gone.map(|notice| notice.at_ms)
+    }
+
+    /// Whether that time has come: silence then means that the machine is off.
+    #[must_use]
+    pub fn is_taken(&self, now_ms: u64) -> bool {
+        self.taken_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    }
+
     /// CPU, memory and disk that are free.
     #[must_use]
     pub fn free(&self) -> Amounts {
@@ -223,7 +274,7 @@ impl Node {
             && !self.unwell
             && !self.setup_due
             && !self.is_away(now_ms)
-            && self.drain.as_ref().is_none_or(|drain| drain.at_ms > now_ms)
+            && self.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
     /// Whether nothing is held or left behind here.

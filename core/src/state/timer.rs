@@ -49,6 +49,9 @@ pub enum Timer {
     /// A stop has waited for a checkpoint long enough.
     #[n(12)]
     Checkpoint(#[n(0)] AllocationId),
+    /// A node is to be emptied for a notice, its event begins, or the notice is forgotten.
+    #[n(13)]
+    Notice(#[n(0)] NodeId),
 }
 
 /// Timers by time, in `cluster_ms`.

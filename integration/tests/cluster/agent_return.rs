@@ -14,7 +14,7 @@ fn only_on(node: &str) -> [String; 2] {
 }
 
 /// The attempts of a job, the first one first: how each ended.
-fn causes(cluster: &Cluster, job: u64) -> Vec<String> {
+pub(crate) fn causes(cluster: &Cluster, job: u64) -> Vec<String> {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().cloned().unwrap_or_default();
     let kind = |item: &serde_json::Value| item["cause"]["kind"].as_str().unwrap_or("").to_string();
@@ -22,7 +22,7 @@ fn causes(cluster: &Cluster, job: u64) -> Vec<String> {
 }
 
 /// Stops an agent as a service manager does, and waits until it has ended.
-fn stop(cluster: &Cluster, node: &str) {
+pub(crate) fn stop(cluster: &Cluster, node: &str) {
     let agent = cluster.part(node);
     agent.terminate();
     agent.await_end();
@@ -47,7 +47,7 @@ fn the_first_job_after_a_leave_is_not_lost() {
 
 /// Puts a `systemctl` in front of the machine's, which tests have no systemd for: it answers as
 /// that of a machine that is switched off.
-fn switch_off(cluster: &Cluster) {
+pub(crate) fn switch_off(cluster: &Cluster) {
     let folder = cluster.home.programs();
     fs::create_dir_all(&folder).expect("a folder can be made");
     let jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";

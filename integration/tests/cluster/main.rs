@@ -37,6 +37,7 @@ mod node_disk_full;
 mod node_failures;
 mod output;
 mod packages;
+mod planned_events;
 mod refused;
 mod relay;
 mod removal;

@@ -13,6 +13,7 @@ use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, Tas
 use yard_core::command::{Role, SetupStage};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
+use yard_core::notice::NoticeKind;
 
 /// A value of the wire that stands for none of the domain: the unspecified one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +51,7 @@ same! {
     }
     AttemptState { Preparing, Running, Stopping, Ended }
     AssignmentState { Preparing, Ready, Running, Exited, Gone, Reaped }
+    NoticeKind { Gone, Down, AtRisk, Freeze }
     NodeState { Up, Suspect, Lost, Removed }
     PendingReason {
         Resources, Priority, QueueLimit, OwnerLimit, WorkspaceLimit, QueueClosed, Held, Suspended,

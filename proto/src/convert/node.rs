@@ -7,7 +7,7 @@ use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::limits::CONDITION_BYTES_MAX;
 use yard_common::state::NodeState;
 use yard_core::command::{Capability, Condition, Incapacity, capability};
-use yard_core::state::{Cordon, HeldBack, Leftover, Node, State};
+use yard_core::state::{Cordon, HeldBack, Leftover, Node, Notice, State};
 
 /// A node with all that is on it.
 ///
@@ -75,6 +75,7 @@ pub fn node_row(state: &State, id: NodeId, node: &Node, silent_ms: Option<u64>) 
         address: facts.address.clone(),
         agent_version: facts.version.clone(),
         drain,
+        notice: node.notice.as_deref().map(notice),
         cordoned: node.cordoned,
         maintenance_until_cluster_ms: node
             .is_away(state.now_ms())
@@ -163,6 +164,9 @@ fn conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
         Some(_) => found.push(NodeCondition::DrainPlanned),
         None => (),
     }
+    if node.notice.as_ref().is_some_and(|notice| notice.drain_ms.is_some()) {
+        found.push(NodeCondition::Notice);
+    }
     if node.setup_due {
         found.push(NodeCondition::Setup);
     }
@@ -201,6 +205,15 @@ fn health(node: &Node, condition: &Condition) -> v1::HealthCondition {
     told.set_kind(condition.kind.into());
     told.set_bars(condition.kind.bars().into());
     told
+}
+
+fn notice(notice: &Notice) -> v1::Notice {
+    v1::Notice {
+        kind: v1::NoticeKind::from(notice.kind).into(),
+        name: notice.name.to_string(),
+        at_cluster_ms: notice.at_ms,
+        drain_cluster_ms: notice.drain_ms,
+    }
 }
 
 fn cordon(cordon: &Cordon) -> v1::Cordon {

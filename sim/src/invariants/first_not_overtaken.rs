@@ -52,8 +52,8 @@ impl Invariant for FirstNotOvertaken {
         };
         // Until a limit is lifted it keeps no nodes, and waits for them from then on. Until a drain
         // begins it may keep that machine, if it would end before, and leave others.
-        let mut drains = state.nodes.iter().filter_map(|(_, node)| node.drain.as_ref());
-        if is_kept_back(state, job) || drains.any(|drain| drain.at_ms > *now_ms) {
+        let mut drains = state.nodes.iter().filter_map(|(_, node)| node.drain_ms());
+        if is_kept_back(state, job) || drains.any(|at_ms| at_ms > *now_ms) {
             self.first = None;
             return Ok(());
         }
@@ -90,7 +90,7 @@ impl Invariant for FirstNotOvertaken {
 /// Whether a machine takes tasks, but for a moment; nobody waits for others.
 fn is_in_use(node: &Node) -> bool {
     matches!(node.state, NodeState::Up | NodeState::Suspect)
-        && node.drain.is_none()
+        && node.drain_ms().is_none()
         && !(node.cordoned || node.unwell || node.setup_due)
 }
 

@@ -19,7 +19,7 @@
 //! - **P6**: any minority of the coordinators may die, and nothing that was answered is undone:
 //!   [`leader_fenced`]
 //! - **P7**: agents stop, restart and are upgraded without harm to what runs:
-//!   [`leave_is_no_silence`], [`time_limits_kept`], [`capable_only`]
+//!   [`leave_is_no_silence`], [`time_limits_kept`], [`capable_only`], [`notice_empties_node`]
 //! - **P8**: the state never differs between coordinators unnoticed, whatever disks and clocks do:
 //!   [`replicas_agree`], [`state_check`], [`time_never_falls`], [`time_not_lost`], [`dates_kept`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
@@ -45,6 +45,7 @@ pub mod less_is_no_loss;
 pub mod limits_kept;
 pub mod losses_explained;
 pub mod no_overlap_strict;
+pub mod notice_empties_node;
 pub mod one_terminal_state;
 pub mod pending_reason_matches;
 pub mod queue_order;
@@ -185,6 +186,7 @@ pub fn all() -> Checks {
         Box::<gpu_one_holder::GpuOneHolder>::default(),
         Box::<leader_fenced::LeaderFenced>::default(),
         Box::<leave_is_no_silence::LeaveIsNoSilence>::default(),
+        Box::<notice_empties_node::NoticeEmptiesNode>::default(),
         Box::<less_is_no_loss::LessIsNoLoss>::default(),
         Box::<limits_kept::LimitsKept>::default(),
         Box::<losses_explained::LossesExplained>::default(),

@@ -210,8 +210,8 @@ impl Records<'_> {
         let backed = match reason {
             Reason::NodesInDoubt => nodes().any(|n| silent(n.state) || !n.leftovers.is_empty()),
             Reason::PlannedDrain => {
-                let drains = nodes().filter_map(|node| node.drain.as_ref());
-                { drains }.any(|drain| drain.at_ms > self.now_ms)
+                let drains = nodes().filter_map(|node| node.drain_ms());
+                { drains }.any(|at_ms| at_ms > self.now_ms)
             }
             Reason::Priority => ahead,
             _ => true,

@@ -68,7 +68,7 @@ impl WaitsRespected {
         let state = step.state;
         let closed = |id: &NodeId| {
             let node = &state.nodes[*id];
-            let drained = node.drain.as_ref().is_some_and(|drain| drain.at_ms <= state.now_ms());
+            let drained = node.drain_ms().is_some_and(|at_ms| at_ms <= state.now_ms());
             node.cordoned || node.unwell || drained
         };
         let changed = step.applied.events.iter().filter_map(|fact| match fact {

@@ -9,6 +9,7 @@ planted! {
     "cordons_explained": a_node_that_is_cordoned_for_nothing,
     "leader_fenced": a_leader_of_the_past_that_is_heard,
     "leave_is_no_silence": a_node_that_is_given_up_as_it_comes_back,
+    "notice_empties_node": a_job_that_stays_on_a_machine_that_goes,
     "time_never_falls": time_that_runs_ahead,
     "time_never_falls": time_that_falls,
     "time_not_lost": a_quiet_time_that_is_forgotten,
@@ -69,6 +70,17 @@ fn a_node_that_is_cordoned_for_nothing() -> Found {
 fn a_node_that_is_cordoned_for_a_reason() {
     assert_eq!(cordoned(true, 0), None);
     assert_eq!(cordoned(false, 2), None);
+}
+
+fn a_job_that_stays_on_a_machine_that_goes() -> Found {
+    let (mut shown, mut lab) = (Shown::begun(), Lab::new());
+    lab.submit(1, |_| {});
+    lab.start();
+    let id = lab.state.allocations[lab.allocation()].shares[0].node;
+    let (kind, name) = (yard_core::notice::NoticeKind::Down, "Reboot".into());
+    let notice = yard_core::state::Notice { kind, name, at_ms: 0, drain_ms: Some(0), kept_ms: 0 };
+    lab.state.nodes.get_mut(id).expect("it has joined").notice = Some(Box::new(notice));
+    shown.facts(vec![Event::Changed(Object::Node(id))], &lab.state)
 }
 
 /// An agent leaves, comes back, and its node is given up so much later; `again`: its request to

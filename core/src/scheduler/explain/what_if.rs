@@ -42,6 +42,10 @@ pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
         if view.nodes[id].drain.as_ref().is_some_and(|drain| drain.at_ms > now_ms) {
             world.nodes[id].drain = None;
         }
+        let announced = view.nodes[id].notice.as_ref().and_then(|notice| notice.drain_ms);
+        if announced.is_some_and(|at_ms| at_ms > now_ms) {
+            world.nodes[id].notice = None;
+        }
     }
     world
 }
@@ -75,7 +79,7 @@ pub(super) fn ever_starts(question: &Question<'_>) -> bool {
         if mutant!("full_is_never") {
             continue;
         }
-        (node.drain, node.used) = (None, Amounts::ZERO);
+        (node.drain, node.notice, node.used) = (None, None, Amounts::ZERO);
         node.device_parts = Shared::from(vec![0; old.facts.devices.len()]);
         (node.allocations, node.leftovers) = (Ordered::default(), Ordered::default());
     }

@@ -182,10 +182,10 @@ impl<'a> Check<'a> {
             .is_none_or(|level| fit::label_of(node, level) == domain.value);
         let all = GpuGrant::whole(node.healthy().map(|(position, _)| position).collect());
         let whole = !demand.exclusive || fit::model_of(node, &all) == domain.model;
-        let lasting = node.drain.as_ref().is_none_or(|drain| {
+        let lasting = node.drain_ms().is_none_or(|drain_ms| {
             let ends_ms =
                 job.plan.time_limit_ms.map(|limit_ms| self.now_ms.saturating_add(limit_ms));
-            ends_ms.is_some_and(|ends_ms| ends_ms <= drain.at_ms)
+            ends_ms.is_some_and(|ends_ms| ends_ms <= drain_ms)
         });
         node.pool == domain.pool
             && here

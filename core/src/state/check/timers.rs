@@ -106,6 +106,7 @@ fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u
         Timer::NotBefore(_)
         | Timer::Deadline(_)
         | Timer::Drain(_)
+        | Timer::Notice(_)
         | Timer::Maintenance(_)
         | Timer::Token(_)
         | Timer::Dependency(_)
@@ -131,6 +132,10 @@ fn check_node(state: &State, id: NodeId, findings: &mut Findings) {
         for at_ms in [Some(drain.at_ms), drain.deadline_ms].into_iter().flatten().filter(ahead) {
             expect_timer(state, at_ms, Timer::Drain(id), findings);
         }
+    }
+    let announced = node.notice.iter().flat_map(|notice| notice.times_ms());
+    for at_ms in announced.filter(|at_ms| *at_ms > state.now_ms()) {
+        expect_timer(state, at_ms, Timer::Notice(id), findings);
     }
     if let Some(cordon) = node.cordon.as_ref().filter(|one| one.check_at_ms > state.now_ms()) {
         expect_timer(state, cordon.check_at_ms, Timer::Check(id), findings);

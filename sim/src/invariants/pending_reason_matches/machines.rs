@@ -109,10 +109,10 @@ impl<'a> Records<'a> {
             NodeState::Suspect | NodeState::Lost => world == World::WithoutDoubt,
             NodeState::Removed => false,
         };
-        let stays = node.drain.as_ref().is_none_or(|drain| {
+        let stays = node.drain_ms().is_none_or(|drain_ms| {
             let ends_ms = job.plan.time_limit_ms.map(|limit_ms| self.now_ms + limit_ms);
-            let ends_before = ends_ms.is_some_and(|ends_ms| ends_ms <= drain.at_ms);
-            drain.at_ms > self.now_ms && (world == World::WithoutPlannedDrains || ends_before)
+            let ends_before = ends_ms.is_some_and(|ends_ms| ends_ms <= drain_ms);
+            drain_ms > self.now_ms && (world == World::WithoutPlannedDrains || ends_before)
         });
         let well = !(node.cordoned || node.unwell || node.setup_due);
         up && stays && well && (node.back || node.maintenance_until_ms <= self.now_ms)

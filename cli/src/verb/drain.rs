@@ -1,0 +1,129 @@
+//! `node drain` and `node undrain`.
+
+use super::file_servers;
+use crate::args::DrainArgs;
+use crate::failure::{Failure, exit};
+use crate::output::say;
+use crate::session::Session;
+use crate::text;
+use crate::view;
+use std::time::Duration;
+use yard_proto::v1;
+
+/// Between two looks at whether a node is empty.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Drains nodes, and says what becomes of their jobs.
+pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
+    for node in &args.nodes {
+        let in_ms = match args.at {
+            Some(at_ms) => until(at_ms, &get(session, node).await?.now.unwrap_or_default())?,
+            None => args.after.map_or(0, |after| after.ms()),
+        };
+        let deadline_ms = args.deadline.map(|deadline| deadline.ms()).or(args.evict.then_some(0));
+        let request = v1::DrainRequest {
+            node: node.clone(),
+            in_ms,
+            deadline_ms,
+            reason: args.reason.clone(),
+            gpu: args.gpu.clone().unwrap_or_default(),
+            ..v1::DrainRequest::default()
+        };
+        session.client.drain(request).await?;
+        if let Some(gpu) = &args.gpu {
+            say(&format!("{node}: takes no new work on {gpu}"));
+            continue;
+        }
+        let when = if in_ms == 0 { "now".into() } else { format!("in {}", text::duration(in_ms)) };
+        say(&format!("{node}: takes no new work, from {when} on"));
+        if in_ms > 0 {
+            say(&format!("{node}: until then it takes what ends before, by its time limit"));
+        }
+        let jobs = get(session, node).await?.node.unwrap_or_default().job_ids;
+        if !jobs.is_empty() {
+            say(&format!("{node}: {}: {}", named(&jobs), fate(in_ms, deadline_ms)));
+        }
+        let served = file_servers::of_node(session, node).await;
+        if !served.is_empty() {
+            say(&format!("note: it goes on serving {} to jobs on other nodes", served.join(", ")));
+        }
+    }
+    for node in args.nodes.iter().filter(|_| args.wait) {
+        await_empty(session, node).await?;
+    }
+    Ok(())
+}
+
+/// Ends drains.
+pub(super) async fn undrain(
+    session: &Session,
+    nodes: &[String],
+    gpu: Option<&str>,
+) -> Result<(), Failure> {
+    for node in nodes {
+        let what = gpu.map_or(String::new(), |gpu| format!(" on {gpu}"));
+        let gpu = gpu.unwrap_or_default().into();
+        let request = v1::UndrainRequest { node: node.clone(), gpu, ..Default::default() };
+        session.client.undrain(request).await?;
+        let now = get(session, node).await?;
+        match now.node.unwrap_or_default().conditions.contains(&v1::NodeCondition::Notice.into()) {
+            true => say(&format!("{node}: undrained, but {}", view::lines_of(&now.leaving).trim())),
+            false => say(&format!("{node}: takes work again{what}")),
+        }
+    }
+    Ok(())
+}
+
+async fn get(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failure> {
+    Ok(session.client.node(v1::GetNodeRequest { node: node.into() }).await?)
+}
+
+/// How long it is until a time, by the clock of the cluster.
+fn until(at_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
+    at_ms.checked_sub(now.wall_ms).ok_or_else(|| {
+        let (at, now) = (text::moment(at_ms), text::moment(now.wall_ms));
+        Failure::usage(format!("--at: {at} is over; it is {now}"), "without --at it is drained now")
+    })
+}
+
+/// What becomes of jobs that run there.
+fn fate(in_ms: u64, deadline_ms: Option<u64>) -> String {
+    match deadline_ms.map(|deadline_ms| in_ms.saturating_add(deadline_ms)) {
+        None => "left to run to the end; --evict stops and queues again".into(),
+        Some(0) => "stopped and queued again".into(),
+        Some(ms) => format!("stopped and queued again in {}, unless ended", text::duration(ms)),
+    }
+}
+
+/// `job 8`, `jobs 8 9`, or how many they are.
+fn named(jobs: &[u64]) -> String {
+    match jobs {
+        [job] => format!("job {job}"),
+        few if few.len() <= 8 => {
+            format!("jobs {}", few.iter().map(u64::to_string).collect::<Vec<_>>().join(" "))
+        }
+        many => format!("{} jobs", many.len()),
+    }
+}
+
+/// Waits until a drain has begun, and nothing is left on its node.
+async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
+    loop {
+        let answer = get(session, name).await?;
+        let (node, now) = (answer.node.unwrap_or_default(), answer.now.unwrap_or_default());
+        let Some(drain) = &node.drain else {
+            return Err(Failure::new(exit::REFUSED, format!("{name} was undrained meanwhile"), ""));
+        };
+        let is_empty = node.shares.is_empty() && node.leftovers.is_empty();
+        if is_empty && drain.at_cluster_ms <= now.cluster_ms {
+            say(&format!("{name}: empty"));
+            return Ok(());
+        }
+        if !is_empty && node.state() == v1::NodeState::Lost {
+            let message = format!("{name} is lost, and what ran there may live on");
+            let hint = format!("if the machine is off: yard node confirm-dead {name}");
+            return Err(Failure::new(exit::REFUSED, message, &hint));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}

@@ -1,0 +1,140 @@
+//! Nodes that are drained or have a notice, in words: for `node show`, `show` and `why`.
+
+use super::Api;
+use super::read::View;
+use std::collections::BTreeSet;
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
+use yard_common::limits::LEAVING_TOLD_MAX;
+use yard_common::spec::time::DurationMs;
+use yard_core::fit::{self, Unfit};
+use yard_core::notice::NoticeKind;
+use yard_core::state::{Drain, Job, Node, Notice, TaskStatus};
+use yard_proto::v1;
+
+impl Api {
+    /// Those that concern a task: where it runs, what it had to leave, and what it waits for.
+    pub(super) fn leaving(
+        &self,
+        view: &View,
+        (id, job): (JobId, &Job),
+        (task, status): (TaskIndex, &TaskStatus),
+        explanation: &v1::Explanation,
+    ) -> Vec<String> {
+        let mut nodes: Vec<NodeId> = nodes_of(view, status.phase.allocation()).collect();
+        if matches!(status.cause, Some(ExitCause::Drained | ExitCause::PlannedEvent)) {
+            let all = self.attempts.of(id);
+            let last = all.iter().find(|(_, kept)| kept.end_of(task).is_some());
+            nodes.extend(last.iter().flat_map(|(_, kept)| &kept.shares).map(|(node, _)| *node));
+        }
+        let is_for_nodes =
+            |one: &v1::Constraint| matches!(one.what, Some(v1::constraint::What::Nodes(_)));
+        if explanation.constraints.iter().any(is_for_nodes) {
+            let pools = view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools);
+            let is_missed = |node: &Node| {
+                let open = fit::open(node, view.now_ms(), job.plan.time_limit_ms);
+                matches!(open, Err(Unfit::Draining | Unfit::PlannedDrain))
+                    && fit::allowed(&job.plan.shape, pools, node).is_ok()
+            };
+            nodes.extend(view.state.nodes.iter().filter(|(_, node)| is_missed(node)).map(|n| n.0));
+        }
+        of_nodes(view, nodes)
+    }
+}
+
+/// Those that hold these allocations.
+pub(super) fn of_allocations(
+    view: &View,
+    held: impl IntoIterator<Item = AllocationId>,
+) -> Vec<String> {
+    of_nodes(view, nodes_of(view, held))
+}
+
+fn nodes_of(
+    view: &View,
+    held: impl IntoIterator<Item = AllocationId>,
+) -> impl Iterator<Item = NodeId> {
+    let held = held.into_iter().filter_map(|id| view.state.allocations.get(id));
+    held.flat_map(|allocation| allocation.shares.iter().map(|share| share.node))
+}
+
+/// Those among these nodes, in their order.
+pub(super) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    let (mut seen, now_ms) = (BTreeSet::new(), view.now_ms());
+    let nodes = nodes.into_iter().filter(|id| seen.insert(*id));
+    let nodes = nodes.filter_map(|id| view.state.nodes.get(id));
+    let mut nodes = nodes.filter(|node| node.drain.is_some() || node.notice.is_some());
+    let mut lines = Vec::new();
+    for node in nodes.by_ref().take(LEAVING_TOLD_MAX) {
+        lines.extend(node.notice.as_ref().map(|one| notice(&node.name, one, now_ms)));
+        lines.extend(node.drain.as_ref().map(|one| drain(&node.name, one, now_ms)));
+    }
+    match nodes.count() {
+        0 => {}
+        more => lines.push(format!("and {more} more: yard node ls")),
+    }
+    lines
+}
+
+fn drain(node: &str, drain: &Drain, now_ms: u64) -> String {
+    let when = match until(drain.at_ms, now_ms) {
+        Some(span) => format!("is to be drained in {span}"),
+        None => "is drained".into(),
+    };
+    let why = if drain.reason.is_empty() { String::new() } else { format!(" ({})", drain.reason) };
+    let rest = match drain.deadline_ms.map(|at_ms| until(at_ms, now_ms)) {
+        None => "what runs there goes on to its end".into(),
+        Some(Some(span)) => format!("what still runs there in {span} is stopped and queued again"),
+        Some(None) => "its jobs are stopped and queued again".into(),
+    };
+    format!("{node} {when}{why}; {rest}")
+}
+
+fn notice(node: &str, notice: &Notice, now_ms: u64) -> String {
+    let when = until(notice.at_ms, now_ms).map_or("now".into(), |span| format!("in {span}"));
+    let stops = match notice.drain_ms.and_then(|at_ms| until(at_ms, now_ms)) {
+        Some(span) => format!("what still runs there in {span} is stopped and queued again"),
+        None => "its jobs are stopped and queued again".into(),
+    };
+    let (what, rest) = match notice.kind {
+        NoticeKind::Gone => (format!("is taken away {when}"), &*stops),
+        NoticeKind::Down => (format!("goes down {when}"), &*stops),
+        NoticeKind::AtRisk => ("may be taken away soon".into(), "nothing new starts there"),
+        NoticeKind::Freeze => (format!("pauses briefly {when}"), "its jobs stay"),
+    };
+    format!("{node} {what} ({}); {rest}", notice.name)
+}
+
+/// How long it is until a time, as exact as matters; none: it has come.
+fn until(at_ms: u64, now_ms: u64) -> Option<DurationMs> {
+    let ms = at_ms.checked_sub(now_ms).filter(|ms| *ms > 0)?;
+    let unit_ms = if ms > 600_000 { 60_000 } else { 1_000 };
+    let rounded = ms.div_ceil(unit_ms).saturating_mul(unit_ms);
+    DurationMs::new(rounded.min(yard_common::limits::DURATION_MS_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_said_what_happens_when_and_what_becomes_of_jobs() {
+        let planned = Drain { at_ms: 7_200_000, deadline_ms: None, reason: "new disk".into() };
+        assert_eq!(
+            drain("n1", &planned, 40),
+            "n1 is to be drained in 2h (new disk); what runs there goes on to its end"
+        );
+        let bare = Drain { at_ms: 0, deadline_ms: Some(90_000), reason: "".into() };
+        assert_eq!(
+            drain("n1", &bare, 40),
+            "n1 is drained; what still runs there in 1m30s is stopped and queued again"
+        );
+        let (kind, name) = (NoticeKind::Gone, "GCP preemption".into());
+        let gone = Notice { kind, name, at_ms: 30_000, drain_ms: Some(0), kept_ms: 60_000 };
+        assert_eq!(
+            notice("n1", &gone, 2_500),
+            "n1 is taken away in 28s (GCP preemption); its jobs are stopped and queued again"
+        );
+        assert!(notice("n1", &gone, 30_000).starts_with("n1 is taken away now ("));
+    }
+}
