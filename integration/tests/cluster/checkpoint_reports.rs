@@ -73,8 +73,8 @@ fn why(cluster: &Cluster, job: u64) -> Value {
 fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
     let cluster = Cluster::start_patient(1);
     let limit = [
-        "time_limit=3s",
-        "checkpoint.notice=2900ms",
+        "time_limit=5s",
+        "checkpoint.notice=4900ms",
         "retry.on.timed_out=1",
         "retry.backoff=0s..0s",
     ];
@@ -212,4 +212,56 @@ fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
         cluster.yard(&words).ok().err.contains("all attempts write to /c")
     };
     assert_eq!(["checkpoint.mode=simple", "checkpoint.mode=published"].map(noted), [true, false]);
+}
+
+/// The first attempt publishes one checkpoint, and tries another when it is told.
+const ZOMBIE: &str = r#"
+    if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) > $AT/resumed; sleep 1000; fi
+    echo good > $YARD_CHECKPOINT_DIR/a; yard report --checkpoint a --step 1 --wait
+    echo $YARD_NODE_NAME > $AT/node; echo $$ >> $AT/ranks
+    until [ -e $AT/go ]; do sleep 0.02; done
+    echo stale > $YARD_CHECKPOINT_DIR/b; yard report --checkpoint b --step 2; echo $? > $AT/taken
+    yard report --checkpoint b --step 2 --wait && touch $AT/published
+    sleep 1000"#;
+
+#[test]
+fn an_attempt_that_lives_on_beside_the_next_publishes_nothing() {
+    let cluster = Cluster::start(3);
+    let job = submit(&cluster, &script(ZOMBIE), &[]);
+    let at = place(&cluster);
+    let old = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits");
+    let node = await_text(&at.join("node")).trim().to_string();
+    let agent = cluster.part(&node);
+    // To the cluster that is a machine that is cut off.
+    agent.freeze();
+    assert_eq!(await_text(&at.join("resumed")), "good\n");
+    fs::write(at.join("go"), "").expect("there is room");
+    assert_eq!(await_text(&at.join("taken")), "0\n", "its node cannot know");
+    agent.thaw();
+    old.await_end();
+    // By a job there, all that the node had to report has been heard.
+    let only = format!("place.only_nodes=[{node}]");
+    assert_eq!(cluster.wait(cluster.submit(&["--set", &only, "--", "true"])), 0);
+    let last = &cluster.job(job)["checkpoint"];
+    assert_eq!((&last["attempt"], &last["step"]), (&1.into(), &1.into()), "{last}");
+    assert!(!at.join("published").exists());
+}
+
+#[test]
+fn a_report_outlives_its_shim() {
+    let cluster = Cluster::start_patient(1);
+    let lines = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
+        echo $$ >> $AT/ranks; until [ -e $AT/go ]; do sleep 0.02; done
+        yard report --checkpoint s3://b/5 --step 5; echo $? > $AT/taken; sleep 1000";
+    let job = submit(&cluster, &script(lines), &["retry.backoff=0s..0s"]);
+    let at = place(&cluster);
+    let shim = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits").shim();
+    cluster.kill("n1");
+    fs::write(at.join("go"), "").expect("there is room");
+    assert_eq!(await_text(&at.join("taken")), "0\n");
+    shim.kill();
+    shim.await_end();
+    cluster.start_again();
+    assert_eq!(cluster.wait(job), 0);
+    assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, "5\n");
 }
