@@ -3,8 +3,11 @@
 
 use super::{Step, StepProgram, scripts};
 use crate::launch::{PrepareError, Sandbox};
+use crate::mounts::MISTAKE;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_DIR_MS;
+
+const FIX: &str = "yard: checkpoint.dir must be a place where the user of the job may write";
 
 pub(super) struct Checkpoints;
 
@@ -26,14 +29,17 @@ impl Step for Checkpoints {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
         let Some(path) = sandbox.attempt_checkpoints(task, attempt) else { return Ok(None) };
-        let words = ["/bin/sh", "-c", "mkdir -p -- \"$0\"", &path.to_string_lossy()];
+        // A path that is refused is the job's mistake. Storage that hangs is none: the attempt is
+        // tried again, as for a volume.
+        let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {MISTAKE}; }}");
+        let words = ["/bin/sh", "-c", &line, &path.to_string_lossy()];
         Ok(Some(StepProgram {
             process: sandbox.tool(&words)?,
             name: "making the attempt's directory below checkpoint.dir",
             timeout_ms: CHECKPOINT_DIR_MS,
             late: format!("checkpoint.dir does not answer within {} s", CHECKPOINT_DIR_MS / 1_000),
-            step: PrepareStep::Setup,
-            explains: false,
+            step: PrepareStep::Mount,
+            explains: true,
         }))
     }
 }

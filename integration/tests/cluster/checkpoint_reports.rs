@@ -206,6 +206,9 @@ fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
         assert_eq!(first.out, "1\n1\n66\n");
         first.says(&["--step 1 is below", "not in the directory of this attempt", "there is no"]);
     }
+    let nowhere = ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
+    let ran = cluster.yard(&[&["run"][..], &nowhere].concat()).exits(125);
+    ran.says(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
     cluster.yard(&["report", "--progress"]).exits(64).says(&["checkpoint: { dir: /path }"]);
     let noted = |mode: &str| {
         let words = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
