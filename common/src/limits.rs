@@ -8,6 +8,7 @@ mod checkpoints;
 mod code;
 mod fencing;
 mod notices;
+mod repairs;
 mod volumes;
 
 pub use cache::*;
@@ -15,6 +16,7 @@ pub use checkpoints::*;
 pub use code::*;
 pub use fencing::*;
 pub use notices::*;
+pub use repairs::*;
 pub use volumes::*;
 
 // --- Names and text -------------------------------------------------------------------------
@@ -684,10 +686,6 @@ pub const PLAN_WORK_MAX: u64 = 4_000_000;
 /// Waiting tasks that choose the nodes that they keep from those behind them, in one round of the
 /// scheduler. The next one keeps all that it could use.
 pub const CLAIMS_MAX: u32 = 256;
-/// How long before its next try a task of several nodes keeps them from those behind it.
-pub const RETRY_CLAIM_MS: u64 = 5 * 60 * 1_000;
-/// How long an attempt has to run until the retries after failures of machines begin anew.
-pub const RETRY_HEALTHY_MS: u64 = 3_600_000;
 
 // --- Backups and restores ---------------------------------------------------------------------
 

@@ -148,6 +148,8 @@ pub fn features() -> Features {
         Feature::StrictIsolation,
         Feature::TolerantIsolation,
         Feature::Checkpoints,
+        Feature::Elastic,
+        Feature::Spares,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -675,6 +677,8 @@ mod tests {
             }
             Feature::Mounts => Some("command: a\nmounts: [{nfs: 'a:/b', path: /data}]".into()),
             Feature::Roles => Some("roles: [{name: a, command: a}]".into()),
+            Feature::Elastic => Some("command: a\nnodes: 1..2".into()),
+            Feature::Spares => Some("command: a\nspares: 1".into()),
             Feature::Secrets => Some("command: a\nsecrets: {A: b}".into()),
             Feature::Code => Some("command: a\ncode: .".into()),
             Feature::Checkpoints => Some("command: a\ncheckpoint: {dir: /a, every: 1h}".into()),

@@ -147,6 +147,19 @@ pub enum Event {
         #[n(3)]
         step: u64,
     },
+    /// Of the nodes that were just placed, these run nothing: they are spares.
+    #[n(12)]
+    Spares {
+        /// The allocation.
+        #[n(0)]
+        allocation: AllocationId,
+        /// Position of their group.
+        #[n(1)]
+        group: u8,
+        /// The nodes.
+        #[n(2)]
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// Who asked what and how it ended; written for every command that is not refused as stale.

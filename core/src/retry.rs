@@ -204,6 +204,10 @@ pub fn decide(
         (ExitCause::Cancelled, _) => return Verdict::End(TaskEnd::Cancelled),
         // A new attempt would wait for the same end of the same job.
         (ExitCause::DependencyFailed, _) => return Verdict::End(TaskEnd::Failed),
+        // It was for the good of the task itself.
+        (ExitCause::Resized, _) if level >= crate::command::RECOVERY_SINCE => {
+            return Verdict::Retry { after_ms: 0, tries };
+        }
         (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries },
         // `StoppedWithGang` should not come here. If it does, it spends the machines' budget: the
         // user is not to blame, and a retry that spends nothing could go on for ever.

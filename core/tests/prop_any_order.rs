@@ -178,7 +178,9 @@ impl World {
             .is_multiple_of(16)
             .then(|| Stop { allocation: self.allocation(e), cause: ExitCause::Preempted });
         let promise = Promise { job, task: run.first, nodes: all, from_ms: wild(a) };
+        let more = MoreNodes { allocation: self.allocation(e), shares: shares.clone() };
         Command::Plan(Plan {
+            more_nodes: d.is_multiple_of(3).then(|| vec![more]),
             placements: vec![Placement { job, tasks, shares }],
             stops: stops.into_iter().collect(),
             promises: vec![promise],
@@ -355,6 +357,10 @@ fn plan_of(a: u8, b: u8) -> JobPlan {
         3 => with_gpus(1),
         _ => array(u32::from(b) + 1),
     };
+    plan.sizing = (a % 8 < 3 && b > 128).then(|| {
+        let (group, spares) = (b % 16 / 14, u32::from(b % 3));
+        yard_core::job::Sizing { group, spares, regrow_after_ms: wild(b / 2) }
+    });
     let group = &mut plan.shape.groups[0];
     if b.is_multiple_of(3) {
         group.disk = Bytes(u64::from(b) * GIB / 2);

@@ -30,11 +30,14 @@ const START: [&str; 6] = [
     "join n0 cpus=4 rack=r0 gpus=h100:4",
 ];
 
+/// How a life begins that is about repairs: with machines enough for gangs.
+const FLEET: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
+
 /// A step; what its numbers mean depends on the state that it meets.
 type Step = (u8, u16, u16, u16);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    vec((0..43u8, any::<u16>(), any::<u16>(), any::<u16>()), 10..60)
+    vec((0..56u8, any::<u16>(), any::<u16>(), any::<u16>()), 10..60)
 }
 
 fn pick<T>(of: &[T], by: u16) -> Option<&T> {
@@ -69,7 +72,8 @@ fn submit((_, a, b, c): Step, jobs: usize) -> String {
     let queue = ["default", "default", "high", "old-only"][usize::from(c / 16 % 4)];
     let owner = ["ann", "bob"][usize::from(c / 64 % 2)];
     let priority = [0, 0, 5, -5][usize::from(a / 28 % 4)];
-    let base = format!("submit j{jobs} priority={priority} queue={queue} owner={owner}");
+    let sizing = ["", "", "spares=1", "regrow=2m", "spares=1 regrow=10s"][usize::from(c / 128 % 5)];
+    let base = format!("submit j{jobs} priority={priority} queue={queue} owner={owner} {sizing}");
     match a / 112 % 6 {
         0 => format!("{base} {extra} / ps cpus=1 / worker nodes=2 cpus={cpus} gpus={gpus}"),
         _ => format!("{base} nodes={nodes} cpus={cpus} gpus={gpus} {extra} {array}"),
@@ -120,11 +124,41 @@ fn command(step: Step, script: &Script) -> Option<String> {
             let kept = ["", "sets=200GiB", "sets=200GiB env=3GiB", "env=3GiB"];
             format!("keep {} {}", node.name, kept[usize::from(b % 4)])
         }),
+        43..=55 => repair_command(step, state),
         38 => pick(&live, a).map(|job| format!("{} {job}", ["cancel", "hold"][usize::from(b % 2)])),
         _ => {
             let held: Vec<_> = live.iter().filter(held).collect();
             pick(&held, a).map(|job| format!("release {job}"))
         }
+    }
+}
+
+/// What leads to repairs, and through them.
+fn repair_command((kind, a, b, _): Step, state: &State) -> Option<String> {
+    let gangs = state.allocations.iter().filter(|(_, it)| !state.jobs[it.job].plan.chains());
+    let (stopping, running): (Vec<_>, Vec<_>) = gangs.partition(|(_, it)| it.cause.is_some());
+    let is_up = |node: &&Node| node.state == NodeState::Up;
+    match kind {
+        43..=48 if !stopping.is_empty() => {
+            let stuck = if b % 4 == 0 { "stuck" } else { "" };
+            Some(format!("exit {} {stuck}", pick(&stopping, a)?.0))
+        }
+        43..=48 => {
+            let share = pick(&pick(&running, a)?.1.shares, b)?;
+            let name = &state.nodes.get(share.node).filter(is_up)?.name;
+            Some(match kind {
+                43 => format!("drain {name} deadline=0s"),
+                _ => format!("lose {name}"),
+            })
+        }
+        49 | 50 => Some(format!("start {}", pick(&running, a)?.0)),
+        51 | 52 => Some(format!("checkpoint {}", pick(&running, a)?.0)),
+        53 => {
+            let nodes = state.nodes.iter().map(|(_, node)| node).filter(is_up);
+            let stuck: Vec<_> = nodes.filter(|node| !node.leftovers.is_empty()).collect();
+            Some(format!("reap {}", pick(&stuck, a)?.name))
+        }
+        _ => Some(format!("wait {}s", 1 + a % 15)),
     }
 }
 
@@ -140,19 +174,42 @@ proptest! {
 
     #[test]
     fn every_plan_of_a_random_life_is_legal_and_explained(steps in steps()) {
-        let mut script = Script::new();
-        for line in START {
-            script.run(line);
+        live(&START, &steps)?;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn the_same_where_gangs_lose_nodes(mut steps in steps()) {
+        for (nth, step) in steps.iter_mut().enumerate() {
+            match nth % 4 {
+                // Of several nodes.
+                0 if nth < 16 => *step = (0, step.1 / 8 / 7 * 7 + 3 + step.1 % 4, step.2, step.3),
+                1 => step.0 = 16,
+                2 => step.0 = 43 + step.0 % 10,
+                _ => {}
+            }
         }
-        for (at, step) in steps.iter().enumerate() {
-            if let Some(line) = command(*step, &script) {
-                script.run(&line);
-            }
-            if let Err(problem) = check(&mut script, at) {
-                prop_assert!(false, "{}\n{problem}", script.lines.join("\n"));
-            }
+        live(&[&START[..], &[FLEET]].concat(), &steps)?;
+    }
+}
+
+fn live(start: &[&str], steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut script = Script::new();
+    for line in start {
+        script.run(line);
+    }
+    for (at, step) in steps.iter().enumerate() {
+        if let Some(line) = command(*step, &script) {
+            script.run(&line);
+        }
+        if let Err(problem) = check(&mut script, at) {
+            prop_assert!(false, "{}\n{problem}", script.lines.join("\n"));
         }
     }
+    Ok(())
 }
 
 fn check(script: &mut Script, at: usize) -> Result<(), String> {
@@ -231,7 +288,12 @@ impl World<'_> {
                 self.state.shapes.get(job.shape).exclusive
                     || self.is_limited(job, &self.holdings_after())
             }
-            _ => !self.is_limited(job, &self.state.holdings) && self.implied_machines(id, reason),
+            _ => {
+                // A repair does without spares.
+                let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
+                (is_repair || !self.is_limited(job, &self.state.holdings))
+                    && self.implied_machines(id, reason)
+            }
         }
     }
 
@@ -248,6 +310,7 @@ impl World<'_> {
             PendingReason::PlannedDrain => {
                 nodes().any(|node| node.drain.as_ref().is_some_and(|d| d.at_ms > self.now_ms))
             }
+            PendingReason::Priority if !self.state.repairs.is_empty() => true,
             PendingReason::Priority => {
                 // What is left of a limit is kept as well, wherever those ahead may run.
                 let limited = self.state.holdings.limits().next().is_some();

@@ -62,6 +62,13 @@ fn plan_of(kind: u8) -> JobPlan {
             plan
         }
     };
+    if kind % 6 == 4 && kind > 100 {
+        plan.sizing = Some(yard_core::job::Sizing {
+            group: 0,
+            spares: u32::from(kind / 6 % 3),
+            regrow_after_ms: 0,
+        });
+    }
     plan.retry.user = u16::from(kind % 3);
     plan.priority = i32::from(kind % 5) - 2;
     plan.time_limit_ms = kind.is_multiple_of(4).then_some(600_000);
@@ -163,6 +170,9 @@ impl World {
         });
         let tasks = vec![TaskRange { first: run.first, len }];
         let placement = Placement { job, tasks, shares: shares.collect() };
+        let more = |allocation| MoreNodes { allocation, shares: placement.shares[..1].to_vec() };
+        let more_nodes = Some(self.allocations().into_iter().map(more).collect());
+        self.lab.ok(Actor::Leader, Command::Plan(Plan { more_nodes, ..Plan::default() }));
         let _ = self.lab.try_place(placement);
     }
 

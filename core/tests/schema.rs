@@ -16,7 +16,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
-use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths};
+use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths, Sizing};
 use yard_core::launch::CodeRef;
 use yard_core::locality::{LocalityKey, LocalityKeys};
 use yard_core::notice::{NoticeKind, NoticePlan};
@@ -49,6 +49,7 @@ fn story(level: FeatureLevel) -> State {
         let (node, kind) = (lab.join("spot", 4, &[]), NoticeKind::Down);
         let plan = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
         lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
+        repairs(&mut lab);
     }
     people(&mut lab);
     // Until the digest has seen all of it.
@@ -56,6 +57,20 @@ fn story(level: FeatureLevel) -> State {
         lab.wait(100);
     }
     lab.state
+}
+
+/// A gang with a spare that has lost a node, and one that waits for its repair.
+fn repairs(lab: &mut Lab) {
+    let nodes = ["r0", "r1", "r2"].map(|name| lab.join(name, 4, &[]));
+    let sizing = Some(Sizing { group: 0, spares: 1, regrow_after_ms: 9 });
+    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
+    let [first, _] = [0, 1].map(|_| {
+        let job = lab.submit(JobPlan { sizing, ..gang(3, 1) });
+        lab.place(job, TaskRange::one(0), &nodes)
+    });
+    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    lab.lose(nodes[0]);
+    lab.reap(nodes[1], first);
 }
 
 /// What members make of a definition is stored too: each kind of options, and a secret.

@@ -359,7 +359,7 @@ impl World {
 
     fn plan_soon(&mut self, at: usize) {
         let member = &mut self.members[at];
-        if member.state.pending.is_empty() {
+        if !member.state.wants_nodes(member.state.now_ms()) {
             return;
         }
         let Some(lead) = member.lead() else { return };

@@ -57,6 +57,7 @@ pub const MUTANTS: &[Mutant] = &[
         "the share of a node that failed is dropped",
         "gang_all_or_nothing",
     ),
+    mutant("grows_at_once", "an elastic gang starts anew at every checkpoint", "gangs_repaired"),
     mutant("hash_by_member", "the hash depends on who led", "replicas_agree"),
     mutant(
         "late_checkpoint_published",
@@ -105,6 +106,12 @@ pub const MUTANTS: &[Mutant] = &[
         "less_is_no_loss",
     ),
     mutant("shrunk_is_broken", "what is held is held against what a machine has now", "no_panic"),
+    mutant(
+        "survivors_blamed",
+        "ranks that miss a lost peer failed by themselves",
+        "gangs_repaired",
+    ),
+    mutant("survivors_not_kept", "what a gang has left goes to the queue", "gangs_repaired"),
     mutant("throttle_keeps_granted", "places that were granted stay for ever", "limits_kept"),
     mutant("throttle_ignored", "arrays run more tasks than they may", "limits_kept"),
     mutant("typo_blames_machine", "what users do wrong counts against nodes", "cordons_explained"),

@@ -171,6 +171,12 @@ impl World {
                     self.reached("retry budget spent");
                 }
             }
+            Fact::AttemptEnded { cause: ExitCause::Resized, .. } => self.reached("gang grew"),
+            Fact::AttemptEnded { job, .. }
+                if self.members[at].state.repairs_of(*job).next().is_some() =>
+            {
+                self.reached("gang repaired");
+            }
             Fact::Node { state: NodeState::Lost, .. } => self.reached("node lost"),
             _ => {}
         }
@@ -179,6 +185,7 @@ impl World {
     /// Notes which feared states a command came upon.
     fn cover(&mut self, at: usize, command: &Command, applied: &Applied) {
         match command {
+            Command::Plan(plan) if plan.more_nodes.is_some() => self.reached("spare replaced"),
             Command::Node(NodeCommand::Lift(_)) if applied.reply.is_ok() => {
                 self.reached("promise lifted");
             }

@@ -13,7 +13,7 @@ use yard_core::command::{
 };
 use yard_core::job::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
-    NodeSelector, RequestedAmount, Shape,
+    NodeSelector, RequestedAmount, Shape, Sizing,
 };
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::retry::RetryPolicy;
@@ -81,6 +81,7 @@ impl Workload {
             plan.array = Some(Array { tasks, running_max, failures_max, shown: Vec::new() });
         } else if kind < 60 {
             self.make_gang(&mut plan);
+            make_flexible(&mut plan, nth);
         }
         self.ask_gpus(&mut plan);
         if self.rng.chance(250) {
@@ -174,6 +175,7 @@ impl Workload {
             code: None,
             locality: None,
             checkpoint: None,
+            sizing: None,
         }
     }
 
@@ -312,6 +314,19 @@ impl Workload {
 }
 
 /// A group of so many nodes with so many CPUs each.
+/// Some gangs have a spare among their nodes, some may grow, and some both.
+fn make_flexible(plan: &mut JobPlan, nth: u64) {
+    let (spares, growth) = match nth % 6 {
+        2 => (1, 0),
+        3 | 4 => (0, 2),
+        5 => (1, 1),
+        _ => return,
+    };
+    plan.shape.groups[0].nodes_max += growth;
+    let regrow_after_ms = [0, 1_000, 4_000][(nth / 6 % 3) as usize];
+    plan.sizing = Some(Sizing { group: 0, spares, regrow_after_ms });
+}
+
 fn group(name: &str, nodes: u32, cpus: u64) -> Group {
     Group {
         name: name.into(),

@@ -5,6 +5,7 @@ use crate::text;
 use serde_json::{Value, json};
 use std::fmt::Write;
 use yard_proto::v1;
+use yard_proto::v1::constraint::What;
 
 /// Lines of standard error that are shown.
 const TAIL_LINES_MAX: usize = 20;
@@ -33,7 +34,7 @@ pub(crate) fn details(answer: &v1::ExplainResponse) -> String {
     let mut out = String::new();
     match v1::Outlook::try_from(explanation.outlook) {
         Ok(v1::Outlook::Starts) => out.push_str("it starts in the next round of the scheduler\n"),
-        Ok(v1::Outlook::Waits) => waits(&mut out, &explanation),
+        Ok(v1::Outlook::Waits) => waits(&mut out, &job, &explanation),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in &explanation.remarks {
@@ -41,6 +42,7 @@ pub(crate) fn details(answer: &v1::ExplainResponse) -> String {
     }
     if let Some(progress) = &explanation.progress {
         progress_lines(&mut out, progress, now);
+        size_lines(&mut out, &job, progress);
     }
     if let Some(last) = &explanation.checkpoint {
         let _ = writeln!(out, "last checkpoint: {}", super::checkpoint::line(last, false, &now));
@@ -51,10 +53,17 @@ pub(crate) fn details(answer: &v1::ExplainResponse) -> String {
     out
 }
 
-fn waits(out: &mut String, explanation: &v1::Explanation) {
+fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation) {
     let _ = writeln!(out, "it waits: {}", text::reason(explanation.reason));
     for constraint in &explanation.constraints {
         bullet(out, &constraint::text(constraint));
+    }
+    let has =
+        |is: fn(&What) -> bool| explanation.constraints.iter().flat_map(|it| &it.what).any(is);
+    let counts_spares =
+        has(|what| matches!(what, What::Nodes(_))) && !has(|what| matches!(what, What::Repair(_)));
+    if job.spares > 0 && counts_spares {
+        bullet(out, &format!("the nodes that it wants include its spares: {}", job.spares));
     }
     if !explanation.changes.is_empty() {
         out.push_str("any of these would let it start at once:\n");
@@ -120,6 +129,21 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
     for one in &progress.late {
         let what = text::harmless(&one.text);
         let _ = writeln!(out, "  output does not arrive from {}: {what}", one.node);
+    }
+}
+
+/// Where an attempt has fewer nodes than its job could use, and which spares it has.
+fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
+    let most: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
+    if progress.shares < most {
+        let nodes = progress.shares;
+        let _ = writeln!(
+            out,
+            "  it has {nodes} of up to {most} nodes, and grows at a checkpoint if more are free"
+        );
+    }
+    if job.spares > 0 {
+        let _ = writeln!(out, "  spares: {}", super::job::spares(job));
     }
 }
 

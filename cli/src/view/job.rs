@@ -110,9 +110,13 @@ fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
 
 /// Nodes and the GPUs of each: `4x8`; without GPUs: `4`.
 fn size(job: &v1::Job) -> String {
-    let nodes = job.nodes.max(1);
-    match job.gpu_parts / u64::from(nodes) {
-        0 => nodes.to_string(),
+    let least = job.nodes.max(1);
+    let nodes = match job.groups.iter().map(|group| group.nodes_max).sum::<u32>() {
+        most if most > least => format!("{least}..{most}"),
+        _ => least.to_string(),
+    };
+    match job.gpu_parts / u64::from(least) {
+        0 => nodes,
         parts => format!("{nodes}x{}", text::gpus(parts)),
     }
 }
@@ -155,6 +159,20 @@ fn on(job: &v1::Job) -> String {
         (true, 0) => NONE.into(),
         (_, 0) => job.nodes_held.join(","),
         (_, more) => format!("{} and {more} more", job.nodes_held.join(",")),
+    }
+}
+
+/// The spares that it asks for, and those that it holds.
+pub(super) fn spares(job: &v1::Job) -> String {
+    let (held, wanted) = (job.spares_held_count, job.spares.saturating_mul(job.allocations));
+    let more = if held as usize > job.spares_held.len() { ",..." } else { "" };
+    let names = job.spares_held.join(",") + more;
+    match (job.spares, held) {
+        (0, _) => String::new(),
+        (spares, _) if wanted == 0 => spares.to_string(),
+        (_, 0) => format!("0 of {wanted}; it takes nodes that nobody waits for"),
+        _ if held < wanted => format!("{held} of {wanted}: {names}"),
+        _ => names,
     }
 }
 
@@ -207,6 +225,9 @@ pub(crate) fn value(job: &v1::Job) -> Value {
         "granted_cluster_ms": job.granted_cluster_ms,
         "nodes_held": job.nodes_held,
         "nodes_held_count": job.nodes_held_count,
+        "spares": job.spares,
+        "spares_held": job.spares_held,
+        "spares_held_count": job.spares_held_count,
         "silent_attempts": job.silent_attempts,
         "silent_cluster_ms": job.silent_cluster_ms,
         "checkpoint": job.checkpoint.as_ref().map(super::checkpoint::value),
@@ -243,6 +264,7 @@ pub(crate) fn describe(
         ("tasks", if job.is_array { counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
         ("on", on(job).trim_matches('-').to_string()),
+        ("spares", spares(job)),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
         ("checkpoint", last.unwrap_or_default()),
         ("held", because(&job.held)),
@@ -375,7 +397,7 @@ pub(crate) fn tasks(runs: &[v1::TaskRun]) -> Listing {
 
 /// Attempts, newest first.
 pub(crate) fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
-    let columns = vec![
+    let mut columns = vec![
         column("TASKS").right(),
         column("TRY").right(),
         column("STATE"),
@@ -384,6 +406,11 @@ pub(crate) fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         column("RANKS").right(),
         column("ON"),
     ];
+    // Only where they tell something, so that the columns of other jobs stay as they are.
+    let has_sizes = list.windows(2).any(|pair| pair[0].shares.len() != pair[1].shares.len());
+    let has_spares = list.iter().any(|attempt| !attempt.spares.is_empty());
+    columns.extend(has_sizes.then(|| column("NODES").right()));
+    columns.extend(has_spares.then(|| column("SPARES")));
     let row = |attempt: &v1::Attempt| {
         let tasks = range(attempt.tasks.as_ref());
         let since = attempt.granted_cluster_ms;
@@ -391,16 +418,20 @@ pub(crate) fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         let ranks: u32 = attempt.shares.iter().map(|share| share.ranks).sum();
         let nodes: Vec<&str> = attempt.shares.iter().map(|share| share.node.as_str()).collect();
         let state = text::attempt_state(attempt.state);
+        let mut cells = vec![
+            tasks.clone(),
+            attempt.attempt.to_string(),
+            state,
+            attempt.cause.as_ref().map_or(NONE.into(), text::cause),
+            since.unwrap_or_else(|| NONE.into()),
+            ranks.to_string(),
+            nodes.join(","),
+        ];
+        let spares = if attempt.spares.is_empty() { NONE.into() } else { attempt.spares.join(",") };
+        cells.extend(has_sizes.then(|| nodes.len().to_string()));
+        cells.extend(has_spares.then_some(spares));
         Row {
-            cells: vec![
-                tasks.clone(),
-                attempt.attempt.to_string(),
-                state,
-                attempt.cause.as_ref().map_or(NONE.into(), text::cause),
-                since.unwrap_or_else(|| NONE.into()),
-                ranks.to_string(),
-                nodes.join(","),
-            ],
+            cells,
             value: self::attempt(attempt),
             name: format!("{tasks}.{}", attempt.attempt),
             tones: Vec::new(),
@@ -425,6 +456,7 @@ pub(crate) fn attempt(attempt: &v1::Attempt) -> Value {
         "ended": stamp(attempt.ended.as_ref()),
         "network": attempt.network,
         "shares": shares,
+        "spares": attempt.spares,
     })
 }
 

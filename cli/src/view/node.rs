@@ -181,6 +181,8 @@ pub(crate) fn value(node: &v1::Node) -> Value {
         "check_done": node.check_done,
         "setup": super::setup::node_value(node),
         "job_ids": node.job_ids,
+        "spare_of_job_ids": node.spares.iter().map(|spare| spare.job_id).collect::<Vec<_>>(),
+        "reserved_for_job_ids": node.reserved_for_job_ids,
         "silent_ms": node.silent_ms,
         "through_member": node.through_member_id,
         "capabilities": capabilities,
@@ -252,6 +254,13 @@ pub(crate) fn describe(node: &v1::Node) -> String {
         out.push_str(&format!("{shortage}\n"));
     }
     out.push_str(&health_lines(node));
+    for spare in &node.spares {
+        let (job, held) = (spare.job_id, amount(&spare.amounts));
+        out.push_str(&format!("spare of job {job}, which holds {held} and runs nothing here\n"));
+    }
+    for job in &node.reserved_for_job_ids {
+        out.push_str(&format!("reserved for job {job}, which lost nodes: yard why {job}\n"));
+    }
     for left in &node.leftovers {
         let doubt =
             if left.in_doubt { "in doubt: its processes may live on" } else { "not reaped yet" };

@@ -153,8 +153,14 @@ impl<'n> Rules<'_, '_, 'n> {
             let fix = "write nodes as a range such as 4..16, or leave regrow_after out";
             self.conflict("regrow_after", "only an elastic job grows again", fix);
         }
+        if job.regrow_after.ms() > crate::limits::REGROW_AFTER_MS_MAX {
+            let message = format!("{}, at most 1h is allowed", job.regrow_after);
+            let fix = "write 1h or less: the nodes that are left stand idle for so long";
+            self.report("regrow_after", Issue::new(ErrorCode::OutOfRange, message, fix));
+        }
         let only = job.place.only_nodes.len() as u64;
         let least = shapes().map(Nodes::min).min().map_or(0, u64::from).max(nodes);
+        let least = least + u64::from(job.spares.get());
         if only > 0 && only < least {
             let message = format!("the job needs {least} nodes, and only {only} may be used");
             self.conflict("place", message, "name more nodes in only_nodes");

@@ -41,12 +41,14 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
 
 /// Leaves out what belongs to jobs that the user may not know of.
 fn hide(view: &View, mut node: v1::Node) -> v1::Node {
-    let numbers = node.job_ids.iter().copied();
+    let numbers = node.job_ids.iter().chain(&node.reserved_for_job_ids).copied();
     let numbers = numbers.chain(node.leftovers.iter().map(|left| left.job_id));
     let seen: BTreeSet<u64> =
         numbers.filter(|number| view.sees_job(yard_common::id::JobId(*number))).collect();
     node.job_ids.retain(|number| seen.contains(number));
     node.shares.retain(|share| seen.contains(&share.job_id));
+    node.spares.retain(|share| seen.contains(&share.job_id));
+    node.reserved_for_job_ids.retain(|number| seen.contains(number));
     node.leftovers.retain(|left| seen.contains(&left.job_id));
     node
 }

@@ -247,9 +247,9 @@ impl Watch {
             | Event::Checkpoint { job, .. }
             | Event::Silence { job, .. } => Some(*job),
             // It is not in the state any more.
-            Event::Freed(allocation) | Event::ShareLost { allocation, .. } => {
-                self.api.attempts.job_of(*allocation)
-            }
+            Event::Freed(allocation)
+            | Event::ShareLost { allocation, .. }
+            | Event::Spares { allocation, .. } => self.api.attempts.job_of(*allocation),
             Event::Changed(_) | Event::Node { .. } | Event::Desired { .. } => None,
         }
     }
@@ -277,9 +277,10 @@ fn kind_of(event: &Event) -> v1::EventKind {
         Event::Changed(_) | Event::Desired { .. } => v1::EventKind::Objects,
         Event::Job { .. } | Event::Forgotten(_) => v1::EventKind::Jobs,
         Event::Tasks { .. } => v1::EventKind::Tasks,
-        Event::Silence { .. } | Event::Checkpoint { .. } | Event::ShareLost { .. } => {
-            v1::EventKind::Attempts
-        }
+        Event::Silence { .. }
+        | Event::Checkpoint { .. }
+        | Event::ShareLost { .. }
+        | Event::Spares { .. } => v1::EventKind::Attempts,
         Event::Granted { .. } | Event::AttemptEnded { .. } | Event::Freed(_) => {
             v1::EventKind::Attempts
         }

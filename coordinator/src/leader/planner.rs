@@ -88,7 +88,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 
 async fn round(member: &Member, cache: &mut Cache) -> Round {
     let (_, state) = member.raft.state();
-    if state.pending.is_empty() {
+    if !state.wants_nodes(state.now_ms()) {
         return Round::Idle;
     }
     let Some(now_ms) = member.raft.cluster_ms() else { return Round::Futile };
@@ -112,6 +112,7 @@ async fn round(member: &Member, cache: &mut Cache) -> Round {
     }
     // Promises alone are made again with each round: they are no reason for another one.
     let starts = !plan.placements.is_empty() || !plan.stops.is_empty();
+    let adds_nodes = plan.more_nodes.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
         Ok(Ok(Reply::Planned { placements })) => {
             // What scheduler and apply see differently must not be tried without end.
@@ -119,6 +120,8 @@ async fn round(member: &Member, cache: &mut Cache) -> Round {
             match (refused, starts) {
                 (true, _) => Round::Futile,
                 (false, true) => Round::More,
+                // Nobody says whether they were taken.
+                (false, false) if adds_nodes => Round::Futile,
                 (false, false) => Round::Idle,
             }
         }

@@ -300,6 +300,11 @@ impl Books {
                     self.changed.insert(*allocation);
                 }
             }
+            Event::Spares { allocation, group, nodes } => {
+                if let Some(kept) = self.kept.get_mut(allocation) {
+                    kept.shares.retain(|(node, of)| of != group || !nodes.contains(node));
+                }
+            }
         }
     }
 }

@@ -82,7 +82,7 @@ fn take(member: &Member, entry: &AppliedEntry) {
 /// How a node is told of its set is nobody's business but its own; that shares are lost is told by
 /// the end of their attempt.
 fn is_told(event: &Event) -> bool {
-    !matches!(event, Event::Desired { .. } | Event::ShareLost { .. })
+    !matches!(event, Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. })
 }
 
 /// What an entry means for others.
@@ -149,7 +149,8 @@ impl News {
                 | Event::Freed(_)
                 | Event::Checkpoint { .. }
                 | Event::Silence { .. }
-                | Event::ShareLost { .. } => {}
+                | Event::ShareLost { .. }
+                | Event::Spares { .. } => {}
             }
         }
     }

@@ -163,6 +163,7 @@ impl State {
             };
             self.follow(context, id, part, status, cause, verdict);
         }
+        self.begin_repair(context.now_ms, allocation, run.first, cause);
     }
 
     /// Gives tasks of which an attempt ended their next phase. Those that end for good keep what
@@ -225,6 +226,7 @@ impl State {
 
     /// Takes an allocation apart: what is not seen reaped stays behind on its node.
     fn dissolve(&mut self, context: &mut Context, id: AllocationId) {
+        self.end_spares(context, id);
         let Some(allocation) = self.allocations.remove(id) else { return };
         if let Some(at_ms) = allocation.deadline_ms {
             self.timers.unset(at_ms, Timer::Deadline(id));
@@ -326,6 +328,7 @@ impl State {
 
     /// The machine was off: nothing of before runs there, so nothing is in doubt.
     pub(super) fn clear_node(&mut self, context: &mut Context, id: NodeId) {
+        self.drop_spares_on(context, id);
         for allocation in self.allocations_on(id) {
             self.lose_shares(context, allocation, id, AssignmentState::Reaped);
         }
@@ -358,6 +361,7 @@ impl State {
         node: NodeId,
         state: AssignmentState,
     ) {
+        self.blame_machine(context, id, node, ExitCause::NodeLost);
         if state == AssignmentState::Reaped {
             // What is taken out of the books below is billed until now.
             let allocation = self.allocations[id].clone();
@@ -453,10 +457,13 @@ impl Allocation {
 
     /// What it counts for in the totals.
     pub(crate) fn holding(&self) -> Holding {
-        let amounts = self.shares.iter().fold(Amounts::ZERO, |sum, share| {
-            sum.checked_add(&share.amounts).expect("shares fit their nodes")
-        });
-        let gpu_parts = self.shares.iter().map(|share| share.gpus.total_parts()).sum();
-        Holding { amounts, gpu_parts, tasks: 1, ..Holding::default() }
+        let shares = self.shares.iter().map(|share| (&share.amounts, &share.gpus));
+        let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
+        let mut sum = Holding { tasks: 1, ..Holding::default() };
+        for (amounts, gpus) in shares.chain(spares) {
+            sum.amounts = sum.amounts.checked_add(amounts).expect("shares fit their nodes");
+            sum.gpu_parts += gpus.total_parts();
+        }
+        sum
     }
 }

@@ -42,6 +42,7 @@ impl State {
         if new.answers_stop {
             self.end_checkpoint_wait(context, id);
         }
+        self.offer_growth(context.now_ms, id);
     }
 
     /// The job writes a checkpoint, and needs more time.

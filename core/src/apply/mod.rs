@@ -20,8 +20,10 @@ mod node_failures;
 mod notice;
 mod plan;
 mod reclaim;
+mod repair;
 mod report;
 mod rollback;
+mod spares;
 mod stall;
 mod stop;
 mod submit;
@@ -173,6 +175,7 @@ impl State {
     fn settle(&mut self, context: &mut Context) {
         self.settle_jobs(context);
         self.fire_timers(context);
+        self.review_spares(context);
         self.dedup.expire(context.now_ms);
         self.forget_ended_jobs(context);
     }

@@ -112,6 +112,7 @@ impl State {
             losses: None,
             boot_before: None,
             notice: None,
+            spare_of: None,
         };
         let id = self.nodes.push(name, node);
         let gpus = inventory.devices.len() as u32;
@@ -399,7 +400,7 @@ impl State {
         let stays_out = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
             || node.state == NodeState::Lost;
         if !node.is_idle() {
-            let held = node.allocations.len() + node.leftovers.len();
+            let held = node.allocations.len() + node.leftovers.len() + node.spare_of().len();
             let what = format!("it holds {held} assignments; drain it, or confirm that it is dead");
             return Err(Rejection::InUse(Object::Node(id), what));
         }

@@ -124,7 +124,8 @@ impl State {
         let mut lost = Vec::new();
         for allocation in self.allocations_on(id) {
             let allocation = &self.allocations[allocation];
-            if allocation.cause.is_none() && wanted(self, allocation) {
+            let is_cause = allocation.cause.is_none() || self.may_follow_from(allocation, id);
+            if is_cause && wanted(self, allocation) {
                 // Those that were dealt ahead have not failed.
                 let one = |link: &ChainLink| ChainLink {
                     tasks: TaskRange::one(link.tasks.first),

@@ -2,16 +2,17 @@
 //! at all.
 
 use super::Context;
+use super::spares::split_spares;
 use crate::agent::{Chain, ChainLink};
 use crate::command::{Object, Placement, Plan, Promise, Rejection, Reply, ShareChoice};
 use crate::event::Event;
 use crate::fit::{self, Demand, FreeResources, Unfit};
-use crate::job::{Decides, IsolationClass, Shape};
+use crate::job::{Decides, IsolationClass, JobPlan, Shape};
 use crate::mutant;
 use crate::state::{Allocation, Holding, Job, Phase, Share, State, TaskStatus, Timer};
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, AttemptNumber, NodeId, PoolId, TaskRange};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId, TaskRange};
 use yard_common::limits::{BARRIER_SLACK_MS, CHAIN_TASKS_MAX, GANG_NODES_MAX, PLAN_PLACEMENTS_MAX};
 use yard_common::state::{AssignmentState, AttemptState};
 
@@ -20,6 +21,8 @@ struct Checked {
     /// The tasks with the attempts that are minted for them.
     chain: Chain,
     shares: Vec<Share>,
+    spares: Vec<Share>,
+    /// Without the spares.
     holding: Holding,
 }
 
@@ -29,8 +32,9 @@ impl State {
         context: &mut Context,
         plan: &Plan,
     ) -> Result<Reply, Rejection> {
-        if plan.placements.len() > PLAN_PLACEMENTS_MAX {
-            let problem = format!("{} in one plan", plan.placements.len());
+        let more_nodes = plan.more_nodes.as_deref().unwrap_or_default();
+        if plan.placements.len().max(more_nodes.len()) > PLAN_PLACEMENTS_MAX {
+            let problem = format!("{} in one plan", plan.placements.len().max(more_nodes.len()));
             return Err(Rejection::invalid("placements", problem));
         }
         if plan
@@ -47,6 +51,10 @@ impl State {
         }
         let placed = plan.placements.iter().map(|placement| self.place(context, placement));
         let placements = placed.collect();
+        for more in more_nodes {
+            // What does not fit any more is left out, and the next round looks again.
+            let _ = self.add_nodes(context, more);
+        }
         self.reservations = Default::default();
         for promise in &plan.promises {
             self.promise(promise);
@@ -89,18 +97,7 @@ impl State {
         self.holdings.add(&payers, &checked.holding);
         self.shapes.share(shape);
         self.jobs[placement.job].allocations += 1;
-        for link in &checked.chain.0 {
-            let (job, tasks, attempt) = (placement.job, link.tasks, link.attempt);
-            context.events.push(Event::Granted { allocation: id, job, tasks, attempt });
-            // Tasks with the same next attempt may differ in what their last ones left behind.
-            let mut from = tasks.first;
-            while let Some((run, status)) = self.jobs[job].tasks.next_run(from, tasks.end()) {
-                from = run.end();
-                let new = TaskStatus { phase: Phase::Preparing(id), attempt, ..status };
-                self.set_tasks(context, job, run, new);
-            }
-            self.drop_promises(job, tasks);
-        }
+        self.grant(context, id, placement.job, &checked.chain);
         // One node has no gang to wait for: it starts as soon as it is prepared.
         let alone = checked.shares.len() == 1;
         let state = if alone { AttemptState::Running } else { AttemptState::Preparing };
@@ -128,10 +125,29 @@ impl State {
             saves,
             stop: None,
             reports: None,
+            spares: None,
+            lost: None,
+            grow_until_ms: None,
         });
+        self.begin_spares(context, id, &checked.spares);
         self.begin_turn(context.now_ms, id);
         self.push_desired(context, id);
         Ok(id)
+    }
+
+    /// Tasks of a job hold an allocation from now on.
+    fn grant(&mut self, context: &mut Context, id: AllocationId, job: JobId, chain: &Chain) {
+        for &ChainLink { tasks, attempt } in &chain.0 {
+            context.events.push(Event::Granted { allocation: id, job, tasks, attempt });
+            // Tasks with the same next attempt may differ in what their last ones left behind.
+            let mut from = tasks.first;
+            while let Some((run, status)) = self.jobs[job].tasks.next_run(from, tasks.end()) {
+                from = run.end();
+                let new = TaskStatus { phase: Phase::Preparing(id), attempt, ..status };
+                self.set_tasks(context, job, run, new);
+            }
+            self.drop_promises(job, tasks);
+        }
     }
 
     /// Checks a placement against the state as it is now.
@@ -149,17 +165,35 @@ impl State {
         if throttled && !mutant!("throttle_ignored") {
             return Err(Rejection::DoesNotFit("as many tasks of the array run as may".into()));
         }
-        let shares = self.check_shares(now_ms, job, shape, &placement.shares)?;
+        let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
+        let repair = self.repairs.get(&task);
+        check_groups(&job.plan, repair.is_some(), &placement.shares)?;
+        let mut shares = self.check_shares(now_ms, job, shape, &placement.shares)?;
         if chain.len() > 1 && self.pools[self.nodes[shares[0].node].pool].saves() {
             let what = "each task of its pool ends when its volumes have all: none waits behind it";
             return Err(Rejection::DoesNotFit(what.into()));
         }
+        let mut holding = self.check_holding(job, &shares, 1)?;
+        let spares = split_spares(&job.plan, repair, &mut shares);
+        if !spares.is_empty() {
+            holding = self.check_holding(job, &shares, 1)?;
+        }
+        Ok(Checked { chain, shares, spares, holding })
+    }
+
+    /// What shares and so many tasks count for, if the limits of a job allow that much more.
+    pub(super) fn check_holding(
+        &self,
+        job: &Job,
+        shares: &[Share],
+        tasks: u64,
+    ) -> Result<Holding, Rejection> {
         let holding = Holding {
             amounts: shares.iter().try_fold(yard_common::Amounts::ZERO, |sum, share| {
                 sum.checked_add(&share.amounts).ok_or(unfit("amounts", Unfit::CpusEver))
             })?,
             gpu_parts: shares.iter().map(|share| share.gpus.total_parts()).sum(),
-            tasks: 1,
+            tasks,
             ..Holding::default()
         };
         if let Some(excess) = self.holdings.excess(&State::payers(job), &holding) {
@@ -169,18 +203,17 @@ impl State {
             let what = "memory or disk that one user holds, in bytes".into();
             return Err(Rejection::LimitReached { what, limit: u64::MAX });
         }
-        Ok(Checked { chain, shares, holding })
+        Ok(holding)
     }
 
-    /// Checks that the shares make up the gang, and that each fits its node.
-    fn check_shares(
+    /// Checks that shares of groups of a shape go together, and that each fits its node.
+    pub(super) fn check_shares(
         &self,
         now_ms: u64,
         job: &Job,
         shape: &Shape,
         choices: &[ShareChoice],
     ) -> Result<Vec<Share>, Rejection> {
-        check_groups(shape, choices)?;
         let first = choices.first().and_then(|choice| self.nodes.get(choice.node));
         let first = first.ok_or(Rejection::DoesNotFit("the first node does not exist".into()))?;
         let pool = &self.pools[first.pool];
@@ -284,8 +317,10 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that every group has as many machines as it asks for, each at most once.
-fn check_groups(shape: &Shape, choices: &[ShareChoice]) -> Result<(), Rejection> {
+/// Checks that every group has as many machines as it asks for, each at most once. A repair may do
+/// without spares.
+fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Result<(), Rejection> {
+    let shape = &plan.shape;
     if choices.len() > GANG_NODES_MAX as usize {
         return Err(Rejection::invalid("shares", "more nodes than a gang may have"));
     }
@@ -304,7 +339,8 @@ fn check_groups(shape: &Shape, choices: &[ShareChoice]) -> Result<(), Rejection>
     for (position, group) in shape.groups.iter().enumerate() {
         let of_group = choices.iter().filter(|choice| usize::from(choice.group) == position);
         let count = of_group.count() as u64;
-        if count < u64::from(group.nodes_min) || count > u64::from(group.nodes_max) {
+        let least = if is_repair { *plan.running_nodes(position).start() } else { group.nodes_min };
+        if count < u64::from(least) || count > u64::from(group.nodes_max) {
             let what = format!("group {} has {count} nodes", group.name);
             return Err(Rejection::DoesNotFit(what));
         }

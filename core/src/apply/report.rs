@@ -2,6 +2,7 @@
 //! the attempt that holds the resources: what comes late is history.
 
 use super::Context;
+use super::repair::is_of_machine;
 use crate::agent::{Chain, Exit, Report, ReportKind};
 use crate::command::{NodeReport, Object, Rejection, Reply};
 use crate::mutant;
@@ -194,6 +195,13 @@ impl State {
             return;
         }
         let before_ms = self.allocations[id].silent_since_ms();
+        let is_cause = match is_of_machine(exit.cause) {
+            true => {
+                let node = self.allocations[id].shares[share].node;
+                self.blame_machine(context, id, node, exit.cause)
+            }
+            false => self.allocations[id].cause.is_none(),
+        };
         self.step_share(id, share, AssignmentState::Exited);
         self.allocations[id].shares[share].silent_ms = None;
         if mutant!("gang_released_partly") && !exit.cause.is_success() {
@@ -204,8 +212,7 @@ impl State {
         allocation.shares[share].exit = Some(exit.cause);
         let (node, job) = (allocation.shares[share].node, allocation.job);
         let decides = allocation.first_rank_decides && share == 0;
-        let cause =
-            if allocation.cause.is_none() { exit.cause } else { ExitCause::StoppedWithGang };
+        let cause = if is_cause { exit.cause } else { ExitCause::StoppedWithGang };
         if decides || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
@@ -234,9 +241,12 @@ impl State {
         self.note_started(id, ended);
         self.forget_silence(id);
         self.end_turns(context.now_ms, id, exit.link.tasks.len);
+        let node = self.allocations[id].shares[0].node;
+        if is_of_machine(exit.cause) {
+            self.blame_machine(context, id, node, exit.cause);
+        }
         let allocation = &mut self.allocations[id];
         allocation.shares[0].exit = Some(exit.cause);
-        let node = allocation.shares[0].node;
         let stopped = allocation.cause.is_some();
         let cause = if stopped { allocation.final_cause() } else { exit.cause };
         if allocation.cancelled.is_empty() {

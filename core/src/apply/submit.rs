@@ -373,6 +373,12 @@ fn check_texts(level: FeatureLevel, submit: &Submit) -> Result<(), Rejection> {
     let budgets = [plan.retry.infra, plan.retry.user, plan.retry.preempted.unwrap_or(0)];
     let largest = budgets.into_iter().max().unwrap_or(0);
     between("retry", largest, 0, limits::RETRIES_MAX)?;
+    if let Some(sizing) = plan.sizing {
+        let group = plan.shape.groups.get(usize::from(sizing.group));
+        let group = group.ok_or(Rejection::invalid("spares", "there is no such group"))?;
+        between("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
+        between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
+    }
     if let Some(array) = &plan.array {
         between("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
         let end = u64::from(array.tasks.first) + u64::from(array.tasks.len);

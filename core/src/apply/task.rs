@@ -35,6 +35,9 @@ impl State {
         if old != Some(state) {
             context.events.push(Event::Tasks { job: id, tasks: run, state, cause: new.cause });
         }
+        if !matches!(state, TaskState::Queued | TaskState::Backoff) {
+            self.end_repairs(id, run);
+        }
         if state.is_terminal() {
             context.ended.push((id, run));
             self.drop_promises(id, run);

@@ -35,6 +35,7 @@ impl State {
                 Timer::Check(node) => self.ask_check(context, node),
                 Timer::Stall(allocation) => self.pass_stall(context, allocation),
                 Timer::Turn(allocation) => self.pass_turn(context, allocation),
+                Timer::Repair(task) => self.pass_repair(context, task),
                 Timer::Missing => self.end_missing(context),
                 Timer::Checkpoint(allocation) => self.pass_checkpoint_wait(context, allocation),
             }
@@ -68,6 +69,7 @@ impl State {
             | Timer::Stall(_)
             | Timer::Turn(_)
             | Timer::Checkpoint(_)
+            | Timer::Repair(_)
             | Timer::Missing => None,
         });
         for (at_ms, id) in waiting.collect::<Vec<_>>() {

@@ -23,7 +23,7 @@ pub use holder::{Holder, HolderLimit, LimitScope, PoolChange, PoolMount, QueueCh
 pub use job::{Adjust, Interaction, JobCommand, Submit};
 pub use node::{Condition, DrainPlan, Inventory, NodeCommand};
 pub use path_check::{Lack, PathCheck, PathResult, check_needs, check_path_results};
-pub use plan::{Placement, Plan, Promise, ShareChoice, Stop};
+pub use plan::{MoreNodes, Placement, Plan, Promise, ShareChoice, Stop};
 pub use reply::{Object, Rejection, Reply};
 pub(crate) use rules::Need;
 pub use rules::{FEATURE_LEVEL_MAX, RECOVERY_SINCE, Rule, requires, rule};

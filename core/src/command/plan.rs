@@ -19,13 +19,19 @@ pub struct Plan {
     /// Resources to keep for tasks that wait. Replaces all earlier promises.
     #[n(2)]
     pub promises: Vec<Promise>,
+    /// Nodes for attempts that run; none: there are none.
+    #[n(3)]
+    pub more_nodes: Option<Vec<MoreNodes>>,
 }
 
 impl Plan {
     /// Whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.placements.is_empty() && self.stops.is_empty() && self.promises.is_empty()
+        self.placements.is_empty()
+            && self.stops.is_empty()
+            && self.promises.is_empty()
+            && self.more_nodes.is_none()
     }
 }
 
@@ -39,7 +45,7 @@ pub struct Placement {
     #[n(1)]
     pub tasks: Vec<TaskRange>,
     /// Where: group by group, in the order of the shape. The first node of the first group is
-    /// the master.
+    /// the master. Spares are the last of their group.
     #[n(2)]
     pub shares: Vec<ShareChoice>,
 }
@@ -56,6 +62,17 @@ pub struct ShareChoice {
     /// Which GPUs.
     #[n(2)]
     pub gpus: GpuGrant,
+}
+
+/// Spares for an attempt that runs. More than its job asks for make it stop, to grow by them.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MoreNodes {
+    /// What holds its resources.
+    #[n(0)]
+    pub allocation: AllocationId,
+    /// Where, sorted by node.
+    #[n(1)]
+    pub shares: Vec<ShareChoice>,
 }
 
 /// An attempt to end for the good of others.

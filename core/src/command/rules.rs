@@ -131,6 +131,7 @@ pub fn requires(command: &Command) -> FeatureLevel {
 #[must_use]
 pub fn rule(command: &Command) -> Rule {
     match command {
+        Command::Plan(plan) if plan.more_nodes.is_some() => LEADER.new_work().since(RECOVERY_SINCE),
         Command::Plan(_) => LEADER.new_work(),
         Command::Report(report) => {
             let levels = report.reports.iter().map(Report::requires);
@@ -291,8 +292,8 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
-    // An earlier leader would not wait the lease out, nor for a checkpoint.
-    if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() {
+    // An earlier leader would not wait the lease out, nor for a checkpoint, nor know spares.
+    if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() || plan.sizing.is_some() {
         return RECOVERY_SINCE;
     }
     if plan.locality.is_some() {

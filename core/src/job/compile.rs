@@ -2,7 +2,7 @@
 
 use super::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
-    NodeSelector, RequestedAmount, RequiredPaths, Shape,
+    NodeSelector, RequestedAmount, RequiredPaths, Shape, Sizing,
 };
 use crate::command::capability;
 use crate::launch::{self, Sources, launcher, needs_shared};
@@ -53,10 +53,12 @@ impl Context<'static> {
 /// to people translates by `array.indices`.
 #[must_use]
 pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
+    let mut groups = groups(spec);
+    let sizing = add_spares(spec, &mut groups);
     let main = Shape {
         pool: context.pool,
         exclusive: spec.exclusive,
-        groups: groups(spec),
+        groups,
         place: place(spec, &context.sources),
     };
     let other = |alternative: &gang::Alternative| {
@@ -107,6 +109,7 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             notice_ms: checkpoint.notice.ms(),
             max_grace_ms: checkpoint.max_grace.ms(),
         }),
+        sizing,
         shape: main,
     }
 }
@@ -162,6 +165,20 @@ fn groups(spec: &JobSpec) -> Vec<Group> {
     spec.roles.iter().map(role).collect()
 }
 
+/// Whether its gang has spares, or may change its size.
+fn is_flexible(spec: &JobSpec) -> bool {
+    spec.nodes.is_elastic() || spec.spares.get() > 0
+}
+
+/// Counts the spares among the nodes of the largest group, which is the likeliest to lose one.
+fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
+    let largest = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
+    let (at, group) = largest.filter(|_| is_flexible(spec))?;
+    let spares = spec.spares.get();
+    (group.nodes_min, group.nodes_max) = (group.nodes_min + spares, group.nodes_max + spares);
+    Some(Sizing { group: at, spares, regrow_after_ms: spec.regrow_after.ms() })
+}
+
 fn group(
     name: &str,
     nodes: Nodes,
@@ -213,8 +230,9 @@ fn decides(spec: &JobSpec) -> Decides {
 
 /// What its nodes must be able to do, beyond what agents of every version can.
 fn capabilities(spec: &JobSpec, sources: &Sources<'_>) -> Option<Vec<Box<str>>> {
-    // The first agents read the job's text, and know nothing of roles that decide.
-    let roles: &[&str] = if spec.roles.is_empty() { &[] } else { &[capability::LAUNCH] };
+    // The first agents read the job's text, and know nothing of roles that decide, or of sizes.
+    let is_plain = spec.roles.is_empty() && !is_flexible(spec);
+    let roles: &[&str] = if is_plain { &[] } else { &[capability::LAUNCH] };
     let launcher = launcher(spec.launch).map_or(roles, |launcher| match launcher.needs {
         [] => roles,
         needs => needs,

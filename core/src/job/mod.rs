@@ -5,11 +5,13 @@
 
 mod auto;
 mod compile;
+mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
 pub use crate::launch::Decides;
 pub use auto::{Floor, Size};
 pub use compile::{Context, compile};
+pub use sizing::Sizing;
 
 use crate::command::capability;
 use crate::launch::CodeRef;
@@ -84,6 +86,9 @@ pub struct JobPlan {
     /// How long a stop waits for a checkpoint; none: the job reports none.
     #[n(19)]
     pub checkpoint: Option<CheckpointPolicy>,
+    /// Its spares, and how it changes its size; none: it has none, and does not.
+    #[n(20)]
+    pub sizing: Option<Sizing>,
 }
 
 /// How long a stop waits for a checkpoint.
@@ -269,7 +274,7 @@ pub struct Group {
     /// Role name.
     #[n(0)]
     pub name: Box<str>,
-    /// Different machines at least.
+    /// Different machines at least, its spares among them.
     #[n(1)]
     pub nodes_min: u32,
     /// Different machines at most; more than `nodes_min` when elastic.

@@ -70,5 +70,9 @@ fn with_other_limit(before: &Table<JobId, Job>, view: &State) -> Vec<NodeId> {
         return Vec::new();
     }
     let held = view.allocations.iter().filter(|(_, held)| jobs.contains(&held.job));
-    held.flat_map(|(_, held)| held.shares.iter().map(|share| share.node)).collect()
+    let nodes = held.flat_map(|(_, held)| {
+        let spares = held.spares().iter().map(|spare| spare.node);
+        held.shares.iter().map(|share| share.node).chain(spares)
+    });
+    nodes.collect()
 }

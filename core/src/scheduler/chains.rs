@@ -8,7 +8,7 @@
 //! it is work for a moment, by what tasks of the array took lately. Until one has ended, each place
 //! gets one.
 
-use yard_common::id::{FeatureLevel, TaskRange};
+use yard_common::id::{FeatureLevel, TaskIndex, TaskRange};
 
 use super::Policy;
 use crate::retry::Tries;
@@ -61,4 +61,11 @@ pub(super) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<Ta
         chains.push(chain);
     }
     chains
+}
+
+/// So many queued tasks of a gang in order, each alone, without those that are being repaired.
+pub(super) fn deal_around(job: &Job, repaired: &[TaskIndex], count: usize) -> Vec<Vec<TaskRange>> {
+    let queued = job.tasks.queued().flat_map(|(run, _)| run.indices());
+    let others = queued.filter(|index| repaired.binary_search(index).is_err());
+    others.take(count).map(|index| vec![TaskRange::one(index)]).collect()
 }

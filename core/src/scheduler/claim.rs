@@ -9,7 +9,7 @@ use super::release_order::Release;
 use super::round::Round;
 use crate::fit::FreeResources;
 use crate::mutant;
-use crate::state::{Holding, HoldingKey, Node};
+use crate::state::{Holding, HoldingKey, Node, Payers};
 use crate::table::Ordered;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GPU_PARTS;
@@ -53,9 +53,7 @@ impl Round<'_> {
             };
             self.wanted.add(&request.payers, &least);
             if nth == 0 {
-                let keys = request.payers.keys().into_iter();
-                let limited = keys.filter(|(_, scope, _)| self.holdings.limit(*scope).is_some());
-                self.keep_limits(job, limited.map(|(key, ..)| key).collect(), &least);
+                self.keep_share_of_limits(job, &request.payers, &least);
             }
             let Some(left) = self.claims_left.checked_sub(1) else {
                 self.keep_all(request, options, job);
@@ -67,7 +65,7 @@ impl Round<'_> {
         Claim::Whole
     }
 
-    fn keep(&mut self, job: JobId, nodes: &[NodeId]) {
+    pub(super) fn keep(&mut self, job: JobId, nodes: &[NodeId]) {
         for id in nodes {
             let slot = self.cache.slots.get(*id).expect("a node that is kept has a slot");
             let free = self.taken.get(id).map_or(slot.free, |taken| taken.free);
@@ -113,6 +111,13 @@ impl Round<'_> {
         }
     }
 
+    /// Keeps what a task needs of all limits that it counts for.
+    pub(super) fn keep_share_of_limits(&mut self, job: JobId, payers: &Payers, least: &Holding) {
+        let keys = payers.keys().into_iter();
+        let limited = keys.filter(|(_, scope, _)| self.holdings.limit(*scope).is_some());
+        self.keep_limits(job, limited.map(|(key, ..)| key).collect(), least);
+    }
+
     /// Keeps what a task needs of limits from all behind it, unless somebody ahead does.
     pub(super) fn keep_limits(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
         for key in keys {
@@ -125,7 +130,7 @@ impl Round<'_> {
 
     /// The nodes that one more task has first, of those that nobody ahead keeps, and what it holds
     /// there at least; none if they are too few.
-    fn first_free(
+    pub(super) fn first_free(
         &self,
         request: &PlacementRequest<'_>,
         options: &[&PoolOption<'_>],
@@ -284,7 +289,7 @@ impl Round<'_> {
             && kind.has_gpus(&option.demands[at], option.model.as_deref())
     }
 
-    fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
+    pub(super) fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
         option.demands[at].amounts.fits(&node.facts.amounts)
     }
 

@@ -9,6 +9,7 @@
 use super::cache::Cache;
 use super::job_classes::{ClassKey, Turn};
 use super::placement_request::PlacementRequest;
+use super::repair::Shortage;
 use super::round::{Round, Stop};
 use super::{Budget, Policy};
 use crate::command::{Lack, ShareChoice};
@@ -23,9 +24,11 @@ use yard_common::{Amounts, PendingReason};
 mod display;
 mod incapable;
 mod numbers;
+mod repair;
 mod what_if;
 
 pub use incapable::Incapable;
+pub use repair::RepairNumbers;
 
 /// Nodes that are named of those that something is to be done about; the rest would not be read.
 const NODES_MAX: usize = 16;
@@ -113,6 +116,8 @@ pub enum Constraint {
     Lacking(Vec<(NodeId, Lack)>),
     /// Nodes that it leaves alone as long as others are free.
     Avoids(Vec<Avoided>),
+    /// It lost nodes, and waits for others.
+    Repair(RepairNumbers),
     /// Where it stands in its queue.
     Position {
         /// Its queue.
@@ -234,17 +239,10 @@ pub fn explain(
     }
     if !constraints.is_empty() {
         constraints.extend(incapable::find(view, record));
-        constraints.extend(lacking(view, record));
+        constraints.extend(incapable::lacking(view, record));
         constraints.extend(avoided(record, task, now_ms));
     }
     Some(Explanation { task: task_id, state: phase.state(), outlook, constraints, changes })
-}
-
-/// The nodes that lack paths which a job needs.
-fn lacking(view: &State, job: &Job) -> Option<Constraint> {
-    let nodes = view.lacking(job).into_iter().take(NODES_MAX);
-    let nodes: Vec<_> = nodes.map(|(id, lack)| (id, lack.clone())).collect();
-    (!nodes.is_empty()).then_some(Constraint::Lacking(nodes))
 }
 
 /// Where attempts of a job failed, so that a task goes elsewhere if it can.
@@ -319,6 +317,7 @@ impl Constraint {
             | Constraint::Incapable(_)
             | Constraint::Lacking(_)
             | Constraint::Avoids(_)
+            | Constraint::Repair(_)
             | Constraint::Position { .. } => PendingReason::Resources,
         }
     }
@@ -345,6 +344,8 @@ struct Answer {
     rooms: BTreeMap<NodeId, FreeResources>,
     /// What the round granted to jobs ahead: node, job, parts of GPUs.
     granted: Vec<(NodeId, JobId, u64)>,
+    /// What it lacks, if it is being repaired.
+    shortage: Option<Shortage>,
 }
 
 impl Question<'_> {
@@ -354,36 +355,42 @@ impl Question<'_> {
         cache.refresh(self.view, self.now_ms);
         let mut round = Round::new(&cache, self.view, self.now_ms, self.policy, Budget::UNLIMITED);
         let (id, job) = (self.task.job, &self.view.jobs[self.task.job]);
-        let considered = round.run(Some(Turn::of(self.view, id, job)));
-        let mut claimed = round.claims.nodes.clone();
-        let shares = round.placements().iter().flat_map(|placement| {
+        let is_repair = self.view.repairs.contains(&self.task);
+        let considered = match is_repair {
+            true => round.repair_all().is_ok(),
+            false => round.run(Some(Turn::of(self.view, id, job))),
+        };
+        let mut claimed = self.kept_ahead(&round.claims);
+        let shares = round.placements.iter().flat_map(|placement| {
             let grant = |share: &ShareChoice| (share.node, placement.job, share.gpus.total_parts());
             placement.shares.iter().map(grant)
         });
         let granted = shares.collect();
         // A plan that is full before its turn: the next one goes on with it.
-        let mut stop = None;
+        let shortage = round.shortages.remove(&self.task);
+        let mut stop = shortage.as_ref().map(|shortage| shortage.stop);
         let class = ClassKey::of(job);
         let cut = !considered
-            || match round.serve(id, &class) {
-                Ok(found) => {
-                    stop = found;
-                    false
-                }
-                Err(_) => true,
-            };
+            || !is_repair
+                && match round.serve(id, &class) {
+                    Ok(found) => {
+                        stop = found;
+                        false
+                    }
+                    Err(_) => true,
+                };
         let request =
             PlacementRequest::new(self.view, &class, self.now_ms).with_needs(self.view, job);
         let options = request.options(self.view, &round.free_nodes.kinds, &round.held).options;
         // What is full anyway is not what keeps it back.
         let with_room = round.with_room(&request, &options);
         claimed.retain(|node, _| with_room.contains(node));
-        let mine = round.placements().iter().filter(|placement| placement.job == id);
+        let mine = round.placements.iter().filter(|placement| placement.job == id);
         let has = |range: &TaskRange| range.contains(self.task.index);
         let starts = cut || mine.clone().any(|placement| placement.tasks.iter().any(has));
         let placed = u32::try_from(mine.count()).unwrap_or(u32::MAX);
         let rooms = round.taken.iter().map(|(id, taken)| (*id, taken.room.clone())).collect();
-        Answer { starts, stop, placed, claimed, rooms, granted }
+        Answer { starts, stop, placed, claimed, rooms, granted, shortage }
     }
 
     /// The one thing of its own that keeps a task back, if it would start without it.
@@ -455,6 +462,11 @@ impl Question<'_> {
             Some(Stop::Kept(job)) => vec![Constraint::Claimed(vec![(job, 0)])],
             Some(Stop::NoRoom | Stop::Behind) | None => self.machine_constraints(answer, outlook),
         };
+        if let Some(repair) = answer.shortage.as_ref().and_then(|it| self.repair_numbers(it)) {
+            // It has no place in a queue, and all else is told of what it lacks.
+            found.insert(0, Constraint::Repair(repair));
+            return found;
+        }
         let pending = pending_of(&self.view.pending, job.queue);
         let ahead = pending.take_while(|other| *other != self.task.job).count();
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);

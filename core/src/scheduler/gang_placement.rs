@@ -128,6 +128,7 @@ impl Round<'_> {
         let anywhere = self.draft(search)?;
         if let (Some(any), Some(label)) = (&anywhere, &place.prefer)
             && any.nodes() > 1
+            && search.request.first.is_empty()
             && let Some(close) = self.choose_within(search, label)?
             && close.nodes() >= any.nodes()
         {
@@ -137,7 +138,7 @@ impl Round<'_> {
     }
 
     /// The nodes of a gang that share a value of a level: where an elastic gang is largest, then
-    /// where the fewest nodes are left over.
+    /// where a repair has most left, then where the fewest nodes are left over.
     fn choose_within(&mut self, search: Search<'_>, label: &str) -> Result<Option<Draft>, Cut> {
         let Search { request, option, .. } = search;
         let Some(&hardest) = request.order.first() else { return Ok(None) };
@@ -149,7 +150,7 @@ impl Round<'_> {
             let node = &view.nodes[id];
             let fits = || {
                 request.allows(node)
-                    && !request.avoided.contains(&id)
+                    && !request.shuns(id)
                     && self.offer(id, node, None).take_at(option, hardest).is_some()
             };
             if let Some(value) = fit::label_of(node, label).filter(|_| fits()) {
@@ -159,8 +160,13 @@ impl Round<'_> {
         self.spend(steps)?;
         let enough = counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
         let mut values: Vec<_> = enough.collect();
-        values
-            .sort_by_key(|(value, count)| (Reverse(*count.min(&group.nodes_max)), *count, *value));
+        let left = |value: &str| {
+            let first = request.first.iter().map(|(id, _)| &view.nodes[*id]);
+            first.filter(|node| fit::label_of(node, label) == Some(value)).count()
+        };
+        values.sort_by_cached_key(|(value, count)| {
+            (Reverse(*count.min(&group.nodes_max)), Reverse(left(value)), *count, *value)
+        });
         for (value, _) in values {
             let level = Some(Level { label, value });
             if let Some(draft) = self.draft(Search { level, ..search })? {
@@ -203,7 +209,10 @@ impl Round<'_> {
         let mut steps = 0;
         // No node comes twice in one go.
         let mut known: BTreeSet<NodeId> = draft.groups[at].iter().map(|(id, _)| *id).collect();
-        let mut candidates = self.candidates(request, option, at);
+        let first = request.first.iter().filter(|(id, group)| {
+            usize::from(*group) == at && self.is_candidate(*id, request, option, at)
+        });
+        let mut candidates = first.map(|(id, _)| *id).chain(self.candidates(request, option, at));
         // The best fit, where a nearer one was taken before it.
         let mut passed = None;
         while draft.groups[at].len() < upto as usize && draft.nodes() < GANG_NODES_MAX as usize {
@@ -220,7 +229,7 @@ impl Round<'_> {
             let Some(usual) = passed.take().or_else(next) else { break };
             let near = |id| share_on(id).filter(|_| self.is_candidate(id, request, option, at));
             let nearer = || self.nearer(request, usual.0, draft.nodes(), near);
-            let nearer = if saves { nearer() } else { None };
+            let nearer = if saves && !request.is_first(usual.0) { nearer() } else { None };
             passed = nearer.is_some().then_some(usual);
             let (id, grant) = nearer.unwrap_or(usual);
             let node = &self.view.nodes[id];
@@ -239,7 +248,7 @@ impl Round<'_> {
             }
             draft.holding = holding;
             draft.groups[at].push((id, grant));
-            if saves {
+            if saves || !request.first.is_empty() {
                 known.insert(id);
             }
         }
@@ -259,7 +268,7 @@ impl Round<'_> {
         let node = &self.view.nodes[id];
         let elsewhere =
             level.is_some_and(|level| fit::label_of(node, level.label) != Some(level.value));
-        if elsewhere || request.avoided.contains(&id) || !request.allows(node) {
+        if elsewhere || request.shuns(id) || !request.allows(node) {
             return None;
         }
         self.offer(id, node, draft.rooms.get(&id)).take_at(option, at)

@@ -5,7 +5,7 @@
 
 use super::chains::chain_max;
 use super::{Claims, Planned, Policy};
-use crate::command::Placement;
+use crate::command::{Placement, ShareChoice};
 use crate::fit::{self, Demand, FreeResources, Unfit};
 use crate::job::Shape;
 use crate::retry::Tries;
@@ -19,6 +19,7 @@ use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_common::state::TaskState;
 
 mod copies;
+mod repairs;
 mod waiting;
 
 /// A rule that a plan breaks.
@@ -65,6 +66,8 @@ pub enum Rule {
     PassedOver,
     /// It copies what this node has, which is in use and has room for it.
     Copies(NodeId),
+    /// It is being repaired, and neither uses nor keeps this node, which it has left.
+    Abandons(NodeId),
 }
 
 /// Every rule that a plan breaks; nothing for a legal one.
@@ -77,6 +80,10 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
     }
     let order = check.order();
     check.turns = order.iter().enumerate().map(|(at, job)| (*job, at)).collect();
+    let repaired = placements.iter().take_while(|one| check.repair_of(one).is_some()).count();
+    let (repaired, placements) = placements.split_at(repaired);
+    check.repairs(repaired, planned.complete);
+    check.placements = placements;
     let place = |job: JobId| order.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
         if place(pair[0].job) > place(pair[1].job) {
@@ -90,16 +97,22 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
     let last = placements.last().and_then(|placement| place(placement.job));
     let considered = if planned.complete { order.len() } else { last.unwrap_or(0) };
     for (at, id) in order.iter().enumerate() {
-        let (job, mut taken) = (&view.jobs[*id], BTreeSet::new());
-        for (nth, placement) in placements.iter().filter(|p| p.job == *id).enumerate() {
-            check.placement(job, placement, nth, &mut taken);
+        let job = &view.jobs[*id];
+        // They had their turns.
+        let is_queued = |task: &_| job.tasks.get(*task).is_some_and(|it| it.phase == Phase::Queued);
+        let mut taken: BTreeSet<_> =
+            view.repairs_of(*id).map(|(task, _)| task).filter(is_queued).collect();
+        let mut placed = repaired.iter().filter(|placement| placement.job == *id).count();
+        for placement in placements.iter().filter(|placement| placement.job == *id) {
+            check.placement(job, placement, placed, &mut taken);
+            placed += 1;
         }
-        let placed = placements.iter().filter(|placement| placement.job == *id).count();
         let left = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
         if at < considered && left > 0 && !check.is_throttled(job, placed) {
             check.waiting(*id, job, left);
         }
     }
+    planned.plan.more_nodes.iter().flatten().for_each(|more| check.more_nodes(more));
     check.losses();
     check.found
 }
@@ -172,7 +185,7 @@ impl<'a> Check<'a> {
     /// The job before another that keeps a node from it.
     fn kept_before(&self, id: JobId, node: NodeId) -> Option<JobId> {
         let ahead = *self.claims.nodes.get(&node)?;
-        self.is_before(ahead, id).then_some(ahead)
+        (self.claims.repairs.contains_key(&node) || self.is_before(ahead, id)).then_some(ahead)
     }
 
     fn is_before(&self, ahead: JobId, id: JobId) -> bool {
@@ -213,41 +226,61 @@ impl<'a> Check<'a> {
             self.report(id, Rule::Throttle(job.allocations));
         }
         self.tasks(job, placement, taken);
-        self.copies(job, placement);
+        let repair = self.repair_of(placement).map(|(task, _)| task);
+        if repair.is_none() {
+            self.copies(job, placement);
+        }
         let mut holding = Holding { tasks: 1, ..Holding::default() };
         let mut came = BTreeSet::new();
         for share in &placement.shares {
-            let Some(node) = self.view.nodes.get(share.node) else {
-                self.report(id, Rule::Unfit(share.node, Unfit::NotUp));
-                continue;
-            };
-            if let Some(ahead) = self.kept_before(id, share.node) {
+            let is_ahead =
+                |_: &JobId| repair.is_none_or(|it| self.is_reserved_before(it, share.node));
+            if let Some(ahead) = self.kept_before(id, share.node).filter(is_ahead) {
                 self.report(id, Rule::Overtakes(share.node, ahead));
             }
-            let demand = self.demand(shape, usize::from(share.group), node.pool);
-            let pools = &self.view.queues[job.queue].set.pools;
-            let (mut room, count) = self.room(share.node, node);
-            let first = came.insert(share.node);
-            let open = if first { self.open(share.node, node, job) } else { Ok(()) };
-            let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
-            let fits = fit::allowed(shape, pools, node)
-                .and(if lacks { Err(Unfit::Lacks) } else { Ok(()) })
-                .and(open)
-                .and_then(|()| room.take(&demand, node, &share.gpus));
-            if let Err(why) = fits {
-                self.report(id, Rule::Unfit(share.node, why));
-                continue;
-            }
-            self.rooms.insert(share.node, (room, count + usize::from(first)));
-            let sum = holding.amounts.checked_add(&demand.amounts_on(node));
-            holding.amounts = sum.unwrap_or(Amounts::ZERO);
-            holding.gpu_parts += share.gpus.total_parts();
+            self.share(id, job, share, came.insert(share.node), &mut holding);
         }
         self.gang(shape, placement);
-        if let Some(excess) = self.holdings.excess(&State::payers(job), &holding) {
+        self.pay(id, job, &holding);
+    }
+
+    /// Takes a share from its node, and adds it to what its gang holds. `first`: whether it is the
+    /// first of the gang there.
+    fn share(
+        &mut self,
+        id: JobId,
+        job: &Job,
+        share: &ShareChoice,
+        first: bool,
+        holding: &mut Holding,
+    ) {
+        let Some(node) = self.view.nodes.get(share.node) else {
+            return self.report(id, Rule::Unfit(share.node, Unfit::NotUp));
+        };
+        let shape = self.shape(job);
+        let demand = self.demand(shape, usize::from(share.group), node.pool);
+        let pools = &self.view.queues[job.queue].set.pools;
+        let (mut room, count) = self.room(share.node, node);
+        let open = if first { self.open(share.node, node, job) } else { Ok(()) };
+        let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
+        let fits = fit::allowed(shape, pools, node)
+            .and(if lacks { Err(Unfit::Lacks) } else { Ok(()) })
+            .and(open)
+            .and_then(|()| room.take(&demand, node, &share.gpus));
+        if let Err(why) = fits {
+            return self.report(id, Rule::Unfit(share.node, why));
+        }
+        self.rooms.insert(share.node, (room, count + usize::from(first)));
+        let sum = holding.amounts.checked_add(&demand.amounts_on(node));
+        holding.amounts = sum.unwrap_or(Amounts::ZERO);
+        holding.gpu_parts += share.gpus.total_parts();
+    }
+
+    fn pay(&mut self, id: JobId, job: &Job, holding: &Holding) {
+        if let Some(excess) = self.holdings.excess(&State::payers(job), holding) {
             self.report(id, Rule::Limit(excess));
         }
-        self.holdings.add(&State::payers(job), &holding);
+        self.holdings.add(&State::payers(job), holding);
     }
 
     fn tasks(&mut self, job: &Job, placement: &Placement, taken: &mut BTreeSet<TaskIndex>) {
@@ -276,9 +309,9 @@ impl<'a> Check<'a> {
             let nodes: Vec<NodeId> = of_group.map(|share| share.node).collect();
             let distinct: BTreeSet<_> = nodes.iter().collect();
             let count = nodes.len() as u32;
-            if distinct.len() != nodes.len()
-                || !(group.nodes_min..=group.nodes_max).contains(&count)
-            {
+            let spares = self.view.jobs[placement.job].plan.spares_of(at);
+            let least = group.nodes_min - self.repair_of(placement).map_or(0, |_| spares);
+            if distinct.len() != nodes.len() || !(least..=group.nodes_max).contains(&count) {
                 self.report(placement.job, Rule::Group(u8::try_from(at).unwrap_or(u8::MAX)));
             }
         }

@@ -9,6 +9,9 @@
 //!   it is placed there. With them it claims its share of limits, and the first that a limit stops
 //!   claims what comes free of that limit. What waits for its own array, or for nodes that are lost
 //!   or drained, claims nothing, since no end of another task would help it.
+//! - **Repairs.** A gang that lost nodes comes before all queues, for some minutes, and keeps the
+//!   nodes that it has left (module `repair`). Attempts that run get spares, and grow, from what is
+//!   left at the end of a round (module `more_nodes`).
 //! - **Packing.** The smallest room that fits, so that whole nodes and whole groups of GPUs stay
 //!   free for gangs. A gang is placed whole or not at all.
 //! - **Locality.** A node that has what a job would copy goes before one that fits better, but for
@@ -28,14 +31,17 @@ mod gang_placement;
 mod gpus;
 mod job_classes;
 mod lint;
+mod more_nodes;
 mod placement_request;
 mod release_order;
+mod repair;
 mod round;
 mod savings;
 
 pub use cache::Cache;
 pub use explain::{
-    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook, explain,
+    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
+    RepairNumbers, explain,
 };
 pub use lint::{Rule, Violation, lint};
 
@@ -44,7 +50,7 @@ use crate::locality::Locality;
 use crate::state::{HoldingKey, State};
 use round::Round;
 use std::collections::BTreeMap;
-use yard_common::id::{JobId, NodeId};
+use yard_common::id::{JobId, NodeId, TaskId};
 use yard_common::limits::{CHAIN_TASKS_MAX, CLAIMS_MAX};
 
 #[cfg(test)]
@@ -97,6 +103,8 @@ pub struct Planned {
 pub struct Claims {
     /// Nodes: nothing is placed there.
     pub nodes: BTreeMap<NodeId, JobId>,
+    /// Those of them that are kept for repairs, and so from all queues.
+    pub repairs: BTreeMap<NodeId, TaskId>,
     /// Limits: what comes free of them, up to what the job needs.
     pub limits: BTreeMap<HoldingKey, JobId>,
 }
@@ -111,7 +119,7 @@ pub fn plan(
 ) -> Planned {
     cache.refresh(view, now_ms);
     let mut round = Round::new(cache, view, now_ms, policy, budget);
-    let complete = round.run(None);
+    let complete = round.run(None) && round.add_nodes().is_ok();
     let (plan, claims) = round.finish();
     Planned { plan, complete, claims }
 }

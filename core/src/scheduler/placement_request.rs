@@ -35,6 +35,10 @@ pub(super) struct PlacementRequest<'a> {
     pub(super) lacking: Vec<&'a str>,
     /// What nodes save it that have what it needs.
     pub(super) savings: Savings,
+    /// Nodes that go before all others, each for one group: what a repair has left.
+    pub(super) first: Vec<(NodeId, u8)>,
+    /// What all repairs have left: but for its own, it leaves these alone.
+    pub(super) reserved: Option<&'a BTreeSet<NodeId>>,
 }
 
 /// A pool and a GPU model for a gang.
@@ -81,6 +85,8 @@ impl<'a> PlacementRequest<'a> {
             bad_node: None,
             lacking: Vec::new(),
             savings: Savings::default(),
+            first: Vec::new(),
+            reserved: None,
         }
     }
 
@@ -105,6 +111,17 @@ impl<'a> PlacementRequest<'a> {
         self.bad_node.is_none_or(|name| *name != *node.name)
             && !self.lacking.contains(&&*node.name)
             && (!self.is_choosy || fit::allowed(self.shape, self.queue_pools, node).is_ok())
+    }
+
+    /// Whether it leaves a node alone as long as others are free.
+    pub(super) fn shuns(&self, id: NodeId) -> bool {
+        let is_reserved = self.reserved.is_some_and(|reserved| reserved.contains(&id));
+        self.avoided.contains(&id) || is_reserved && !self.is_first(id)
+    }
+
+    /// Whether a node goes before others.
+    pub(super) fn is_first(&self, id: NodeId) -> bool {
+        self.first.iter().any(|(first, _)| *first == id)
     }
 
     /// The part of a pool that a node lies in: all nodes of a gang that must share a value of a

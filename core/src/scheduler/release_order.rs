@@ -38,7 +38,7 @@ impl Release {
             let limit_ms = view.jobs[allocation.job].plan.time_limit_ms?;
             Some(allocation.granted_ms.saturating_add(limit_ms))
         };
-        let held = || node.allocations.iter().map(|(id, ())| id);
+        let held = || node.allocations.iter().map(|(id, ())| id).chain(node.spare_of());
         // The bug: what got work last is kept first, and is another node after each round.
         let place = |id: AllocationId| match mutant!("claim_wanders") {
             true => AllocationId(u64::MAX - id.0),

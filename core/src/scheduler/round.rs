@@ -9,14 +9,15 @@ use super::gpus::places_in;
 use super::job_classes::{ClassKey, SchedulingQueue, Turn};
 use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use super::release_order::ReleaseOrder;
+use super::repair::Shortage;
 use super::{Budget, Claims, Policy};
-use crate::command::{LimitScope, Placement, Plan};
+use crate::command::{LimitScope, MoreNodes, Placement, Plan};
 use crate::fit::{Demand, FreeResources};
 use crate::mutant;
 use crate::state::{Excess, Failures, Holding, HoldingKey, Holdings, Job, Phase, State};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GpuCount;
-use yard_common::id::{JobId, NodeId, QueueId, ShapeId};
+use yard_common::id::{JobId, NodeId, QueueId, ShapeId, TaskId, TaskIndex};
 use yard_common::limits::{NODE_ASSIGNMENTS_MAX, PLAN_PLACEMENTS_MAX, RETRY_CLAIM_MS};
 use yard_common::state::TaskState;
 
@@ -67,7 +68,12 @@ pub(super) struct Round<'a> {
     /// What would be held if all who keep nodes had started there.
     pub(super) wanted: Holdings,
     pub(super) taken: BTreeMap<NodeId, Taken>,
-    placements: Vec<Placement>,
+    pub(super) placements: Vec<Placement>,
+    pub(super) more_nodes: Vec<MoreNodes>,
+    /// Repairs that were placed.
+    pub(super) repaired: Vec<TaskId>,
+    /// Repairs that wait.
+    pub(super) shortages: BTreeMap<TaskId, Shortage>,
     units_left: u64,
     /// Jobs like these found neither room nor nodes to keep, from this time limit on: what runs
     /// longer may use no more nodes.
@@ -100,6 +106,9 @@ impl<'a> Round<'a> {
             wanted: view.holdings.clone(),
             taken: BTreeMap::new(),
             placements: Vec::new(),
+            more_nodes: Vec::new(),
+            repaired: Vec::new(),
+            shortages: BTreeMap::new(),
             units_left: budget.0,
             blocked: BTreeMap::new(),
             claims: Claims::default(),
@@ -108,18 +117,18 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// What was placed so far.
-    pub(super) fn placements(&self) -> &[Placement] {
-        &self.placements
-    }
-
     /// The plan, and who keeps what.
     pub(super) fn finish(self) -> (Plan, Claims) {
-        (Plan { placements: self.placements, ..Plan::default() }, self.claims)
+        let more_nodes = Some(self.more_nodes).filter(|all| !all.is_empty());
+        (Plan { placements: self.placements, more_nodes, ..Plan::default() }, self.claims)
     }
 
-    /// Gives every pending job its turn, or those before a turn. Returns whether all had theirs.
+    /// Gives the repairs their turns, and every pending job or those before a turn. Returns whether
+    /// all had theirs.
     pub(super) fn run(&mut self, until: Option<Turn>) -> bool {
+        if self.repair_all().is_err() {
+            return false;
+        }
         let mut turns = SchedulingQueue::new(&self.cache.job_classes, self.view);
         while let Some((turn, class)) = turns.pop() {
             if until.is_some_and(|until| until <= turn) || self.is_nothing_open() {
@@ -183,7 +192,9 @@ impl<'a> Round<'a> {
             self.now_ms,
             job,
         );
-        let queued = job.tasks.counts().of(TaskState::Queued);
+        let repaired = self.repaired(id, job);
+        let queued = job.tasks.counts().of(TaskState::Queued) - repaired.queued.len() as u32;
+        let held = job.allocations.saturating_add(repaired.placed);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.unwrap_or(u32::MAX);
         let mut gangs: Vec<(Gang, bool)> = Vec::new();
@@ -198,7 +209,7 @@ impl<'a> Round<'a> {
             if gangs.len() as u32 >= queued {
                 break Ok(None);
             }
-            let running = job.allocations.saturating_add(gangs.len() as u32);
+            let running = held.saturating_add(gangs.len() as u32);
             if running >= running_max && !mutant!("throttle_ignored") {
                 break Ok(Some(Stop::Throttle));
             }
@@ -219,10 +230,10 @@ impl<'a> Round<'a> {
             }
         };
         let unseen = if stop.is_err() { self.count_places(&request, &options, queued) } else { 0 };
-        let may = running_max.saturating_sub(job.allocations.saturating_add(gangs.len() as u32));
-        let left = queued - self.deal(id, job, gangs, unseen);
+        let may = running_max.saturating_sub(held.saturating_add(gangs.len() as u32));
+        let left = queued - self.deal((id, job), &repaired.queued, gangs, unseen);
         // What waits for its next try keeps nodes until then.
-        let waiting = left.saturating_add(self.tried(job)).min(may);
+        let waiting = left.saturating_add(self.tried(job).saturating_sub(repaired.tried)).min(may);
         match stop? {
             Some(Stop::NoRoom) => Ok(Some(self.no_room(id, waiting, class, &request, &options))),
             None => {
@@ -279,7 +290,7 @@ impl<'a> Round<'a> {
 
     /// Why limits stop a job: they are passed, or kept for one ahead. The first that they stop
     /// keeps what comes free of them, unless that would never do.
-    fn limited(
+    pub(super) fn limited(
         &mut self,
         id: JobId,
         request: &PlacementRequest<'_>,
@@ -335,7 +346,7 @@ impl<'a> Round<'a> {
 
     /// Takes what a gang got from the free nodes. Returns whether none of its nodes is to be
     /// drained.
-    fn take(
+    pub(super) fn take(
         &mut self,
         request: &PlacementRequest<'_>,
         demands: &[Demand<'_>],
@@ -372,8 +383,15 @@ impl<'a> Round<'a> {
     }
 
     /// Deals the queued tasks of a job to the gangs that were found for them, and returns how many.
-    /// `unseen`: places that the round had no time to look at.
-    fn deal(&mut self, id: JobId, job: &Job, gangs: Vec<(Gang, bool)>, unseen: u32) -> u32 {
+    /// `repaired`: tasks that had their turn. `unseen`: places that the round had no time to look
+    /// at.
+    fn deal(
+        &mut self,
+        (id, job): (JobId, &Job),
+        repaired: &[TaskIndex],
+        gangs: Vec<(Gang, bool)>,
+        unseen: u32,
+    ) -> u32 {
         let queued = job.tasks.counts().of(TaskState::Queued);
         let found = u32::try_from(gangs.len()).expect("a plan is bounded");
         let len = if !job.plan.chains() || queued <= found {
@@ -398,7 +416,10 @@ impl<'a> Round<'a> {
             if *lasting && !fails(gang) && !saves(gang) { len } else { 1 }
         };
         let lens = gangs.iter().map(len_of);
-        let chains = chains::deal(job, lens.collect::<Vec<_>>());
+        let chains = match repaired {
+            [] => chains::deal(job, lens.collect::<Vec<_>>()),
+            repaired => chains::deal_around(job, repaired, gangs.len()),
+        };
         let dealt = chains.iter().flatten().map(|tasks| tasks.len).sum();
         let placements = gangs.into_iter().zip(chains);
         self.placements.extend(placements.map(|((gang, _), tasks)| Placement {

@@ -80,6 +80,7 @@ fn node(models: &[&str], held: &[u16]) -> Node {
         losses: None,
         boot_before: None,
         notice: None,
+        spare_of: None,
     }
 }
 
@@ -148,6 +149,7 @@ fn job(tasks: Tasks) -> Job {
         code: None,
         locality: None,
         checkpoint: None,
+        sizing: None,
     };
     Job {
         owner: PrincipalId(0),

@@ -1,5 +1,6 @@
 //! Allocations: what attempts hold, and how far they are.
 
+use super::Spare;
 use super::checkpoint::{CheckpointWait, StopTimes};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
@@ -79,6 +80,15 @@ pub struct Allocation {
     /// Present once its job has reported a checkpoint, or progress with one.
     #[n(21)]
     pub reports: Option<bool>,
+    /// What it holds of nodes that run nothing for it; none: nothing.
+    #[n(22)]
+    pub spares: Option<Vec<Spare>>,
+    /// The nodes of its gang that have failed; none: none has.
+    #[n(23)]
+    pub lost: Option<Vec<NodeId>>,
+    /// Until when its last checkpoint is so fresh that it may be stopped to grow, in `cluster_ms`.
+    #[n(24)]
+    pub grow_until_ms: Option<u64>,
 }
 
 /// The part of an allocation for one group on one node.

@@ -53,14 +53,14 @@ impl State {
         }
         let plan = &self.jobs[allocation.job].plan;
         let lease_ms = self.lease_ms(self.nodes[share.node].pool);
-        let times = allocation.stop_times();
+        let (times, grace_ms) = (allocation.stop_times(), allocation.grace_ms(plan.grace_ms));
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
             AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
                 cause: allocation.cause.unwrap_or(ExitCause::StoppedWithGang),
-                grace_ms: times.map_or(plan.grace_ms, |times| times.grace_ms(plan.grace_ms)),
+                grace_ms: times.map_or(grace_ms, |times| times.grace_ms(grace_ms)),
             },
         };
         Some(DesiredAssignment {

@@ -91,6 +91,19 @@ impl Failures {
         });
     }
 
+    /// An attempt failed for one node. Forgets, and returns, what failed of it on others.
+    pub(crate) fn acquit(
+        &mut self,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+        culprit: NodeId,
+    ) -> Vec<Failure> {
+        let followed = |known: &mut Failure| {
+            (known.task, known.attempt) == (task, attempt) && known.node != culprit
+        };
+        self.0.extract_if(.., followed).collect()
+    }
+
     /// Tasks succeeded on a node. It is one like any other again, unless another task failed there
     /// that `waits` for its next attempt. Returns the failures on other nodes that this explains:
     /// of the same task, or of several in a row on one node alone.

@@ -21,6 +21,7 @@ mod missing_path;
 mod names;
 mod node;
 mod quota_usage;
+mod repair;
 mod shape;
 mod slices;
 mod task;
@@ -43,6 +44,7 @@ pub(crate) use missing_path::Verdict;
 pub use missing_path::{MissingPath, PathStatus};
 pub use node::{Cordon, Drain, HeldBack, Leftover, Node, Notice};
 pub use quota_usage::{Excess, Holding, HoldingKey, Holdings, Payers};
+pub use repair::{Repair, Spare};
 pub use shape::Shapes;
 pub use slices::{Schema, slice_name};
 pub use task::{Counts, Phase, TaskStatus, Tasks};
@@ -57,7 +59,8 @@ use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
     AllocationId, ClusterId, ExperimentId, FeatureLevel, Incarnation, JobId, LeaderId, LogIndex,
-    MemberId, MountId, NodeId, PoolId, PrincipalId, QueueId, TaskIndex, TokenId, WorkspaceId,
+    MemberId, MountId, NodeId, PoolId, PrincipalId, QueueId, TaskId, TaskIndex, TokenId,
+    WorkspaceId,
 };
 
 /// The number of the field that says which version a member needs: it never changes.
@@ -192,6 +195,14 @@ pub struct State {
     #[n(39)]
     #[cbor(default)]
     pub rolls: Rolls,
+    /// Gangs between an attempt that lost nodes and the next one.
+    #[n(40)]
+    #[cbor(default)]
+    pub repairs: Ordered<TaskId, Repair>,
+    /// Allocations of jobs that have spares or may grow.
+    #[n(41)]
+    #[cbor(default)]
+    pub flexible: Ordered<AllocationId, ()>,
 }
 
 impl Default for State {
@@ -237,6 +248,8 @@ impl Default for State {
             missing: Vec::new(),
             past: ByOwner::default(),
             rolls: Rolls::default(),
+            repairs: Ordered::default(),
+            flexible: Ordered::default(),
         }
     }
 }

@@ -103,6 +103,9 @@ pub struct Node {
     /// What its provider announces of the machine.
     #[n(26)]
     pub notice: Option<Box<Notice>>,
+    /// Allocations of which it is a spare; none: of none.
+    #[n(27)]
+    pub spare_of: Option<Vec<AllocationId>>,
 }
 
 /// A GPU that an operator holds back.
@@ -280,7 +283,7 @@ impl Node {
     /// Whether nothing is held or left behind here.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.allocations.is_empty() && self.leftovers.is_empty()
+        self.allocations.is_empty() && self.leftovers.is_empty() && self.spare_of.is_none()
     }
 
     /// Takes a share's resources.

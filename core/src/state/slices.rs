@@ -45,7 +45,7 @@ fields! {
     workspaces, experiments, experiment_names, principals, tokens, revocations, secrets, pools,
     queues, settings, mounts, mount_names, holdings, nodes, pending, dependents, ended, shapes,
     allocations, reservations, dedup, timers, usage, members, member_last, level_version,
-    missing, past, rolls,
+    missing, past, rolls, repairs, flexible,
 }
 
 /// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
@@ -59,7 +59,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (FeatureLevel(5), 37),
     (FeatureLevel(6), 37),
     (FeatureLevel(7), 37),
-    (FeatureLevel(8), 38),
+    (FeatureLevel(8), 40),
 ];
 
 /// How the state is hashed at a feature level.

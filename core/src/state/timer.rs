@@ -5,7 +5,7 @@
 
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
-use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TokenId};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TokenId};
 
 /// What fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -52,6 +52,9 @@ pub enum Timer {
     /// A node is to be emptied for a notice, its event begins, or the notice is forgotten.
     #[n(13)]
     Notice(#[n(0)] NodeId),
+    /// A repair waits for less than before, or ends.
+    #[n(14)]
+    Repair(#[n(0)] TaskId),
 }
 
 /// Timers by time, in `cluster_ms`.

@@ -7,12 +7,15 @@
 //! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
 //! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
 //!        queue=Q owner=U pool=P within=rack prefer=rack only=a,b exclude=c labels=k:v
-//!        after=JOB retry=2 reads=THING,.. [exclusive] [hold]
+//!        after=JOB retry=2 reads=THING,.. spares=1 regrow=10m [exclusive] [hold]
 //!        (of a gang: NAME / ps cpus=2 / worker gpus=8)
 //! keep NODE [THING=200GiB ..]           tells all that the node has of what jobs read
 //! plan       shows what the next round starts        commit     and lets it happen
 //! end ALLOCATION.. [code=1] [tasks=2]   its next tasks run to their end
-//! wait 10s      drain NODE in=1h     undrain NODE     lose NODE     return NODE
+//! start ALLOCATION    checkpoint ALLOCATION    its ranks run; they have saved their work
+//! exit ALLOCATION [NODES..] [code=1] [stuck]   its ranks end there, or on all that are up
+//! reap NODE                             what was stuck there is gone
+//! wait 10s    drain NODE in=1h deadline=0s    undrain NODE    lose NODE    return NODE
 //! cancel JOB    hold JOB    release JOB    close QUEUE    open QUEUE
 //! explain JOB [TASK]    jobs    nodes    events
 //! ```
@@ -20,22 +23,22 @@
 use super::show;
 use super::words::{Words, array, duration_ms, gpus, span};
 use crate::support::{self, Lab};
-use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::amount::{Amounts, Bytes};
 use yard_common::gpu::{GPU_PARTS, GpuDevice};
 use yard_common::id::*;
+use yard_common::state::NodeState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
-use yard_core::job::{Array, Group, JobPlan, RequestedAmount};
+use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Sizing};
 use yard_core::locality::{Kept, Locality, LocalityKey, LocalityKeys};
 use yard_core::scheduler::{self, Budget, Cache, Planned, Policy};
+use yard_core::state::Allocation;
 
 pub(crate) struct Script {
     pub(crate) lab: Lab,
     cache: Cache,
     pub(crate) policy: Policy,
-    sequences: BTreeMap<NodeId, u64>,
     /// The commands so far, for who has to find out what went wrong.
     pub(crate) lines: Vec<String>,
 }
@@ -43,13 +46,7 @@ pub(crate) struct Script {
 impl Script {
     pub(crate) fn new() -> Script {
         let policy = Policy::default();
-        Script {
-            lab: Lab::new(),
-            cache: Cache::default(),
-            policy,
-            sequences: BTreeMap::new(),
-            lines: Vec::new(),
-        }
+        Script { lab: Lab::new(), cache: Cache::default(), policy, lines: Vec::new() }
     }
 
     /// Runs one command, and returns what it has to tell.
@@ -77,6 +74,8 @@ impl Script {
             "end" => {
                 words.plain.iter().for_each(|id| self.end(id.parse().expect("a number"), &words))
             }
+            "start" | "checkpoint" | "exit" => self.attempt(name, first, &words),
+            "reap" => self.reap(first),
             "wait" => self.lab.wait(duration_ms(first)),
             "drain" | "undrain" | "lose" | "return" => self.node(name, first, &words),
             "cancel" | "hold" | "release" => self.job(name, first),
@@ -201,6 +200,15 @@ impl Script {
         plan.shape.place.labels = words.labels("labels");
         plan.priority = words.get("priority").map_or(0, |text| text.parse().expect("a number"));
         plan.time_limit_ms = words.duration_ms("limit");
+        if words.get("spares").or(words.get("regrow")).is_some() {
+            let spares = words.number("spares", 0) as u32;
+            let regrow_after_ms = words.duration_ms("regrow").unwrap_or(0);
+            let (at, group) = (0..).zip(&mut plan.shape.groups).last().expect("it has a group");
+            group.nodes_min += spares;
+            group.nodes_max += spares;
+            plan.sizing = Some(Sizing { group: at, spares, regrow_after_ms });
+            plan.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+        }
         plan.hold = words.has("hold");
         plan.retry.user = words.number("retry", 0) as u16;
         plan.after.ok =
@@ -241,7 +249,13 @@ impl Script {
         let planned = self.plan();
         match self.lab.ok(Actor::Leader, Command::Plan(planned.plan.clone())) {
             Reply::Planned { placements } => {
-                show::committed(&self.lab.state, &planned, &placements)
+                let state = &self.lab.state;
+                for more in planned.plan.more_nodes.iter().flatten() {
+                    let spares = state.allocations[more.allocation].spares();
+                    let has = |share: &ShareChoice| spares.iter().any(|it| it.node == share.node);
+                    assert!(more.shares.iter().all(has), "{}\n{more:?}", self.lines.join("\n"));
+                }
+                show::committed(state, &planned, &placements)
             }
             other => panic!("{other:?}"),
         }
@@ -270,14 +284,46 @@ impl Script {
         ];
         for what in steps.into_iter().flatten() {
             for share in &allocation.shares {
-                let sequence = self.sequences.entry(share.node).or_default();
-                *sequence += 1;
-                let sequence = Sequence(*sequence);
-                let assignment = AssignmentId { allocation: id, group: share.group };
-                let reports = vec![Report { sequence, assignment, what: what.clone() }];
-                let report = NodeReport { node: share.node, reports };
-                self.lab.ok(Actor::Node(share.node), Command::Report(report));
+                self.report(share.node, Allocation::assignment(id, share), what.clone());
             }
+        }
+    }
+
+    fn report(&mut self, node: NodeId, assignment: AssignmentId, what: ReportKind) {
+        let reports = vec![Report { sequence: self.lab.next_sequence(node), assignment, what }];
+        self.lab.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+    }
+
+    /// Some nodes of an attempt, or all that can, tell what became of it.
+    fn attempt(&mut self, verb: &str, id: &str, words: &Words<'_>) {
+        let id = AllocationId(id.parse().expect("a number"));
+        let allocation = self.lab.state.allocations[id].clone();
+        let chain = allocation.chain.slice(0, 1);
+        let cause = ExitCause::Exited(words.number("code", 143) as i32);
+        let exit = Exit { link: chain.0[0], cause, status: None, rank: None };
+        let steps = match verb {
+            "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
+            "checkpoint" => vec![support::checkpoint(self.lab.now_ms, false)],
+            _ if words.has("stuck") => vec![ReportKind::Exited(vec![exit])],
+            _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
+        };
+        let named = words.plain[1..].iter().filter(|word| **word != "stuck");
+        let named: Vec<NodeId> = named.map(|name| self.node_id(name)).collect();
+        for what in steps {
+            for share in allocation.shares.iter().filter(|share| !share.is_over()) {
+                let is_up = self.lab.state.nodes[share.node].state == NodeState::Up;
+                if is_up && (named.is_empty() || named.contains(&share.node)) {
+                    self.report(share.node, Allocation::assignment(id, share), what.clone());
+                }
+            }
+        }
+    }
+
+    fn reap(&mut self, name: &str) {
+        let node = self.node_id(name);
+        let leftovers = self.lab.state.nodes[node].leftovers.clone();
+        for (assignment, _) in leftovers.iter() {
+            self.report(node, *assignment, ReportKind::Reaped);
         }
     }
 
@@ -286,7 +332,8 @@ impl Script {
         let command = match verb {
             "drain" => {
                 let in_ms = words.duration_ms("in").unwrap_or(0);
-                let plan = DrainPlan { in_ms, deadline_ms: None, reason: "repair".into() };
+                let deadline_ms = words.duration_ms("deadline");
+                let plan = DrainPlan { in_ms, deadline_ms, reason: "repair".into() };
                 NodeCommand::Drain { node, plan }
             }
             "undrain" => NodeCommand::Undrain(node),

@@ -1,7 +1,7 @@
 //! What scripts show.
 
 use yard_common::gpu::{GPU_PARTS, GpuGrant};
-use yard_common::id::AllocationId;
+use yard_common::id::{AllocationId, NodeId};
 use yard_core::command::{Placement, Rejection};
 use yard_core::event::Event;
 use yard_core::scheduler::Planned;
@@ -37,7 +37,27 @@ pub(crate) fn plan(state: &State, planned: &Planned) -> String {
     if planned.plan.is_empty() {
         return "nothing\n".into();
     }
-    planned.plan.placements.iter().map(|p| format!("{}\n", placement(state, p))).collect()
+    let placements = planned.plan.placements.iter().map(|p| format!("{}\n", placement(state, p)));
+    placements.chain(more_nodes(state, planned)).collect()
+}
+
+fn names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
+    nodes.map(|id| &*state.nodes[id].name).collect::<Vec<_>>().join(" ")
+}
+
+fn more_nodes(state: &State, planned: &Planned) -> impl Iterator<Item = String> {
+    planned.plan.more_nodes.iter().flatten().map(|more| {
+        let nodes = names(state, more.shares.iter().map(|share| share.node));
+        format!("#{} gets {nodes}\n", more.allocation)
+    })
+}
+
+/// Which nodes of a new allocation are spares.
+fn spares(state: &State, id: AllocationId) -> String {
+    match state.allocations[id].spares() {
+        [] => String::new(),
+        spares => format!(", spare: {}", names(state, spares.iter().map(|spare| spare.node))),
+    }
 }
 
 pub(crate) fn committed(
@@ -45,15 +65,15 @@ pub(crate) fn committed(
     planned: &Planned,
     replies: &[Result<AllocationId, Rejection>],
 ) -> String {
-    if replies.is_empty() {
+    if planned.plan.is_empty() {
         return "nothing\n".into();
     }
     let pairs = planned.plan.placements.iter().zip(replies);
     let line = |(p, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
-        Ok(id) => format!("#{id}: {}\n", placement(state, p)),
+        Ok(id) => format!("#{id}: {}{}\n", placement(state, p), spares(state, *id)),
         Err(why) => format!("refused ({why}): {}\n", placement(state, p)),
     };
-    pairs.map(line).collect()
+    pairs.map(line).chain(more_nodes(state, planned)).collect()
 }
 
 /// Every job with the states of its tasks.

@@ -386,6 +386,7 @@ pub fn single() -> JobPlan {
         code: None,
         locality: None,
         checkpoint: None,
+        sizing: None,
     }
 }
 

@@ -41,6 +41,7 @@ mod planned_events;
 mod refused;
 mod relay;
 mod removal;
+mod repair;
 mod restore;
 mod run;
 mod secrets;

@@ -69,7 +69,9 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         }
         // How a node is told of its set is nobody's business but its own. That shares are lost is
         // told by the end of their attempt.
-        Event::Desired { .. } | Event::ShareLost { .. } => return Vec::new(),
+        Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. } => {
+            return Vec::new();
+        }
         Event::Forgotten(job) => What::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
             let (job_id, tasks, attempt, step) = (job.0, one(job, task), attempt.0, *step);

@@ -104,20 +104,29 @@ fn constraint<'a>(
         Constraint::Lacking(nodes) => {
             lacking(state, nodes.iter().map(|(id, lack)| (*id, &*lack.from)))
         }
-        Constraint::Avoids(nodes) => {
-            let avoided = |avoided: &Avoided| {
-                let node = state.nodes.get(avoided.node)?.name.to_string();
-                let attempt = avoided.attempt.map(|attempt| attempt.0);
-                Some(v1::AvoidedNode { node, attempt })
-            };
-            let nodes = nodes.iter().filter_map(avoided).collect();
-            What::Avoided(v1::AvoidedNodes { nodes })
-        }
+        Constraint::Avoids(nodes) => avoided(state, nodes),
+        Constraint::Repair(repair) => What::Repair(v1::Repair {
+            cause: Some(repair.cause.into()),
+            needed: repair.needed,
+            nodes: repair.left.iter().map(|id| super::node::name(state, *id)).collect(),
+            reaping: repair.reaping,
+            smaller_cluster_ms: repair.smaller.map(|(at_ms, _)| at_ms),
+            until_cluster_ms: repair.until_ms,
+        }),
         Constraint::Position { queue, ahead } => {
             What::Position(v1::QueuePosition { queue: queue_name(state, *queue), ahead: *ahead })
         }
     };
     v1::Constraint { what: Some(what), text: constraint.told(state, now_ms, sees) }
+}
+
+fn avoided(state: &State, nodes: &[Avoided]) -> What {
+    let avoided = |avoided: &Avoided| {
+        let node = state.nodes.get(avoided.node)?.name.to_string();
+        let attempt = avoided.attempt.map(|attempt| attempt.0);
+        Some(v1::AvoidedNode { node, attempt })
+    };
+    What::Avoided(v1::AvoidedNodes { nodes: nodes.iter().filter_map(avoided).collect() })
 }
 
 /// Nodes, each with what it lacks.

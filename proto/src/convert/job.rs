@@ -8,7 +8,7 @@ use yard_common::id::{JobId, NodeId};
 use yard_common::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
 use yard_common::state::{JobState, TaskState};
 use yard_common::{ExitCause, PendingReason};
-use yard_core::job::{Group, RequestedAmount, Shape};
+use yard_core::job::{Group, JobPlan, RequestedAmount};
 use yard_core::state::{Counts, Job, Phase, State, TaskStatus};
 
 /// A job. What is summed up from tasks (cause, attempt, nodes) is so from the first
@@ -32,9 +32,12 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         priority: plan.priority,
         time_limit_ms: plan.time_limit_ms,
         preemptible: plan.preemptible,
-        groups: plan.shape.groups.iter().map(Into::into).collect(),
-        nodes: plan.shape.nodes_min(),
-        gpu_parts: gpu_parts(&plan.shape),
+        groups: (0..plan.shape.groups.len()).map(|at| group(plan, at)).collect(),
+        nodes: plan.running_nodes_min(),
+        gpu_parts: gpu_parts(plan),
+        spares: plan.sizing().spares,
+        spares_held: names(state, &summary.spares),
+        spares_held_count: u32::try_from(summary.spares.len()).unwrap_or(u32::MAX),
         is_array: plan.array.is_some(),
         task_count: job.tasks.range().len,
         counts: Some(job.tasks.counts().into()),
@@ -50,7 +53,7 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         waits_for_jobs: job.waits.jobs,
         deadline_cluster_ms: summary.deadline_ms,
         granted_cluster_ms: summary.granted_ms,
-        nodes_held: summary.nodes(state),
+        nodes_held: names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
         silent_attempts: u32::try_from(summary.silent.len()).unwrap_or(u32::MAX),
         silent_cluster_ms: summary.silent.iter().min().copied(),
@@ -73,9 +76,22 @@ fn name(name: Option<&str>) -> String {
 }
 
 /// GPUs of one task at least, in ten-thousandths.
-fn gpu_parts(shape: &Shape) -> u64 {
-    let parts = |group: &Group| group.gpus.parts().saturating_mul(group.nodes_min.into());
-    shape.groups.iter().fold(0, |sum: u64, group| sum.saturating_add(parts(group)))
+fn gpu_parts(plan: &JobPlan) -> u64 {
+    let parts = |(at, group): (usize, &Group)| {
+        group.gpus.parts().saturating_mul((*plan.running_nodes(at).start()).into())
+    };
+    plan.shape.groups.iter().enumerate().map(parts).fold(0, u64::saturating_add)
+}
+
+/// A group as its job file has it: without the spares.
+fn group(plan: &JobPlan, at: usize) -> v1::Group {
+    let (nodes_min, nodes_max) = plan.running_nodes(at).into_inner();
+    v1::Group { nodes_min, nodes_max, ..(&plan.shape.groups[at]).into() }
+}
+
+/// The first few of some nodes.
+fn names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
+    nodes.iter().take(SUMMARY_NODES_MAX).map(|id| super::node::name(state, *id)).collect()
 }
 
 /// What the tasks of a job tell of it.
@@ -86,6 +102,7 @@ struct Summary {
     granted_ms: Option<u64>,
     deadline_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
+    spares: BTreeSet<NodeId>,
     /// Since when each attempt is silent that is.
     silent: Vec<u64>,
 }
@@ -103,13 +120,9 @@ impl Summary {
             granted_ms: held.iter().map(|allocation| allocation.granted_ms).min(),
             deadline_ms: held.iter().filter_map(|allocation| allocation.deadline_ms).min(),
             nodes: shares.map(|share| share.node).collect(),
+            spares: held.iter().flat_map(|held| held.spares()).map(|spare| spare.node).collect(),
             silent: held.iter().filter_map(|held| held.silent_since_ms()).collect(),
         }
-    }
-
-    fn nodes(&self, state: &State) -> Vec<String> {
-        let first = self.nodes.iter().take(SUMMARY_NODES_MAX);
-        first.map(|id| super::node::name(state, *id)).collect()
     }
 }
 

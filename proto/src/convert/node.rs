@@ -32,6 +32,22 @@ pub fn node(state: &State, id: NodeId, node: &Node, silent_ms: Option<u64>) -> v
             told
         }));
     }
+    for (allocation_id, spare) in state.spares_on(id) {
+        let job = state.allocations[allocation_id].job;
+        message.spares.push(v1::NodeShare {
+            job_id: job.0,
+            allocation_id: allocation_id.0,
+            group: state.jobs[job].plan.sizing().group.into(),
+            amounts: Some((&spare.amounts).into()),
+            gpu_uuids: grant_uuids(node, &spare.gpus),
+            gpu_parts_each: spare.gpus.parts.into(),
+            ..v1::NodeShare::default()
+        });
+    }
+    let repairs = state.repairs.iter().filter(|_| node.takes_work(state.now_ms()));
+    let repairs = repairs.filter(|(_, repair)| repair.nodes(0).any(|(left, _)| left == id));
+    message.reserved_for_job_ids = repairs.map(|(task, _)| task.job.0).collect();
+    message.reserved_for_job_ids.dedup();
     message.leftovers = node
         .leftovers
         .iter()
@@ -235,7 +251,8 @@ fn held_back(held: &HeldBack) -> v1::HeldBackGpu {
 
 /// Different jobs with a share on the node, in order.
 fn job_ids(state: &State, node: &Node) -> Vec<u64> {
-    let allocations = node.allocations.iter().filter_map(|(id, ())| state.allocations.get(*id));
+    let allocations = node.allocations.iter().map(|(id, ())| id).chain(node.spare_of());
+    let allocations = allocations.filter_map(|id| state.allocations.get(*id));
     let jobs: std::collections::BTreeSet<JobId> = allocations.map(|held| held.job).collect();
     jobs.into_iter().map(|job| job.0).collect()
 }

@@ -184,6 +184,8 @@ pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec
     // Only a job of several nodes has a network, and is read for it.
     let spec = job.filter(|_| shares.len() > 1).and_then(|job| JobSpec::from_json(&job.spec).ok());
     let network = super::detail::network(state, &allocation.shares, spec.as_ref()).to_string();
+    let spares = allocation.spares().iter().map(|spare| super::node::name(state, spare.node));
+    let spares: Vec<String> = spares.collect();
     // Of a chain it is the task that runs.
     let silent_ms = allocation.silent_since_ms();
     let told = |chain: &Chain, attempt_state: AttemptState| {
@@ -200,6 +202,7 @@ pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec
                     shares: shares.clone(),
                     silent_cluster_ms: silent_ms.filter(|_| attempt_state == allocation.state),
                     network: network.clone(),
+                    spares: spares.clone(),
                     ..v1::Attempt::default()
                 };
                 attempt.set_state(attempt_state.into());

@@ -29,7 +29,7 @@ impl Invariant for ExitStatusTrue {
                 let ok = match cause {
                     ExitCause::Exited(0) => {
                         let well: Vec<_> = runs.filter(ended).collect();
-                        let nodes: u32 = plan.shape.groups.iter().map(|g| g.nodes_min).sum();
+                        let nodes = plan.running_nodes_min();
                         let wanted = if plan.decides == Decides::FirstRank { 1 } else { nodes };
                         well.len() as u32 >= wanted
                     }

@@ -53,7 +53,11 @@ impl Invariant for FirstNotOvertaken {
         // Until a limit is lifted it keeps no nodes, and waits for them from then on. Until a drain
         // begins it may keep that machine, if it would end before, and leave others.
         let mut drains = state.nodes.iter().filter_map(|(_, node)| node.drain_ms());
-        if is_kept_back(state, job) || drains.any(|at_ms| at_ms > *now_ms) {
+        // Repairs come before it, for some minutes.
+        if !state.repairs.is_empty()
+            || is_kept_back(state, job)
+            || drains.any(|at_ms| at_ms > *now_ms)
+        {
             self.first = None;
             return Ok(());
         }

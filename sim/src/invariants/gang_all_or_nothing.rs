@@ -24,7 +24,7 @@ fn check(state: &State, id: AllocationId) -> Result<(), String> {
     for (nth, group) in shape.groups.iter().enumerate() {
         let nodes = allocation.shares.iter().filter(|share| usize::from(share.group) == nth);
         let count = nodes.count() as u32;
-        if count < group.nodes_min || count > group.nodes_max {
+        if !state.jobs[allocation.job].plan.running_nodes(nth).contains(&count) {
             return Err(format!("allocation {id} has {count} nodes of group {}", group.name));
         }
     }

@@ -44,7 +44,8 @@ impl Invariant for GpuOneHolder {
                         Some(shares.iter().filter(|share| share.node == id).map(|share| share.gpus))
                     });
                     let left = node.leftovers.iter().map(|(_, left)| left.gpus);
-                    for grant in held.flatten().chain(left) {
+                    let spares = state.spares_on(id).map(|(_, spare)| spare.gpus);
+                    for grant in held.flatten().chain(left).chain(spares) {
                         for position in grant.devices.positions() {
                             parts[position] += u32::from(grant.parts);
                         }

@@ -23,6 +23,7 @@ fn held(state: &State, key: HoldingKey, is_kind: impl Fn(&Allocation) -> bool) -
         if counts {
             sum.tasks += 1;
             sum.gpu_parts += allocation.shares.iter().map(|s| s.gpus.total_parts()).sum::<u64>();
+            sum.gpu_parts += allocation.spares().iter().map(|s| s.gpus.total_parts()).sum::<u64>();
         }
     }
     sum

@@ -23,7 +23,7 @@
 //! - **P8**: the state never differs between coordinators unnoticed, whatever disks and clocks do:
 //!   [`replicas_agree`], [`state_check`], [`time_never_falls`], [`time_not_lost`], [`dates_kept`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
-//!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`]
+//!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`]
 
 pub mod acked_submissions_survive;
 pub mod attempts_rise;
@@ -38,6 +38,7 @@ pub mod fenced_overlap_bounded;
 pub mod fences_rise;
 pub mod first_not_overtaken;
 pub mod gang_all_or_nothing;
+pub mod gangs_repaired;
 pub mod gpu_one_holder;
 pub mod leader_fenced;
 pub mod leave_is_no_silence;
@@ -183,6 +184,7 @@ pub fn all() -> Checks {
         Box::<fences_rise::FencesRise>::default(),
         Box::<first_not_overtaken::FirstNotOvertaken>::default(),
         Box::<gang_all_or_nothing::GangAllOrNothing>::default(),
+        Box::<gangs_repaired::GangsRepaired>::default(),
         Box::<gpu_one_holder::GpuOneHolder>::default(),
         Box::<leader_fenced::LeaderFenced>::default(),
         Box::<leave_is_no_silence::LeaveIsNoSilence>::default(),

@@ -143,11 +143,15 @@ impl Records<'_> {
         if running_max.is_some_and(|max| held + self.placements(id).count() >= max as usize) {
             return expect(said, Outlook::Waits(Reason::ArrayThrottle));
         }
+        // It asks for less than its job does at first.
+        let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
         match reason {
             Reason::QueueLimit | Reason::OwnerLimit | Reason::WorkspaceLimit => {
                 self.judge_limit(job, reason)
             }
-            _ if self.is_limited_everywhere(job) => Err("a limit keeps it back".into()),
+            _ if !is_repair && self.is_limited_everywhere(job) => {
+                Err("a limit keeps it back".into())
+            }
             Reason::Unsatisfiable
             | Reason::NodesInDoubt
             | Reason::PlannedDrain
@@ -206,7 +210,8 @@ impl Records<'_> {
         }
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let silent = |state| matches!(state, NodeState::Suspect | NodeState::Lost);
-        let ahead = self.is_anybody_ahead(id);
+        let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
+        let ahead = self.is_anybody_ahead(id) || self.state.repairs.len() > usize::from(is_repair);
         let backed = match reason {
             Reason::NodesInDoubt => nodes().any(|n| silent(n.state) || !n.leftovers.is_empty()),
             Reason::PlannedDrain => {
@@ -218,6 +223,10 @@ impl Records<'_> {
         };
         if !backed {
             return Err("no record says so".into());
+        }
+        if is_repair {
+            // How many nodes it waits for is a matter of time; the linter knows.
+            return Ok(());
         }
         // What others keep may be free; to say for whom means to search.
         if (reason == Reason::Resources || !ahead) && self.has_room(job, machines::World::Now) {

@@ -13,10 +13,19 @@ use yard_core::state::State;
 #[derive(Debug, Default)]
 pub struct UsageAddsUp {
     held: BTreeMap<AllocationId, (u64, u64)>,
+    /// What all spares hold together, since when.
+    spares: (u64, u64),
     gpu_part_ms: u128,
 }
 
 impl UsageAddsUp {
+    fn count_spares(&mut self, state: &State, now_ms: u64) {
+        let (from_ms, parts) = self.spares;
+        self.gpu_part_ms += u128::from(now_ms.saturating_sub(from_ms)) * u128::from(parts);
+        let spares = state.allocations.iter().flat_map(|(_, held)| held.spares());
+        self.spares = (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
+    }
+
     /// A machine that was off holds nothing any more, while the rest of a gang still does.
     fn shrink(&mut self, state: &State, now_ms: u64) {
         for (id, (from_ms, parts)) in &mut self.held {
@@ -38,6 +47,7 @@ impl Invariant for UsageAddsUp {
         match seen {
             Seen::Applied(step) => {
                 let now_ms = step.state.now_ms();
+                self.count_spares(step.state, now_ms);
                 if matches!(step.command, Command::Node(_)) {
                     self.shrink(step.state, now_ms);
                 }

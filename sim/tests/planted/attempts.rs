@@ -14,6 +14,7 @@ planted! {
     "retries_within_budget": a_failure_within_the_budget,
     "losses_explained": a_loss_that_no_fault_explains,
     "losses_explained": a_fault_that_costs_too_much,
+    "gangs_repaired": a_gang_that_is_blamed_for_a_lost_machine,
     "start_once": a_start_that_comes_twice,
     "no_overlap_strict": two_attempts_of_a_strict_job,
     "fenced_overlap_bounded": an_attempt_that_outlives_its_deadline,
@@ -74,6 +75,18 @@ fn a_success_that_was_seen_is_one() {
     shown.truth.end(0, run(0, 1, 1).assignment, Some(ending));
     let events = vec![granted(1), ended(1, ExitCause::Exited(0))];
     assert_eq!(shown.facts(events, &State::default()), None);
+}
+
+fn a_gang_that_is_blamed_for_a_lost_machine() -> Found {
+    let mut lab = Lab::new();
+    let job = lab.submit(2, |_| {});
+    let mut events = lab.start();
+    let (allocation, tasks, attempt) = (lab.allocation(), TaskRange::one(0), AttemptNumber(1));
+    let node = lab.state.allocations[allocation].shares[0].node;
+    events.push(Event::ShareLost { allocation, node });
+    let cause = ExitCause::Exited(1);
+    events.push(Event::AttemptEnded { job, tasks, attempt, cause, allocation });
+    Shown::begun().facts(events, &lab.state)
 }
 
 /// A task of a job that had so many retries exits with 1. Then its record says that it has others.

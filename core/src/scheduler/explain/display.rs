@@ -2,6 +2,7 @@
 
 use super::{
     Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, NODES_MAX, Outlook,
+    RepairNumbers,
 };
 use crate::command::{Incapacity, Lack, LimitScope, capability};
 use crate::state::State;
@@ -106,6 +107,7 @@ impl Constraint {
                 format!("needs what some nodes lack; {}", nodes.join("; "))
             }
             Constraint::Avoids(nodes) => names.avoided(nodes),
+            Constraint::Repair(repair) => names.repair(repair),
             Constraint::Position { queue, ahead } => {
                 format!("place {} in queue {}", u64::from(*ahead) + 1, names.queue(*queue))
             }
@@ -172,6 +174,34 @@ impl Names<'_> {
             format!("stays away from {node}: its tasks fail there in a row, and nowhere else")
         });
         bad.into_iter().chain(others).collect::<Vec<_>>().join("\n")
+    }
+
+    /// What a repair has, what it waits for, and for how long.
+    fn repair(&self, repair: &RepairNumbers) -> String {
+        let RepairNumbers { cause, needed, left, reaping, smaller, until_ms } = repair;
+        let has = u32::try_from(left.len()).unwrap_or(u32::MAX);
+        let mut lines = vec![match needed.saturating_sub(has) {
+            0 => format!("repair after {cause}: it has the {} that it needs", count(*needed)),
+            more => format!(
+                "repair after {cause}: it has {has} of {}, and needs {more} more",
+                count(*needed)
+            ),
+        }];
+        if has > 0 {
+            let names = list(left.iter().take(NODES_MAX).map(|id| self.node(*id)));
+            let more = if left.len() > NODES_MAX { ", ..." } else { "" };
+            lines.push(format!("reserved for it: {names}{more}"));
+        }
+        if *reaping > 0 {
+            let nodes = count(*reaping);
+            lines.push(format!("processes of the last attempt are not gone yet on {nodes}"));
+        }
+        if let Some((at_ms, least)) = smaller {
+            let what = format!("goes on smaller, with at least {}", count(*least));
+            lines.push(self.time(&what, ", at", *at_ms));
+        }
+        lines.push(self.time("goes back to its queue", " at", *until_ms));
+        lines.join("\n")
     }
 
     /// Cordoned nodes, and the way out.

@@ -52,3 +52,10 @@ pub(super) fn find(view: &State, job: &Job) -> Option<Constraint> {
     }
     (!found.is_empty()).then_some(Constraint::Incapable(found))
 }
+
+/// The nodes that lack paths which a job needs.
+pub(super) fn lacking(view: &State, job: &Job) -> Option<Constraint> {
+    let nodes = view.lacking(job).into_iter().take(super::NODES_MAX);
+    let nodes: Vec<_> = nodes.map(|(id, lack)| (id, lack.clone())).collect();
+    (!nodes.is_empty()).then_some(Constraint::Lacking(nodes))
+}

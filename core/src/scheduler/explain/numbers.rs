@@ -63,7 +63,7 @@ impl Question<'_> {
     }
 
     pub(super) fn group_numbers(&self, answer: &Answer) -> Vec<GroupNumbers> {
-        let numbers = |group: &Group| {
+        let numbers = |(at, group): (usize, &Group)| {
             let pools = self.view.pools.iter().map(|(id, _)| id);
             let mut mine = pools.filter(|pool| {
                 self.shape().pool.is_none_or(|only| only == *pool)
@@ -73,7 +73,7 @@ impl Question<'_> {
                 mine.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
             let mut found = GroupNumbers {
                 name: group.name.clone(),
-                wanted: group.nodes_min,
+                wanted: answer.shortage.as_ref().map_or(group.nodes_min, |it| it.needed[at]),
                 amounts,
                 gpus: group.gpus.count,
                 nodes: 0,
@@ -102,7 +102,7 @@ impl Question<'_> {
             }
             found
         };
-        self.shape().groups.iter().map(numbers).collect()
+        self.shape().groups.iter().enumerate().map(numbers).collect()
     }
 
     fn count(
@@ -152,6 +152,10 @@ impl Question<'_> {
                 let parts: u64 = here.map(|share| share.gpus.total_parts()).sum();
                 *held.entry((allocation.job, *id)).or_default() += parts;
             }
+            for (allocation, spare) in self.view.spares_on(*id) {
+                let job = self.view.allocations[allocation].job;
+                *held.entry((job, *id)).or_default() += spare.gpus.total_parts();
+            }
         }
         for (node, job, parts) in answer.granted.iter().filter(|(id, ..)| usable.contains(id)) {
             *held.entry((*job, *node)).or_default() += parts;
@@ -195,6 +199,12 @@ impl Question<'_> {
                     .then_some(Change::Limit { what: excess.what, bound })
                     .into_iter()
                     .collect()
+            }
+            // A job that has run keeps its shape, and spares are no nodes to do without.
+            Some(Stop::NoRoom | Stop::Behind)
+                if answer.shortage.is_some() || self.job().plan.sizing().spares > 0 =>
+            {
+                Vec::new()
             }
             Some(Stop::NoRoom | Stop::Behind) => self.smaller_shapes(answer),
             Some(Stop::Throttle | Stop::Kept(_)) | None => Vec::new(),

@@ -82,7 +82,9 @@ pub(super) fn ever_starts(question: &Question<'_>) -> bool {
         (node.drain, node.notice, node.used) = (None, None, Amounts::ZERO);
         node.device_parts = Shared::from(vec![0; old.facts.devices.len()]);
         (node.allocations, node.leftovers) = (Ordered::default(), Ordered::default());
+        node.spare_of = None;
     }
+    world.repairs = Ordered::default();
     world.holdings = Holdings::default();
     // Timers say who waits for another try, and keeps nodes for it.
     (world.pending, world.timers) = (Pending::default(), Timers::default());

@@ -28,12 +28,15 @@ impl<'a> Check<'a> {
         let wanted: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
         let keys = State::payers(job).keys();
         let keeper = |(key, _, _): &(HoldingKey, _, _)| self.claims.limits.get(key).copied();
-        if keys.iter().filter_map(keeper).any(|keeper| self.is_before(keeper, id)) {
+        let is_ahead =
+            |keeper| self.is_before(keeper, id) || self.view.repairs_of(keeper).next().is_some();
+        if keys.iter().filter_map(keeper).any(is_ahead) {
             // How much that leaves to those behind, the plan does not say.
             return;
         }
         self.limited(id, job);
-        let kept = self.claims.nodes.values().filter(|by| **by == id).count();
+        let kept = self.claims.nodes.iter().filter(|(_, by)| **by == id);
+        let kept = kept.filter(|(node, _)| !self.claims.repairs.contains_key(node)).count();
         let mut open_to = Vec::new();
         for domain in self.domains(shape) {
             let groups = 0..shape.groups.len();
@@ -134,7 +137,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn domains(&self, shape: &Shape) -> Vec<Domain<'a>> {
+    pub(super) fn domains(&self, shape: &Shape) -> Vec<Domain<'a>> {
         let nodes = || self.view.nodes.iter().map(|(_, node)| node);
         let pools: BTreeSet<PoolId> = nodes().map(|node| node.pool).collect();
         let models = nodes().flat_map(|node| node.healthy().map(|(_, d)| d.model.as_str()));

@@ -116,8 +116,7 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, findings
         let shares = allocation.shares.iter().filter(|s| usize::from(s.group) == position);
         let nodes: Vec<_> = shares.map(|share| share.node).collect();
         let different: BTreeSet<_> = nodes.iter().collect();
-        let count = nodes.len() as u64;
-        let enough = (u64::from(group.nodes_min)..=u64::from(group.nodes_max)).contains(&count);
+        let enough = job.plan.running_nodes(position).contains(&(nodes.len() as u32));
         findings.expect(rule, enough && different.len() == nodes.len(), || {
             format!("allocation {id}, group {}: nodes {nodes:?}", group.name)
         });
@@ -150,12 +149,11 @@ fn check_holdings(state: &State, findings: &mut Findings) {
     }
     for (_, allocation) in state.allocations.iter() {
         add(allocation.job, Holding { tasks: 1, ..Holding::default() });
-        for share in &allocation.shares {
-            let gpu_parts = u64::from(share.gpus.parts) * u64::from(share.gpus.devices.len());
-            add(
-                allocation.job,
-                Holding { amounts: share.amounts, gpu_parts, ..Holding::default() },
-            );
+        let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
+        let shares = allocation.shares.iter().map(|share| (share.amounts, share.gpus));
+        for (amounts, gpus) in shares.chain(spares) {
+            let gpu_parts = u64::from(gpus.parts) * u64::from(gpus.devices.len());
+            add(allocation.job, Holding { amounts, gpu_parts, ..Holding::default() });
         }
     }
     let kept: BTreeMap<_, _> = state.holdings.iter().map(|(key, held)| (*key, *held)).collect();

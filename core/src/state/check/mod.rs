@@ -7,6 +7,7 @@ mod attempts;
 mod jobs;
 mod names;
 mod nodes;
+mod repairs;
 mod timers;
 
 use super::State;
@@ -70,7 +71,7 @@ pub enum Rule {
     HolderCounts,
     /// What is named exists.
     References,
-    /// Promises are for tasks that wait, on nodes that exist.
+    /// Promises and repairs are for tasks that wait, promises on nodes that exist.
     Reservations,
     /// An enabled user is admin of the whole cluster.
     Admin,
@@ -114,6 +115,7 @@ impl State {
         jobs::check(self, &mut findings);
         attempts::check(self, &mut findings);
         nodes::check(self, &mut findings);
+        repairs::check(self, &mut findings);
         timers::check(self, &mut findings);
         names::check(self, &mut findings);
         findings.0

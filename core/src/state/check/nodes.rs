@@ -57,7 +57,9 @@ fn check_sums(state: &State, id: NodeId, node: &Node, findings: &mut Findings) {
     let shares = state.allocations.iter().flat_map(|(_, allocation)| &allocation.shares);
     let here = shares.filter(|share| share.node == id).map(|share| (share.amounts, share.gpus));
     let left = node.leftovers.iter().map(|(_, left)| (left.amounts, left.gpus));
-    let holds: Vec<(Amounts, GpuGrant)> = here.chain(left).collect();
+    let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
+    let spares = spares.filter(|spare| spare.node == id).map(|spare| (spare.amounts, spare.gpus));
+    let holds: Vec<(Amounts, GpuGrant)> = here.chain(left).chain(spares).collect();
     let used = holds.iter().try_fold(Amounts::ZERO, |sum, (amounts, _)| sum.checked_add(amounts));
     findings.same(Rule::NodeBooks, || format!("node {id}, used"), &Some(node.used), &used);
     let devices = node.facts.devices.len();

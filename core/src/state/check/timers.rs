@@ -115,6 +115,7 @@ fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u
         | Timer::Stall(_)
         | Timer::Turn(_)
         | Timer::Checkpoint(_)
+        | Timer::Repair(_)
         | Timer::Missing => false,
     })
 }

@@ -33,6 +33,9 @@ impl Records<'_> {
             for share in &held.shares {
                 add(&mut sum, &share.amounts, share.gpus.total_parts());
             }
+            for spare in held.spares() {
+                add(&mut sum, &spare.amounts, spare.gpus.total_parts());
+            }
         }
         let placements = self.plan.placements.iter();
         for placement in placements.filter(|p| planned && self.counts(p.job, key)) {

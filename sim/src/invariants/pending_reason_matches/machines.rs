@@ -81,6 +81,10 @@ impl<'a> Records<'a> {
             shares.iter().filter(|s| s.node == id).for_each(|s| free.take(&s.amounts, &s.gpus));
             free.held += 1;
         }
+        for (_, spare) in self.state.spares_on(id) {
+            free.take(&spare.amounts, &spare.gpus);
+            free.held += 1;
+        }
         if world != World::WithoutDoubt {
             for (_, left) in node.leftovers.iter() {
                 free.take(&left.amounts, &left.gpus);

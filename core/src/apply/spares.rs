@@ -1,0 +1,180 @@
+//! Spare nodes: taken with a gang or later, paid for while they are held, and given up when they
+//! are of no use any more. An elastic gang grows by way of them: more spares than it asks for end
+//! its attempt, and the repair makes them nodes of the next one (docs/adr/0048).
+
+use super::Context;
+use crate::command::{MoreNodes, Object, Rejection};
+use crate::event::Event;
+use crate::fit::{self, Unfit};
+use crate::job::JobPlan;
+use crate::mutant;
+use crate::state::{Held, Holding, Repair, Share, Spare, State, UsageKey};
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, NodeId};
+use yard_common::limits::GROW_WINDOW_MS;
+use yard_common::state::NodeState;
+
+/// Takes the spares out of the shares of a placement: the last ones of their group. A repair uses
+/// them up before its gang gets smaller.
+pub(super) fn split_spares(
+    plan: &JobPlan,
+    repair: Option<&Repair>,
+    shares: &mut Vec<Share>,
+) -> Vec<Share> {
+    let sizing = plan.sizing();
+    if sizing.spares == 0 {
+        return Vec::new();
+    }
+    let first = shares.partition_point(|share| share.group < sizing.group);
+    let end = shares.partition_point(|share| share.group <= sizing.group);
+    let size = (end - first).saturating_sub(sizing.spares as usize);
+    let size = size.max(repair.map_or(0, |repair| repair.size as usize));
+    shares.drain((first + size).min(end)..end).collect()
+}
+
+impl State {
+    /// A new allocation gets the spares that were placed with it.
+    pub(super) fn begin_spares(&mut self, context: &mut Context, id: AllocationId, all: &[Share]) {
+        let Some(sizing) = self.jobs[self.allocations[id].job].plan.sizing else { return };
+        self.flexible.insert(id, ());
+        if !all.is_empty() {
+            self.take_spares(context, id, all);
+            let nodes = all.iter().map(|share| share.node).collect();
+            context.events.push(Event::Spares { allocation: id, group: sizing.group, nodes });
+        }
+    }
+
+    /// An attempt gets more nodes, if it still wants them and they are still free.
+    pub(super) fn add_nodes(
+        &mut self,
+        context: &mut Context,
+        more: &MoreNodes,
+    ) -> Result<(), Rejection> {
+        let (id, choices) = (more.allocation, &more.shares);
+        let allocation = self.allocations.get(id).filter(|_| self.flexible.contains(&id));
+        let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
+        let job = &self.jobs[allocation.job];
+        let sizing = job.plan.sizing();
+        let is_wanted = choices.len() <= self.nodes_wanted(allocation, context.now_ms) as usize
+            && choices.is_sorted_by(|a, b| a.node < b.node)
+            && choices.iter().all(|choice| {
+                choice.group == sizing.group
+                    && self.suits_gang(allocation, choice.node, &choice.gpus)
+            });
+        if !is_wanted {
+            return Err(Rejection::DoesNotFit("the attempt has no use for these nodes".into()));
+        }
+        let shares = self.check_shares(context.now_ms, job, &job.plan.shape, choices)?;
+        self.check_holding(job, &shares, 0)?;
+        self.take_spares(context, id, &shares);
+        if self.allocations[id].spares().len() > sizing.spares as usize {
+            self.begin_stop(context, id, ExitCause::Resized);
+            // It has one that is seconds old.
+            self.end_checkpoint_wait(context, id);
+        }
+        Ok(())
+    }
+
+    /// An attempt has saved its work: if it is to grow, now is the time. One that has just begun is
+    /// not, or nodes that come free one by one would start it anew at every checkpoint.
+    pub(super) fn offer_growth(&mut self, now_ms: u64, id: AllocationId) {
+        let Some(allocation) = self.allocations.get(id) else { return };
+        let plan = &self.jobs[allocation.job].plan;
+        let Some(sizing) = plan.sizing else { return };
+        let most = *plan.running_nodes(sizing.group.into()).end();
+        let is_settled = allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
+        if allocation.size_of(sizing.group) < most && (is_settled || mutant!("grows_at_once")) {
+            self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
+        }
+    }
+
+    fn take_spares(&mut self, context: &mut Context, id: AllocationId, shares: &[Share]) {
+        let job = self.allocations[id].job;
+        let payers = State::payers(&self.jobs[job]);
+        for &Share { node, amounts, gpus, .. } in shares {
+            let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
+            self.nodes[node].take(&amounts, &gpus);
+            self.nodes[node].spare_of.get_or_insert_default().push(id);
+            self.holdings.add(&payers, &holding_of(&spare));
+            self.allocations[id].spares.get_or_insert_default().push(spare);
+            context.changed(Object::Node(node));
+        }
+        context.changed(Object::Job(job));
+    }
+
+    /// An allocation is about to end: its spares are free.
+    pub(super) fn end_spares(&mut self, context: &mut Context, id: AllocationId) {
+        if self.flexible.remove(&id).is_some() {
+            for spare in self.allocations[id].spares().to_vec() {
+                self.drop_spare(context, id, spare);
+            }
+        }
+    }
+
+    /// A node is a spare of nobody any more.
+    pub(super) fn drop_spares_on(&mut self, context: &mut Context, node: NodeId) {
+        let spares: Vec<_> = self.spares_on(node).map(|(id, spare)| (id, *spare)).collect();
+        for (id, spare) in spares {
+            self.drop_spare(context, id, spare);
+        }
+    }
+
+    /// Gives up spares on nodes that changed so that no attempt could start there. The scheduler
+    /// looks for others.
+    pub(super) fn review_spares(&mut self, context: &mut Context) {
+        if self.flexible.is_empty() {
+            return;
+        }
+        let changed = context.events.iter().filter_map(|event| match event {
+            Event::Changed(Object::Node(node)) | Event::Node { node, .. } => Some(*node),
+            _ => None,
+        });
+        for node in changed.collect::<Vec<NodeId>>() {
+            let spares = self.spares_on(node).map(|(id, spare)| (id, *spare));
+            let useless = spares.filter(|(id, spare)| !self.is_of_use(context.now_ms, *id, spare));
+            for (id, spare) in useless.collect::<Vec<_>>() {
+                self.drop_spare(context, id, spare);
+            }
+        }
+    }
+
+    fn is_of_use(&self, now_ms: u64, id: AllocationId, spare: &Spare) -> bool {
+        let (node, plan) = (&self.nodes[spare.node], &self.jobs[self.allocations[id].job].plan);
+        let is_open = match fit::open(node, now_ms, plan.time_limit_ms) {
+            // What passes by itself.
+            Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
+            Err(why) => why == Unfit::NotUp && node.state == NodeState::Suspect,
+        };
+        let is_well = |at| node.facts.devices.get(at).is_some_and(|device| node.may_grant(device));
+        is_open && spare.gpus.devices.positions().all(is_well)
+    }
+
+    fn drop_spare(&mut self, context: &mut Context, id: AllocationId, spare: Spare) {
+        let allocation = &mut self.allocations[id];
+        remove(&mut allocation.spares, |other| other.node == spare.node);
+        let (job_id, job) = (allocation.job, &self.jobs[allocation.job]);
+        let node = &mut self.nodes[spare.node];
+        remove(&mut node.spare_of, |of| *of == id);
+        node.give_back(&spare.amounts, &spare.gpus);
+        let holding = holding_of(&spare);
+        self.holdings.take_off(&State::payers(job), &holding);
+        // Nobody else could use it.
+        let model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
+        let key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model };
+        let held = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
+        self.usage.add(&key, &held, context.now_ms - spare.since_ms, context.wall_ms);
+        context.changed(Object::Node(spare.node));
+        context.changed(Object::Job(job_id));
+    }
+}
+
+fn holding_of(spare: &Spare) -> Holding {
+    Holding { amounts: spare.amounts, gpu_parts: spare.gpus.total_parts(), ..Holding::default() }
+}
+
+/// Takes entries out of a list that is not stored while it is empty.
+fn remove<T>(list: &mut Option<Vec<T>>, goes: impl Fn(&T) -> bool) {
+    let mut left = list.take().unwrap_or_default();
+    left.retain(|one| !goes(one));
+    *list = Some(left).filter(|left| !left.is_empty());
+}

@@ -1,0 +1,53 @@
+//! What a repair has, and what it waits for.
+
+use super::Question;
+use crate::scheduler::Claims;
+use crate::scheduler::repair::{Shortage, turn_of};
+use std::collections::BTreeMap;
+use yard_common::ExitCause;
+use yard_common::id::{JobId, NodeId};
+
+/// A gang between an attempt that lost nodes and its next one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairNumbers {
+    /// Why the last attempt ended.
+    pub cause: ExitCause,
+    /// Nodes that it needs to start now; one that has shares of two groups counts twice.
+    pub needed: u32,
+    /// The nodes that it has left, as they are counted there.
+    pub left: Vec<NodeId>,
+    /// How many of them have no room until processes of the last attempt are gone.
+    pub reaping: u32,
+    /// From when on it does with fewer nodes, in `cluster_ms`, and with how few.
+    pub smaller: Option<(u64, u32)>,
+    /// When it becomes a task like any other of its queue, in `cluster_ms`.
+    pub until_ms: u64,
+}
+
+impl Question<'_> {
+    /// The nodes that are kept from the task. Repairs have their turns together, so of one that
+    /// is, the claims are also its own and those of later ones.
+    pub(super) fn kept_ahead(&self, claims: &Claims) -> BTreeMap<NodeId, JobId> {
+        let mut kept = claims.nodes.clone();
+        if self.view.repairs.contains(&self.task) {
+            let is_ahead = |task| turn_of(self.view, task) < turn_of(self.view, self.task);
+            kept.retain(|node, _| claims.repairs.get(node).copied().is_some_and(is_ahead));
+        }
+        kept
+    }
+
+    /// The numbers of the repair of the task.
+    pub(super) fn repair_numbers(&self, shortage: &Shortage) -> Option<RepairNumbers> {
+        let repair = self.view.repairs.get(&self.task)?;
+        let (needed, least) = (shortage.needed.iter().sum(), self.job().plan.running_nodes_min());
+        let may_shrink = self.now_ms < repair.smaller_ms && least < needed;
+        Some(RepairNumbers {
+            cause: repair.cause,
+            needed,
+            left: shortage.left.iter().map(|(node, _)| *node).collect(),
+            reaping: shortage.reaping,
+            smaller: may_shrink.then_some((repair.smaller_ms, least)),
+            until_ms: repair.until_ms(),
+        })
+    }
+}

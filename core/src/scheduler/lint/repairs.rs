@@ -1,0 +1,151 @@
+//! Whether repairs come first, get and keep the nodes that they have left, and take no more than
+//! they had; and whether attempts that run get only nodes that nobody waits for.
+
+use super::{Check, Rule};
+use crate::command::{MoreNodes, Placement};
+use crate::fit::{self, Unfit};
+use crate::scheduler::repair::turn_of;
+use crate::state::{Holding, Job, Phase, Repair, State};
+use std::collections::BTreeSet;
+use yard_common::id::{NodeId, TaskId};
+
+impl<'a> Check<'a> {
+    /// The repair that a placement ends.
+    pub(super) fn repair_of(&self, placement: &Placement) -> Option<(TaskId, &'a Repair)> {
+        let task = TaskId { job: placement.job, index: placement.tasks.first()?.first };
+        Some((task, self.view.repairs.get(&task)?))
+    }
+
+    /// Checks the placements of repairs, and the repairs that stay behind.
+    pub(super) fn repairs(&mut self, placements: &[Placement], is_complete: bool) {
+        let view = self.view;
+        let mut order: Vec<_> = view.repairs.iter().collect();
+        order.retain(|(task, _)| view.queues[view.jobs[task.job].queue].set.starts);
+        order.sort_by_key(|(task, _)| turn_of(view, **task));
+        let mut rest = placements;
+        for (task, repair) in order {
+            let job = &view.jobs[task.job];
+            let before = &placements[..placements.len() - rest.len()];
+            let nth = before.iter().filter(|other| other.job == task.job).count();
+            let is_its = |one: &Placement| self.repair_of(one).is_some_and(|(of, _)| of == *task);
+            match rest.split_first().filter(|(next, _)| is_its(next)) {
+                Some((placement, behind)) => {
+                    self.stays(job, repair, placement);
+                    self.placement(job, placement, nth, &mut BTreeSet::new());
+                    rest = behind;
+                }
+                None if is_complete && !self.is_throttled(job, nth) => {
+                    self.is_short(*task, job, repair);
+                }
+                None => {}
+            }
+        }
+        for placement in rest {
+            self.report(placement.job, Rule::OutOfOrder);
+        }
+    }
+
+    /// Whether a repair before this one has a node left, and keeps it.
+    pub(super) fn is_reserved_before(&self, task: TaskId, node: NodeId) -> bool {
+        self.claims.repairs.get(&node).is_some_and(|other| {
+            let repair = self.view.repairs.get(other);
+            turn_of(self.view, *other) < turn_of(self.view, task)
+                && repair.is_some_and(|repair| repair.nodes(0).any(|(left, _)| left == node))
+        })
+    }
+
+    /// Whether a node could take a share of a group of a repair, and whether it has room for it.
+    fn suits(&self, task: TaskId, (id, group): (NodeId, u8)) -> Option<bool> {
+        let (job, node) = (&self.view.jobs[task.job], self.view.nodes.get(id)?);
+        let lacks = self.view.lacking(job).iter().any(|(lacks, _)| *lacks == id);
+        if lacks || self.open(id, node, job).is_err() || self.is_reserved_before(task, id) {
+            return None;
+        }
+        let demand = self.demand(self.shape(job), group.into(), node.pool);
+        let mut domains = self.domains(self.shape(job));
+        domains.retain(|domain| self.could(job, &demand, domain, node));
+        let has_room = domains.iter().any(|domain| self.can(job, &demand, domain, id));
+        (!domains.is_empty()).then_some(has_room)
+    }
+
+    /// Checks that a gang of one group takes no new node in place of a like one that it has left.
+    fn stays(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
+        let (shape, view) = (self.shape(job), self.view);
+        let (Some((task, _)), [_]) = (self.repair_of(placement), &shape.groups[..]) else { return };
+        let left: Vec<_> = repair.nodes(0).collect();
+        if placement.shares.len() > left.len().max(repair.size as usize) {
+            self.report(task.job, Rule::Group(0));
+        }
+        let is_new = |node: NodeId| left.iter().all(|(left, _)| *left != node);
+        let Some(new) = placement.shares.iter().find(|share| is_new(share.node)) else { return };
+        let Some(new) = view.nodes.get(new.node) else { return };
+        let models = |id: NodeId| -> BTreeSet<_> {
+            view.nodes[id].healthy().map(|(_, device)| &device.model).collect()
+        };
+        let ours: BTreeSet<_> = new.healthy().map(|(_, device)| &device.model).collect();
+        for (id, group) in left.iter().copied() {
+            let is_left_out = placement.shares.iter().all(|share| share.node != id);
+            if is_left_out && self.suits(task, (id, group)) == Some(true) {
+                let (node, level) = (&view.nodes[id], shape.place.within.as_deref());
+                let is_near = |level| fit::label_of(node, level) == fit::label_of(new, level);
+                let is_alike = ours.len() <= 1 && models(id) == ours;
+                if node.pool == new.pool && level.is_none_or(is_near) && is_alike {
+                    self.report(task.job, Rule::Abandons(id));
+                }
+            }
+        }
+    }
+
+    /// Checks that a repair which no limit bears on keeps what it has left, and lacks nodes.
+    fn is_short(&mut self, task: TaskId, job: &Job, repair: &Repair) {
+        let keys = State::payers(job).keys();
+        if keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some()) {
+            return;
+        }
+        let (shape, view) = (self.shape(job), self.view);
+        let [_] = &shape.groups[..] else { return };
+        for (node, group) in repair.nodes(0) {
+            let is_kept = self.claims.repairs.get(&node) == Some(&task);
+            if self.suits(task, (node, group)).is_some() && !is_kept {
+                self.report(task.job, Rule::Abandons(node));
+            }
+        }
+        let is_queued = job.tasks.get(task.index).is_some_and(|it| it.phase == Phase::Queued);
+        if !is_queued || self.now_ms < repair.reaped_ms() {
+            return;
+        }
+        for domain in self.domains(shape) {
+            let demand = self.demand(shape, 0, domain.pool);
+            let free = view.nodes.iter().filter(|(id, node)| {
+                self.could(job, &demand, &domain, node)
+                    && self.can(job, &demand, &domain, *id)
+                    && self.suits(task, (*id, 0)).is_some()
+            });
+            if free.count() >= repair.size as usize {
+                self.report(task.job, Rule::PassedOver);
+            }
+        }
+    }
+
+    /// Checks what an attempt that runs gets, when everything else is placed.
+    pub(super) fn more_nodes(&mut self, more: &MoreNodes) {
+        let view = self.view;
+        let allocation = &view.allocations[more.allocation];
+        let (id, job) = (allocation.job, &view.jobs[allocation.job]);
+        let group = job.plan.sizing().group;
+        if more.shares.len() > view.nodes_wanted(allocation, self.now_ms) as usize {
+            self.report(id, Rule::Group(group));
+        }
+        let mut holding = Holding::default();
+        for share in &more.shares {
+            if let Some(ahead) = self.claims.nodes.get(&share.node) {
+                self.report(id, Rule::Overtakes(share.node, *ahead));
+            }
+            if share.group != group || !view.suits_gang(allocation, share.node, &share.gpus) {
+                self.report(id, Rule::Unfit(share.node, Unfit::Pool));
+            }
+            self.share(id, job, share, true, &mut holding);
+        }
+        self.pay(id, job, &holding);
+    }
+}

@@ -1,0 +1,296 @@
+//! Repairs: a gang that lost nodes is served before the queues, gets the nodes that it has left,
+//! and keeps them from everybody else until it has found the rest (docs/adr/0048).
+//!
+//! Repairs have their turns in the order of their jobs. One that can start only with what a later
+//! one has left takes that, so two never wait for each other. It gets no more nodes than it had.
+
+use super::gang_placement::Gang;
+use super::job_classes::{ClassKey, Turn};
+use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use super::round::{Cut, Round, Stop};
+use crate::command::{Placement, ShareChoice};
+use crate::fit::Demand;
+use crate::job::Shape;
+use crate::state::{Holdings, Job, Phase, Repair, State};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use yard_common::id::{JobId, NodeId, PoolId, TaskId, TaskIndex, TaskRange};
+
+/// Why a repair has to wait.
+#[derive(Clone, Debug)]
+pub(super) struct Shortage {
+    pub(super) stop: Stop,
+    /// Nodes that each group needs to start now.
+    pub(super) needed: Vec<u32>,
+    /// The nodes that it has left and could use, each with its group.
+    pub(super) left: Vec<(NodeId, u8)>,
+    /// Those that it could use, were they not full: an earlier repair took them, say.
+    full: Vec<NodeId>,
+    /// How many of them have no room until processes of the last attempt are gone.
+    pub(super) reaping: u32,
+    /// Pool and GPU model of those; none: it keeps nothing.
+    home: Option<(PoolId, Option<String>)>,
+}
+
+/// The repairs of one job, of which its turn in the queue leaves the tasks out.
+#[derive(Default)]
+pub(super) struct Repaired {
+    /// Tasks that are queued, in order.
+    pub(super) queued: Vec<TaskIndex>,
+    /// Tasks that wait for their next try.
+    pub(super) tried: u32,
+    /// Tasks that the round has placed.
+    pub(super) placed: u32,
+}
+
+/// The place of a repair among the others.
+pub(super) fn turn_of(view: &State, task: TaskId) -> (Turn, TaskIndex) {
+    (Turn::of(view, task.job, &view.jobs[task.job]), task.index)
+}
+
+impl Round<'_> {
+    /// Gives every repair its turn.
+    pub(super) fn repair_all(&mut self) -> Result<(), Cut> {
+        let view = self.view;
+        if view.repairs.is_empty() {
+            return Ok(());
+        }
+        let starts = |task: &TaskId| view.queues[view.jobs[task.job].queue].set.starts;
+        let mut order: Vec<_> = view.repairs.iter().filter(|(task, _)| starts(task)).collect();
+        order.sort_by_key(|(task, _)| turn_of(view, **task));
+        let nodes = order.iter().flat_map(|(_, repair)| repair.nodes(0));
+        let reserved: BTreeSet<NodeId> = nodes.map(|(node, _)| node).collect();
+        for (task, repair) in &order {
+            match self.repair(**task, repair, &reserved)? {
+                Some(shortage) => drop(self.shortages.insert(**task, shortage)),
+                None => self.repaired.push(**task),
+            }
+        }
+        // Only now, or one would keep what another one has left, while other nodes are free.
+        for (task, _) in &order {
+            self.claim_replacements(**task);
+        }
+        Ok(())
+    }
+
+    /// What the repairs of a job have come to.
+    pub(super) fn repaired(&self, id: JobId, job: &Job) -> Repaired {
+        let mut found = Repaired::default();
+        if self.view.repairs.is_empty() {
+            return found;
+        }
+        for (index, _) in self.view.repairs_of(id) {
+            match is_queued(job, index) {
+                true => found.queued.push(index),
+                false => found.tried += 1,
+            }
+            found.placed += u32::from(self.repaired.contains(&TaskId { job: id, index }));
+        }
+        found
+    }
+
+    /// Places a task, or keeps what it has left and says why it waits.
+    fn repair(
+        &mut self,
+        task: TaskId,
+        repair: &Repair,
+        reserved: &BTreeSet<NodeId>,
+    ) -> Result<Option<Shortage>, Cut> {
+        self.spend(repair.shares.len() as u64)?;
+        let (view, job) = (self.view, &self.view.jobs[task.job]);
+        let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
+        let usual = PlacementRequest { bad_node: None, ..usual.avoiding(view, self.now_ms, job) };
+        let (mut shortage, shape) = self.take_stock(job, repair, &usual);
+        let running = job.allocations.saturating_add(self.repaired(task.job, job).placed);
+        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        if running_max.is_some_and(|max| running >= max) {
+            return Ok(Some(Shortage { stop: Stop::Throttle, ..shortage }));
+        }
+        let first = shortage.left.clone();
+        let mut request =
+            PlacementRequest { shape: &shape, first, reserved: Some(reserved), ..usual };
+        request.avoided.retain(|node| shortage.left.iter().all(|(left, _)| left != node));
+        let mut options = request.options(view, &self.free_nodes.kinds, &self.holdings);
+        let at_home = |option: &PoolOption<'_>| {
+            let left = shortage.left.iter();
+            left.filter(|(node, group)| self.is_usable(*node, *group, &request, option)).count()
+        };
+        options.options.sort_by_cached_key(|option| Reverse(at_home(option)));
+        // Where two gangs had shares on one node, the later one waits with the first.
+        let is_held_up = shortage.reaping > 0
+            || repair.nodes(0).any(|(node, _)| self.claims.repairs.contains_key(&node));
+        let waits = !is_queued(job, task.index) || is_held_up && self.now_ms < repair.reaped_ms();
+        if !waits {
+            request.savings = self.find_savings(task.job, job, &request, &options)?;
+            if let Some((gang, demands)) = self.refill(&mut request, &mut options)? {
+                self.take(&request, &demands, &gang);
+                let (tasks, shares) = (vec![TaskRange::one(task.index)], in_order(repair, &gang));
+                self.placements.push(Placement { job: task.job, tasks, shares });
+                return Ok(None);
+            }
+        }
+        match (options.options.first(), options.excess) {
+            (Some(option), _) => {
+                let left = shortage.left.iter().map(|(node, _)| node);
+                self.reserve(task, left.chain(&shortage.full).copied());
+                self.wanted.add(&request.payers, &option.least);
+                self.keep_share_of_limits(task.job, &request.payers, &option.least);
+                shortage.home = Some((option.pool, option.model.clone()));
+            }
+            (None, Some((excess, asked))) => {
+                shortage.stop = self.limited(task.job, &request, excess, &asked);
+            }
+            (None, None) => {}
+        }
+        Ok(Some(shortage))
+    }
+
+    /// What a repair has left, and the shape that it looks for now.
+    fn take_stock(
+        &self,
+        job: &Job,
+        repair: &Repair,
+        request: &PlacementRequest<'_>,
+    ) -> (Shortage, Shape) {
+        let (view, kinds, sized) = (self.view, &self.free_nodes.kinds, job.plan.sizing().group);
+        let options = request.options(view, kinds, &Holdings::default()).options;
+        let (mut left, mut full, mut reaping) = (Vec::new(), Vec::new(), 0);
+        for (node, group) in repair.nodes(sized) {
+            let usable = |option: &&PoolOption<'_>| self.is_usable(node, group, request, option);
+            let Some(option) = options.iter().find(usable) else { continue };
+            let has_room = self.has_room(request, option, group.into(), node);
+            let mut leftovers = view.nodes[node].leftovers.iter();
+            let reaps = !has_room && leftovers.any(|(id, _)| id.allocation == repair.allocation);
+            reaping += u32::from(reaps);
+            match has_room || reaps {
+                true => left.push((node, group)),
+                false => full.push(node),
+            }
+        }
+        let own = left.iter().filter(|(_, group)| *group == sized).count();
+        let own = u32::try_from(own).unwrap_or(u32::MAX);
+        let (at, mut shape) = (usize::from(sized), request.shape.clone());
+        let least = *job.plan.running_nodes(at).start();
+        let group = &mut shape.groups[at];
+        group.nodes_max = repair.size.max(own).min(group.nodes_max);
+        // Nodes that are only slow to get rid of the last attempt do not make it smaller.
+        let is_late = self.now_ms >= repair.smaller_ms;
+        group.nodes_min = if is_late { own.clamp(least, repair.size) } else { repair.size };
+        let sized = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
+        let sized = PlacementRequest { shape: &shape, ..sized };
+        if sized.options(view, kinds, &self.holdings).options.is_empty() {
+            // No replacement would get it past a limit.
+            shape.groups[at].nodes_min = least;
+        }
+        let needed = shape.groups.iter().map(|group| group.nodes_min).collect();
+        (Shortage { stop: Stop::NoRoom, needed, left, full, reaping, home: None }, shape)
+    }
+
+    /// Whether a node is open to a share of a group, whatever is free there.
+    fn is_usable(
+        &self,
+        id: NodeId,
+        group: u8,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> bool {
+        self.is_candidate(id, request, option, group.into())
+            && request.allows(&self.view.nodes[id])
+            && self.is_big_enough(option, group.into(), &self.view.nodes[id])
+    }
+
+    /// The next gang: with nodes on which the job failed only if it lacks some otherwise, and with
+    /// those of other repairs only if it cannot start without.
+    fn refill<'r>(
+        &mut self,
+        request: &mut PlacementRequest<'_>,
+        options: &mut PoolOptions<'r>,
+    ) -> Result<Option<(Gang, Vec<Demand<'r>>)>, Cut> {
+        let most: usize = request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
+        let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
+            let gang = round.choose(request, options)?;
+            Ok(gang.map(|gang| {
+                let demands = options.options[gang.option].demands.clone();
+                (gang, demands)
+            }))
+        };
+        let size =
+            |found: &Option<(Gang, _)>| found.as_ref().map_or(0, |(gang, _)| gang.shares.len());
+        let mut best = choose(self, request)?;
+        if size(&best) < most && !std::mem::take(&mut request.avoided).is_empty() {
+            let other = choose(self, request)?;
+            best = if size(&other) > size(&best) { other } else { best };
+        }
+        if best.is_some() || self.view.repairs.len() == 1 {
+            return Ok(best);
+        }
+        // As few of theirs as will do: all others go first.
+        let all = request.options(self.view, &self.free_nodes.kinds, &self.holdings).options;
+        let mut others = Vec::new();
+        for (at, group) in (0u8..).zip(&request.shape.groups) {
+            for option in &all {
+                let free = self.candidates(request, option, at.into()).filter(|id| {
+                    !request.shuns(*id) && self.has_room(request, option, at.into(), *id)
+                });
+                others.extend(free.take(group.nodes_max as usize).map(|id| (id, at)));
+            }
+        }
+        request.first.extend(others);
+        request.reserved = None;
+        choose(self, request)
+    }
+
+    /// Keeps nodes for a repair from all behind it.
+    fn reserve(&mut self, task: TaskId, nodes: impl Iterator<Item = NodeId>) {
+        let nodes: Vec<NodeId> = nodes.collect();
+        self.keep(task.job, &nodes);
+        self.claims.repairs.extend(nodes.into_iter().map(|node| (node, task)));
+    }
+
+    /// A repair that waits claims the nodes that it lacks, as any task that is first in line.
+    fn claim_replacements(&mut self, task: TaskId) {
+        let Some(Shortage { needed, left, home: Some(home), .. }) = self.shortages.get(&task)
+        else {
+            return;
+        };
+        let (view, job) = (self.view, &self.view.jobs[task.job]);
+        let mut shape = job.plan.shape.clone();
+        for ((at, group), needed) in (0u8..).zip(&mut shape.groups).zip(needed) {
+            let left = left.iter().filter(|(_, group)| *group == at).count();
+            group.nodes_min = needed.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
+        }
+        if shape.nodes_min() == 0 {
+            return;
+        }
+        let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
+        let request = PlacementRequest { shape: &shape, ..usual.with_needs(view, job) };
+        let options = request.options(view, &self.free_nodes.kinds, &Holdings::default()).options;
+        let at_home = options.iter().filter(|one| (one.pool, &one.model) == (home.0, &home.1));
+        if let Some((_, nodes)) = self.first_free(&request, &at_home.collect::<Vec<_>>()) {
+            self.reserve(task, nodes.into_iter());
+        }
+    }
+}
+
+fn is_queued(job: &Job, index: TaskIndex) -> bool {
+    job.tasks.get(index).is_some_and(|status| status.phase == Phase::Queued)
+}
+
+/// The shares of a gang such that each node that is left has its place again, and so its ranks and
+/// their part of the data. Spares fill the gaps before other nodes do.
+fn in_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
+    let ran: BTreeSet<(u8, Option<NodeId>)> = repair.shares.iter().copied().collect();
+    let mut shares = Vec::with_capacity(gang.shares.len());
+    for group in gang.shares.chunk_by(|a, b| a.group == b.group) {
+        let is_new = |share: &&ShareChoice| !ran.contains(&(share.group, Some(share.node)));
+        let mut new: Vec<ShareChoice> = group.iter().filter(is_new).copied().collect();
+        new.sort_by_key(|share| !repair.spares.contains(&share.node));
+        let mut new = new.into_iter();
+        for (_, node) in repair.shares.iter().filter(|(of, _)| *of == group[0].group) {
+            let again = group.binary_search_by_key(node, |share| Some(share.node));
+            shares.extend(again.ok().map(|at| group[at]).or_else(|| new.next()));
+        }
+        shares.extend(new);
+    }
+    shares
+}
