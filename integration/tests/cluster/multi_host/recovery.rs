@@ -9,6 +9,8 @@ use super::trials::{FENCE_S, Fleet, calm};
 use std::time::Duration;
 
 const DEATHS: [Also; 5] = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
+/// What the cluster allows for a kill that is sent at a deadline.
+const KILL_MS: f64 = 200.0;
 
 fn is_long() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
@@ -101,7 +103,8 @@ fn with_each_death(fault: Fault) {
     for also in DEATHS {
         run(&mut fleet, Trial { jobs: 2, ..strict(fault, also) });
         for outcome in run(&mut fleet, Trial { jobs: 2, ..Trial::of(fault, also) }) {
-            assert!(outcome.lingered_ms <= f64::from(FENCE_S) * 1e3, "{also:?}: {outcome:#?}");
+            let bound_ms = f64::from(FENCE_S) * 1e3 + KILL_MS;
+            assert!(outcome.lingered_ms <= bound_ms, "{also:?}: {outcome:#?}");
         }
     }
     run(&mut fleet, Trial { old: Old::Returns, ..Trial::of(fault, Also::Nothing) });

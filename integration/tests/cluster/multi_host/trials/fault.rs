@@ -128,11 +128,16 @@ impl Trial {
         let next: Vec<u32> = jobs.iter().map(next).collect();
         self.see_off(fleet, &jobs);
         self.mend(fleet, &struck.concat(), leader);
+        // Until the hosts have told all that they know. One that booted may have got work again.
+        let new = jobs.iter().zip(&next).flat_map(|(job, new)| fleet.witness.attempt(*job, *new));
+        let busy: Vec<u8> = new.map(|life| life.host).collect();
+        let idle: Vec<u8> = struck.concat().into_iter().filter(|it| !busy.contains(it)).collect();
+        fleet.await_free(&idle);
 
         let outcome = |nth: usize| {
             let (job, attempt, struck) = (jobs[nth], next[nth], struck[nth].clone());
             let old = fleet.witness.await_end(job, 1);
-            let wrongs = wrongs(fleet, job, attempt, &struck, published[nth]);
+            let wrongs = wrongs(fleet, job, attempt, published[nth]);
             let new = fleet.witness.await_end(job, attempt);
             let latest = |times: Vec<f64>| times.into_iter().fold(f64::MIN, f64::max);
             let resumed_ms = latest(new.iter().map(|life| life.first_ms).collect()) - before_ms;
@@ -212,12 +217,9 @@ impl Trial {
     }
 }
 
-/// Waits until the hosts that were struck have told all that they know, looks whether any of it was
-/// believed, and ends the job.
-fn wrongs(fleet: &Fleet, job: u64, attempt: u32, struck: &[u8], published: u64) -> Vec<String> {
+/// Looks whether anything was believed of the old attempt, and ends the job.
+fn wrongs(fleet: &Fleet, job: u64, attempt: u32, published: u64) -> Vec<String> {
     let new = fleet.witness.attempt(job, attempt);
-    let is_idle = |host: &u8| new.iter().all(|life| life.host != *host);
-    fleet.await_free(&struck.iter().copied().filter(is_idle).collect::<Vec<u8>>());
     let mut wrongs = Vec::new();
     let shown = fleet.job(job);
     if shown["state"] != "Running" || shown["attempt"] != attempt {

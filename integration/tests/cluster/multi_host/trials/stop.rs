@@ -26,7 +26,7 @@ pub(crate) fn steps_lost(fleet: &Fleet, stop: Stop, after: Duration) -> u64 {
     let node = format!("n{}", fleet.await_running(job, 1)[0].host);
     if let Stop::Drain = stop {
         std::thread::sleep(after);
-        fleet.hosts.yard(&["node", "drain", &node, "--deadline", "0s"]).ok();
+        fleet.hosts.yard(&["node", "drain", &node, "--evict"]).ok();
     }
     let new = fleet.witness.await_after(job, 1, 1).remove(0);
     let old = fleet.witness.await_end(job, 1).remove(0);
