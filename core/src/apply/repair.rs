@@ -80,9 +80,8 @@ impl State {
     ) {
         let is_taken =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
-        let is_due = |allocation: &&Allocation| {
-            is_taken || allocation.lost.is_some() && is_of_machine(cause)
-        };
+        let has_failed = cause == ExitCause::NodeLost || is_of_machine(cause);
+        let is_due = |allocation: &&Allocation| is_taken || has_failed && allocation.lost.is_some();
         let Some(allocation) = self.allocations.get(id).filter(is_due) else { return };
         let job = &self.jobs[allocation.job];
         if self.feature_level < RECOVERY_SINCE
@@ -147,15 +146,10 @@ impl State {
     }
 }
 
-/// Whether a node says of its own share that the machine has failed.
+/// Whether a node says of its own share that the machine has failed. One that says `NodeLost` only
+/// repeats why it was told to stop.
 pub(super) fn is_of_machine(cause: ExitCause) -> bool {
-    matches!(
-        cause,
-        ExitCause::NodeLost
-            | ExitCause::GpuFault(_)
-            | ExitCause::NodeOutOfMemory
-            | ExitCause::Lost(_)
-    )
+    matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }
 
 /// Whether ranks end so when a peer is gone.

@@ -299,7 +299,9 @@ impl Script {
         let id = AllocationId(id.parse().expect("a number"));
         let allocation = self.lab.state.allocations[id].clone();
         let chain = allocation.chain.slice(0, 1);
-        let cause = ExitCause::Exited(words.number("code", 143) as i32);
+        // What was stopped ends with the cause of the stop.
+        let own = ExitCause::Exited(words.number("code", 1) as i32);
+        let cause = allocation.cause.filter(|_| words.get("code").is_none()).unwrap_or(own);
         let exit = Exit { link: chain.0[0], cause, status: None, rank: None };
         let steps = match verb {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],

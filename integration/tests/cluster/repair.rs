@@ -15,12 +15,12 @@ while sleep 0.05; do
   if [ $RANK = 0 ] && [ -e $AT/save ]; then yard report --checkpoint $AT --step 1; fi
 done"#;
 
-/// A job of whole machines, and where its ranks write.
+/// A job, and where its ranks write.
 fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
     let at = cluster.home.path("at");
     fs::create_dir(&at).expect("there is room");
     let place = format!("AT={}", at.display());
-    let common = ["--set", "exclusive=true", "--set", "launch=torch", "--env", &place];
+    let common = ["--set", "launch=torch", "--env", &place];
     let job = cluster.submit(&[flags, &common, &["--", "bash", "-c", RANK]].concat());
     (job.to_string(), at)
 }
@@ -64,7 +64,8 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
 #[test]
 fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
     let cluster = Cluster::start(6);
-    let (job, at) = submit(&cluster, &["--nodes", "4", "--set", "spares=1"]);
+    let whole = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
+    let (job, at) = submit(&cluster, &whole);
     let (first, before) = (ranks(&at, 1, 4), attempt(&cluster, &job, 1));
     let spare = before["spares"][0].as_str().expect("it has a spare");
     shows(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
@@ -96,6 +97,9 @@ fn an_elastic_gang_goes_on_smaller_and_grows_at_a_checkpoint() {
     let elastic = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
     let dir = format!("checkpoint.dir={}", cluster.home.path("at").display());
     let saves = ["--set", &dir, "--set", "checkpoint.notice=0s"];
+    // It takes the nodes that there are: all have to be ready for such a job.
+    let all = [&saves[..], &["--nodes", "3", "--set", "launch=torch", "--", "true"]].concat();
+    assert_eq!(cluster.wait(cluster.submit(&all)), 0);
     let (job, at) = submit(&cluster, &[&elastic[..], &saves].concat());
     ranks(&at, 1, 3);
     let had = nodes(&attempt(&cluster, &job, 1));
