@@ -271,7 +271,14 @@ impl World<'_> {
             Some(PendingReason::QueueClosed)
         } else {
             let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-            let placed = self.planned.plan.placements.iter().filter(|p| p.job == id).count();
+            let placed = self.planned.plan.placements.iter().filter(|p| p.job == id);
+            let repairs: Vec<_> = self.state.repairs_of(id).map(|(index, _)| index).collect();
+            let (repaired, others): (Vec<_>, Vec<_>) =
+                placed.map(|p| p.tasks[0].first).partition(|index| repairs.contains(index));
+            let placed = match repairs.contains(&task) {
+                true => repaired.iter().filter(|index| **index < task).count(),
+                false => others.len() + repairs.len(),
+            };
             let throttled =
                 max.is_some_and(|max| job.allocations as usize + placed >= max as usize);
             throttled.then_some(PendingReason::ArrayThrottle)

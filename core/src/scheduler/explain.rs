@@ -456,6 +456,8 @@ impl Question<'_> {
             Some(Stop::Throttle) => {
                 let max = job.plan.array.as_ref().and_then(|array| array.running_max);
                 let running = job.allocations.saturating_add(answer.placed);
+                // Repairs that wait keep their places.
+                let running = running.max(max.unwrap_or(0));
                 vec![Constraint::Throttle { running, max: max.unwrap_or(running) }]
             }
             Some(Stop::Limit(excess)) => vec![Constraint::Limit(excess)],

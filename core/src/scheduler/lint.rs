@@ -102,7 +102,7 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
         let is_queued = |task: &_| job.tasks.get(*task).is_some_and(|it| it.phase == Phase::Queued);
         let mut taken: BTreeSet<_> =
             view.repairs_of(*id).map(|(task, _)| task).filter(is_queued).collect();
-        let mut placed = repaired.iter().filter(|placement| placement.job == *id).count();
+        let mut placed = view.repairs_of(*id).count();
         for placement in placements.iter().filter(|placement| placement.job == *id) {
             check.placement(job, placement, placed, &mut taken);
             placed += 1;

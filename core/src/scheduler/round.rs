@@ -194,7 +194,8 @@ impl<'a> Round<'a> {
         );
         let repaired = self.repaired(id, job);
         let queued = job.tasks.counts().of(TaskState::Queued) - repaired.queued.len() as u32;
-        let held = job.allocations.saturating_add(repaired.placed);
+        // A repair keeps its place among the tasks that may run at a time, also while it waits.
+        let held = job.allocations.saturating_add(repaired.queued.len() as u32 + repaired.tried);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.unwrap_or(u32::MAX);
         let mut gangs: Vec<(Gang, bool)> = Vec::new();

@@ -140,15 +140,23 @@ impl Records<'_> {
         let Outlook::Waits(reason) = said else { return Err("it is not in the plan".into()) };
         let held = self.state.allocations.iter().filter(|(_, held)| held.job == id).count();
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        if running_max.is_some_and(|max| held + self.placements(id).count() >= max as usize) {
+        // Repairs come first, and keep their places while they wait.
+        let repairs: Vec<_> = self.state.repairs_of(id).map(|(index, _)| index).collect();
+        let placed = self.placements(id).map(|placement| placement.tasks[0].first);
+        let (repaired, others): (Vec<_>, Vec<_>) = placed.partition(|it| repairs.contains(it));
+        let is_repair = repairs.contains(&task);
+        let placed = match is_repair {
+            true => repaired.iter().filter(|index| **index < task).count(),
+            false => others.len() + repairs.len(),
+        };
+        if running_max.is_some_and(|max| held + placed >= max as usize) {
             return expect(said, Outlook::Waits(Reason::ArrayThrottle));
         }
-        // It asks for less than its job does at first.
-        let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
         match reason {
             Reason::QueueLimit | Reason::OwnerLimit | Reason::WorkspaceLimit => {
                 self.judge_limit(job, reason)
             }
+            // A repair asks for less than its job does at first.
             _ if !is_repair && self.is_limited_everywhere(job) => {
                 Err("a limit keeps it back".into())
             }
