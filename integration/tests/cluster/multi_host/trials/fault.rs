@@ -103,13 +103,9 @@ impl Trial {
     /// Runs it on a fleet without jobs, and leaves it so.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
         let leader = fleet.await_whole();
-        let (nodes, lost) = self.gang;
-        let lines = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
-        // The worst that a rank can do where it is cut off is to go on.
-        let stubborn = !matches!(self.fault, Fault::Off | Fault::Reboot);
-        let jobs: Vec<u64> = (0..self.jobs).map(|_| fleet.submit(&lines, stubborn)).collect();
+        let ((nodes, lost), jobs) = (self.gang, self.start(fleet));
         let hosts_of = |job: &u64| {
-            fleet.await_running(*job, nodes).iter().take(lost).map(|life| life.host).collect()
+            fleet.witness.attempt(*job, 1).iter().take(lost).map(|life| life.host).collect()
         };
         let struck: Vec<Vec<u8>> = jobs.iter().map(hosts_of).collect();
         let publish = |job: &u64| {
@@ -146,6 +142,26 @@ impl Trial {
             Outcome { old, new, struck, resumed_ms, lingered_ms, overlap_ms, wrongs }
         };
         (0..jobs.len()).map(outcome).collect()
+    }
+
+    /// Starts the jobs, and waits until they run.
+    fn start(&self, fleet: &Fleet) -> Vec<u64> {
+        let nodes = self.gang.0;
+        // A gang gets the last hosts. The first ones it would get again without any repair.
+        let spare = if nodes > 1 { fleet.hosts.numbers().len() - nodes * self.jobs } else { 0 };
+        let of_spare = |verb: &str| {
+            for host in 1..=spare {
+                fleet.hosts.yard(&["node", verb, &format!("n{host}")]).ok();
+            }
+        };
+        of_spare("drain");
+        let lines = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
+        // The worst that a rank can do where it is cut off is to go on.
+        let stubborn = !matches!(self.fault, Fault::Off | Fault::Reboot);
+        let jobs: Vec<u64> = (0..self.jobs).map(|_| fleet.submit(&lines, stubborn)).collect();
+        jobs.iter().for_each(|job| drop(fleet.await_running(*job, nodes)));
+        of_spare("undrain");
+        jobs
     }
 
     /// The processes that die with the fault: looking for them takes time.
