@@ -79,12 +79,8 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         }
         Event::Silence { job, task, attempt, since_ms } => {
             let (job_id, tasks, attempt) = (job.0, one(job, task), attempt.0);
-            What::Silence(v1::SilenceChanged {
-                job_id,
-                tasks,
-                attempt,
-                since_cluster_ms: *since_ms,
-            })
+            let since_cluster_ms = *since_ms;
+            What::Silence(v1::SilenceChanged { job_id, tasks, attempt, since_cluster_ms })
         }
     };
     vec![what]
