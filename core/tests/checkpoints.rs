@@ -225,7 +225,11 @@ fn at_its_limit_only_an_attempt_that_has_reported_gets_more_time() {
 
 #[test]
 fn a_bound_cuts_wait_and_grace_to_fit() {
+    let mut silent = Gang::new();
+    silent.goes_down(GRACE_MS + 5_000);
+    assert_eq!(silent.told(), (Some(5_000), GRACE_MS), "it may save on its stop signal");
     let mut gang = Gang::new();
+    gang.report(0, ReportKind::CheckpointProgress);
     gang.goes_down(20_000);
     assert_eq!(gang.told(), (Some(15_000), 5_000));
     gang.lab.wait(2_000);
@@ -236,6 +240,7 @@ fn a_bound_cuts_wait_and_grace_to_fit() {
     assert_eq!(gang.told(), (None, 18_000), "what the checkpoint left is grace");
     // A notice meets a drain.
     let mut drained = Gang::new();
+    drained.report(0, ReportKind::CheckpointProgress);
     drained.drain();
     drained.goes_down(8_000);
     assert!(drained.told() == (Some(6_000), 2_000) && drained.were_told());

@@ -47,7 +47,7 @@ impl Asked {
 /// What the file of the request says of a stop.
 fn word_of(cause: ExitCause) -> &'static str {
     match cause {
-        ExitCause::TimedOut => "time limit",
+        ExitCause::TimedOut => "timed out",
         ExitCause::Drained => "drain",
         ExitCause::Suspended => "suspend",
         ExitCause::Requeued => "requeue",
@@ -84,7 +84,8 @@ impl Shim {
         match why {
             Timed::Limit(limit_ms) => {
                 running.asked.limit_ms = Some(limit_ms);
-                self.ask_unprompted(word_of(ExitCause::TimedOut));
+                // Not the word of the stop: a job that left after this one would have succeeded.
+                self.ask_unprompted("time limit");
             }
             Timed::Every => {
                 running.asked.every_ms = now_ms - running.started_ms;

@@ -112,8 +112,9 @@ fn answer(mut wire: Wire, problem: Option<String>) {
 impl Shim {
     /// A process of the job reports.
     pub(super) fn on_report(&mut self, wire: Wire, report: &JobReport) {
-        // Those that gave up waiting make room.
-        self.reports.waiters.retain_mut(|waiter| waiter.wire.receive::<()>().is_ok());
+        // Those that gave up waiting make room, and those that go on speaking would fill memory.
+        let waits = |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_begun();
+        self.reports.waiters.retain_mut(|waiter| waits(&mut waiter.wire));
         match self.take_report(report) {
             Ok(Some(taken)) => {
                 let published = if report.waits { taken.number } else { 0 };

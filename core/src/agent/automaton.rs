@@ -325,7 +325,9 @@ impl Agent {
     /// A stream to the leader is open, who has heard reports up to this one.
     fn connect(&mut self, heard: Sequence, turn: &mut Turn) {
         if self.kept.unconfirmed.is_some() || heard > self.acknowledged() {
+            let doubtful = self.checkpoints_up_to(heard);
             turn.change(&mut self.kept, Change::Acknowledged(heard));
+            doubtful.iter().for_each(|(id, report)| self.report_checkpoint(*id, report, turn));
             // On disk before anything that was made meanwhile is sent.
             turn.flush = true;
         }

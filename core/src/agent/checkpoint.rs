@@ -8,7 +8,7 @@ use super::automaton::{Agent, Turn};
 use super::desired::{AssignmentId, DesiredPhase};
 use super::persistent_state::PersistentState;
 use super::record::Record;
-use super::report::ReportKind;
+use super::report::{Report, ReportKind};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::Sequence;
@@ -39,10 +39,38 @@ impl Agent {
         report: &CheckpointReport,
         turn: &mut Turn,
     ) {
+        let told = self.kept.records.get(&id).and_then(|record| record.checkpoint);
+        if told.is_none_or(|(number, _)| number < report.number) {
+            self.report_checkpoint(id, report, turn);
+        }
+    }
+
+    /// The last checkpoints of assignments that wait for their acknowledgement, up to this report.
+    /// A new stream acknowledges them before its first desired set, so nobody knows whether they
+    /// were taken: they are reported once more.
+    pub(super) fn checkpoints_up_to(
+        &self,
+        last: Sequence,
+    ) -> Vec<(AssignmentId, CheckpointReport)> {
+        let heard = self.kept.outbox.iter().take_while(|report| report.sequence <= last);
+        let checkpoint = |one: &Report| {
+            let ReportKind::Checkpoint(report) = &one.what else { return None };
+            let (_, sequence) = self.kept.records.get(&one.assignment)?.checkpoint?;
+            (sequence == one.sequence).then(|| (one.assignment, report.clone()))
+        };
+        heard.filter_map(checkpoint).collect()
+    }
+
+    /// Reports a checkpoint of an attempt that still counts.
+    pub(super) fn report_checkpoint(
+        &mut self,
+        id: AssignmentId,
+        report: &CheckpointReport,
+        turn: &mut Turn,
+    ) {
         let sequence = Sequence(self.kept.last.0 + 1);
         let Some(record) = self.kept.records.get_mut(&id) else { return };
-        let is_new = record.checkpoint.is_none_or(|(number, _)| number < report.number);
-        if is_new && record.is_live() && !record.is_replaced() {
+        if record.is_live() && !record.is_replaced() {
             record.checkpoint = Some((report.number, sequence));
             self.report(id, [ReportKind::Checkpoint(report.clone())], turn);
         }

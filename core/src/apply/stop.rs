@@ -39,8 +39,13 @@ impl State {
         if self.feature_level < RECOVERY_SINCE || !is_sooner {
             return;
         }
-        let grace_ms = self.jobs[self.allocations[id].job].plan.grace_ms;
-        let signal_ms = by_ms.saturating_sub(grace_ms.min(within_ms / GRACE_ONE_IN));
+        let plan = &self.jobs[self.allocations[id].job].plan;
+        let mut needs = plan.shape.place.needs.iter().flatten();
+        // A job that gives no sign of knowing of reports saves on its stop signal, if at all.
+        let reports = self.allocations[id].reports.is_some()
+            || needs.any(|name| **name == *capability::CHECKPOINT);
+        let room_ms = if reports { within_ms / GRACE_ONE_IN } else { within_ms };
+        let signal_ms = by_ms.saturating_sub(plan.grace_ms.min(room_ms));
         let wait = old.and_then(|old| old.wait).map(|wait| CheckpointWait {
             until_ms: wait.until_ms.min(signal_ms),
             until_max_ms: wait.until_max_ms.min(signal_ms),

@@ -72,6 +72,20 @@ fn a_checkpoint_is_told_once_and_published_when_it_is_acknowledged() {
 }
 
 #[test]
+fn what_a_new_stream_acknowledges_may_have_been_refused_and_is_told_again() {
+    let mut world = begin_running(Isolation::Fenced, 1);
+    world.step(Input::Checkpoint(FIRST, nth(1)));
+    let mut agent = world.agent.take().expect("it runs");
+    let actions = agent.step(Input::Connected(agent.kept().last), world.now_ms);
+    let Some(Action::Send(again)) = actions.iter().find(|one| matches!(one, Action::Send(_)))
+    else {
+        panic!("{actions:?}");
+    };
+    assert_eq!(again.what, ReportKind::Checkpoint(nth(1)));
+    assert_eq!(agent.kept().published(&agent.kept().records[&FIRST]), None);
+}
+
+#[test]
 fn what_was_reported_while_no_agent_was_there_comes_before_the_end() {
     let mut world = begin_running(Isolation::Fenced, 1);
     world.crash();
