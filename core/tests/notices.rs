@@ -48,6 +48,8 @@ fn a_node_takes_what_ends_before_and_is_emptied_in_time() {
     lab.wait(10_000);
     assert_eq!(lab.state.allocations[allocation].cause, Some(ExitCause::PlannedEvent));
     assert_eq!(open(&lab, node, Some(1)), Err(Unfit::Draining));
+    let kill_by_ms = lab.state.allocations[allocation].stop_times().and_then(|it| it.kill_by_ms);
+    assert_eq!(kill_by_ms, Some(lab.now_ms + LEAD_MS - 2_000), "its end is still to be reported");
     lab.exit(node, allocation, ExitCause::Signaled(15));
     assert_eq!(lab.states(job), "0:Queued");
     tell(&mut lab, node, None);
@@ -108,6 +110,17 @@ fn a_node_that_is_lost_when_it_was_to_be_taken_is_dead() {
         assert_eq!(lab.states(job), if is_dead { "0:Queued" } else { "0:Stopping" });
         assert_eq!(lab.state.nodes[node].is_idle(), is_dead);
     }
+}
+
+#[test]
+fn an_end_that_is_put_off_is_not_taken_for_one_and_an_operator_may_withdraw_it() {
+    let (mut lab, node, ..) = busy();
+    tell(&mut lab, node, Some(plan(NoticeKind::Gone, 10_000)));
+    tell(&mut lab, node, Some(plan(NoticeKind::Gone, LEAD_MS)));
+    lab.wait(20_000);
+    assert!(!lab.state.nodes[node].is_taken(lab.now_ms));
+    lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(node)));
+    assert_eq!(lab.state.nodes[node].notice, None);
 }
 
 #[test]

@@ -63,6 +63,17 @@ fn ranks_that_fail_for_a_dead_peer_cost_no_try_and_no_wait() {
 }
 
 #[test]
+fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
+    let (mut lab, [a, b, c, ..], job, id) = running(Lab::new(), gang(3, 4));
+    lab.lose(c);
+    // As agents tell it: with the cause of the stop.
+    lab.exit(a, id, ExitCause::NodeLost);
+    lab.exit(b, id, ExitCause::NodeLost);
+    let (_, repair) = lab.state.repairs_of(job).next().expect("it is repaired");
+    assert_eq!(repair.shares, [(0, Some(a)), (0, Some(b)), (0, None)]);
+}
+
+#[test]
 fn below_the_feature_level_all_is_as_it_was() {
     let (mut lab, [a, b, c, ..], job, id) = running(Lab::at_level(FeatureLevel(7)), gang(3, 4));
     lab.exit(a, id, ExitCause::Exited(1));

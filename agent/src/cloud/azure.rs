@@ -43,11 +43,15 @@ impl Azure {
         let (what, id) = (event["EventType"].as_str()?, event["EventId"].as_str()?);
         // -1: it is not known.
         let lasts_ms = event["DurationInSeconds"].as_u64().map(|s| s.saturating_mul(1_000));
+        // Empty once it has started.
+        let at_ms = event["NotBefore"].as_str().and_then(read_date);
+        let is_dated = at_ms.is_some() || event["EventStatus"] == "Started";
         let kind = match what {
             "Freeze" if lasts_ms == Some(0) => return None,
             "Freeze" => NoticeKind::Freeze,
-            "Reboot" | "Redeploy" => NoticeKind::Down,
-            "Preempt" | "Terminate" => NoticeKind::Gone,
+            "Preempt" | "Terminate" if is_dated => NoticeKind::Gone,
+            // Without a time, nobody may take a silent machine for dead.
+            "Preempt" | "Terminate" | "Reboot" | "Redeploy" => NoticeKind::Down,
             _ => return None,
         };
         // An eviction is seconds away anyway, and output is still on its way from here.
@@ -55,8 +59,7 @@ impl Azure {
         Some(PlannedEvent {
             kind,
             name: format!("Azure {what} {id}"),
-            // Empty once it has started.
-            at_ms: answer.comes_ms(event["NotBefore"].as_str().and_then(read_date)),
+            at_ms: answer.comes_ms(at_ms),
             lasts_ms,
             approval: can_approve.then(|| id.into()),
             is_shared: !machines.iter().all(is_own),

@@ -77,7 +77,8 @@ fn interruption(answer: &Answer) -> Result<Option<PlannedEvent>, MetadataError> 
     let action = told["action"].as_str().ok_or(MetadataError::Format("it has no action"))?;
     let at_ms = told["time"].as_str().and_then(read_rfc3339);
     // Processes of a machine that hibernates go on when it wakes.
-    let is_gone = matches!(action, "terminate" | "stop");
+    // And without a time, nobody may take a silent one for dead.
+    let is_gone = matches!(action, "terminate" | "stop") && at_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
     let counts = at_ms.is_none_or(|at_ms| answer.ago_ms(at_ms) <= COUNTS_MS);
     Ok(counts.then(|| event(kind, &format!("spot {action}"), answer.comes_ms(at_ms))))

@@ -84,6 +84,8 @@ pub(crate) async fn ask(
             for address in shared.rosters.addresses().iter().take(MEMBERS_MAX) {
                 match ask_one(shared, address, request, what).await {
                     Ok(()) => return,
+                    // That the cluster is too old says more than that a member is down.
+                    Err(_) if last.is_unknown_call() => {}
                     Err(error) => last = error,
                 }
             }

@@ -68,9 +68,11 @@ fn row(node: &v1::Node) -> Row {
 fn conditions(node: &v1::Node) -> String {
     let words: Vec<String> =
         node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();
+    // What is wrong with it, or why somebody drained it, says more than a notice.
+    let has_notice_alone = node.conditions == [v1::NodeCondition::Notice as i32];
     match (words.is_empty(), &node.drain) {
         (true, _) => NONE.into(),
-        (false, _) if node.conditions.contains(&v1::NodeCondition::Notice.into()) => {
+        (false, _) if has_notice_alone => {
             let name = node.notice.as_ref().map(|notice| notice.name.as_str());
             format!("{}: {}", words.join(","), text::harmless(name.unwrap_or_default()))
         }

@@ -367,6 +367,10 @@ impl State {
     fn undrain(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.drain.is_none() && !node.cordoned {
+            if node.notice.is_some() {
+                // Nobody else takes back that of an agent which asks no cloud any more.
+                return self.set_notice(context, id, None);
+            }
             let state = "neither drained nor cordoned".into();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }

@@ -13,6 +13,9 @@ use yard_common::state::NodeState;
 
 /// How long before an event ranks are killed, in milliseconds: their end is still to be reported.
 const REPORT_MS: u64 = 2_000;
+/// What a machine is taken to have left whose provider names no time. A later time than that is one
+/// that was named: the event was put off.
+const UNDATED_MS: u64 = 30_000;
 
 impl State {
     /// What a node's provider announces now, in the place of what it did before.
@@ -38,7 +41,7 @@ impl State {
         let told_ms = context.in_ms(plan.in_ms);
         // Some providers name no time, and an agent that begins anew counts from then on.
         let is_again = |old: &&Notice| old.kind == NoticeKind::Gone && *old.name == *plan.name;
-        let again = before.as_deref().filter(is_again).filter(|_| plan.stops_now());
+        let again = before.as_deref().filter(is_again).filter(|_| plan.in_ms <= UNDATED_MS);
         let notice = Notice {
             kind: plan.kind,
             name: plan.name.as_str().into(),

@@ -83,7 +83,13 @@ impl State {
         let Some(sizing) = plan.sizing else { return };
         let most = *plan.running_nodes(sizing.group.into()).end();
         let is_settled = allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
-        if allocation.size_of(sizing.group) < most && (is_settled || mutant!("grows_at_once")) {
+        // A node that takes nothing new would be missing from the next attempt.
+        let stays = |share: &Share| {
+            let open = fit::open(&self.nodes[share.node], now_ms, plan.time_limit_ms);
+            matches!(open, Ok(()) | Err(Unfit::Full))
+        };
+        let may_grow = allocation.size_of(sizing.group) < most && allocation.cause.is_none();
+        if may_grow && (is_settled || mutant!("grows_at_once")) && allocation.shares.iter().all(stays) {
             self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
         }
     }
