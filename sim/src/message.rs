@@ -155,8 +155,14 @@ pub enum Message {
     /// An agent wants to be in touch with the leader, or says that it still is.
     Hello(Box<Hello>),
     /// The leader's answer: the last report that it has heard, and the desired set if it has a
-    /// newer one; and before that set its terms, unless it has them.
-    Welcome { stream: u64, heard: Sequence, terms: Option<Rc<Terms>>, desired: Option<Rc<Desired>> },
+    /// newer one.
+    Welcome {
+        stream: u64,
+        heard: Sequence,
+        /// Taken before the set; none: it has them.
+        terms: Option<Rc<Terms>>,
+        desired: Option<Rc<Desired>>,
+    },
     /// A machine without a lease asks an arbiter.
     AskArbiter { question: Question, sent_ms: u64 },
     /// The arbiter vouches for it.

@@ -89,7 +89,10 @@ impl State {
             matches!(open, Ok(()) | Err(Unfit::Full))
         };
         let may_grow = allocation.size_of(sizing.group) < most && allocation.cause.is_none();
-        if may_grow && (is_settled || mutant!("grows_at_once")) && allocation.shares.iter().all(stays) {
+        if may_grow
+            && (is_settled || mutant!("grows_at_once"))
+            && allocation.shares.iter().all(stays)
+        {
             self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
         }
     }
