@@ -186,7 +186,8 @@ fn a_cancel_a_lost_node_and_a_failed_rank_wait_for_nothing() {
             gang.drain();
         }
         end(&mut gang);
-        assert!(gang.told() == SIGNALS && gang.were_told());
+        let (held_back_ms, _) = gang.told();
+        assert!(held_back_ms.is_none() && gang.were_told());
     }
     // Under the stop a rank has the stop's cause. One that left well may have done its part.
     for (status, told) in [(0, WAITS), (1, SIGNALS)] {

@@ -182,6 +182,7 @@ mod tests {
         let expected = [
             ("checkpoint", ""),
             ("code", ""),
+            ("fencing", ""),
             ("files", ""),
             ("gang", "7101"),
             ("inputs", ""),

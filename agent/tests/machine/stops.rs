@@ -96,8 +96,8 @@ async fn ranks_that_are_cut_off_are_asked_to_stop_before_they_are_killed() {
     let mut node = Node::start().await;
     node.run(
         1,
-        "command: '(trap \"sleep 4; echo saved; exit 0\" TERM; echo on; \
-         while :; do sleep 0.01; done); :'",
+        "command: |\n  #!/bin/bash\n  (trap 'sleep 4; echo saved; exit 0' TERM; echo on; \
+         while :; do sleep 0.01; done)\n  echo never\n",
     )
     .await;
     node.until(|heard| heard.started(id(1)) == 1).await;

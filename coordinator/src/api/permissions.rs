@@ -68,6 +68,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     // Agents serve it, and no member.
     ("/yard.internal.v1.PeerService/Fetch", Agent),
     ("/yard.internal.v1.PeerService/Link", Agent),
+    ("/yard.internal.v1.PeerService/Vouch", Agent),
     ("/yard.v1.ClusterService/AddMember", Cluster(Admin)),
     ("/yard.v1.ClusterService/CreateMemberToken", Cluster(Admin)),
     ("/yard.v1.ClusterService/Events", Cluster(Viewer)),
