@@ -79,7 +79,9 @@ need_networks() {
 # need_mpi: Open MPI and MPICH are there afterwards, side by side, each with its compiler. Tests of the
 # MPI launcher run programs of both.
 need_mpi() {
-  command -v mpicc.openmpi >/dev/null && command -v mpicc.mpich >/dev/null ||
+  # The compilers come with the launchers, and their headers do not.
+  mpicc.openmpi -E -include mpi.h -x c /dev/null &>/dev/null &&
+    mpicc.mpich -E -include mpi.h -x c /dev/null &>/dev/null ||
     need_packages "the launcher of MPI jobs" openmpi-bin libopenmpi-dev mpich libmpich-dev
 }
 

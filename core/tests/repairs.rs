@@ -180,6 +180,29 @@ fn an_attempt_gets_no_nodes_that_it_has_no_use_for() {
 }
 
 #[test]
+fn a_gang_of_whole_machines_gets_none_that_could_not_start_beside_its_own() {
+    let mut lab = Lab::new();
+    for name in ["a", "b", "c"] {
+        lab.join(name, 4, &["h100"]);
+    }
+    let mut whole = with_spare();
+    whole.shape.exclusive = true;
+    lab.submit(whole);
+    lab.ok(Actor::Leader, Command::Plan(planned(&lab).plan));
+    let (id, held) = lab.state.allocations.iter().next().expect("it is placed");
+    let spare = held.spares()[0].node;
+    let ranks: Vec<_> = held.shares.iter().map(|share| share.node).collect();
+    ranks.iter().for_each(|node| drop(lab.report(*node, id, ReportKind::Ready)));
+    ranks.iter().for_each(|node| lab.start(*node, id, 1));
+    lab.lose(spare);
+    lab.join("without-gpus", 4, &[]);
+    assert_eq!(planned(&lab).plan.more_nodes, None);
+    let alike = lab.join("d", 4, &["h100"]);
+    let more = planned(&lab).plan.more_nodes.expect("it wants a spare");
+    assert_eq!(more[0].shares[0].node, alike);
+}
+
+#[test]
 fn the_linter_notices_a_repair_that_is_passed_over_or_leaves_its_nodes() {
     let (mut lab, [a, b, c, _, e], _, id) = running(Lab::new(), gang(3, 4));
     lab.lose(c);

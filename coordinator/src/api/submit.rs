@@ -393,7 +393,8 @@ impl Api {
             Refusal::plain(tonic::Code::Internal, "the job could not be tried; see the log")
         })?;
         if let Some(warning) = rehearsed? {
-            warnings.retain(|one| one.field == GPUS);
+            // These hold on whatever machine it comes to run.
+            warnings.retain(|one| [GPUS, "checkpoint.dir"].contains(&one.field.as_str()));
             warnings.insert(0, warning);
         }
         Ok(warnings)

@@ -4,7 +4,7 @@
 
 use super::gang_placement::Gang;
 use super::job_classes::{ClassKey, Turn};
-use super::placement_request::PlacementRequest;
+use super::placement_request::{PlacementRequest, PoolOption};
 use super::round::{Cut, Round};
 use crate::command::{MoreNodes, ShareChoice};
 use crate::state::{Holding, Holdings};
@@ -34,7 +34,17 @@ impl Round<'_> {
         let request = request.avoiding(view, self.now_ms, job);
         let (group, pool) = (job.plan.sizing().group, view.nodes[allocation.shares[0].node].pool);
         let options = request.options(view, &self.free_nodes.kinds, &Holdings::default()).options;
-        for option in options.iter().filter(|option| option.pool == pool) {
+        // A node that could not start beside the others would stop the gang for nothing, again and
+        // again: whole machines without GPUs do not go with those that have some.
+        let mut own = allocation.shares.iter().filter(|share| share.group == group);
+        let kind = own.find_map(|share| self.cache.slots.get(share.node));
+        let kind = kind.map(|slot| &self.free_nodes.kinds[slot.kind]);
+        let is_home = |option: &&PoolOption<'_>| {
+            let (demand, model) = (&option.demands[usize::from(group)], option.model.as_deref());
+            option.pool == pool && kind.is_some_and(|kind| kind.has_gpus(demand, model))
+        };
+        let at_home: Vec<_> = options.iter().filter(is_home).collect();
+        for option in at_home {
             let mut gang = Gang { option: 0, shares: Vec::new(), holding: Holding::default() };
             let mut steps = 1;
             for candidate in self.candidates(&request, option, group.into()) {

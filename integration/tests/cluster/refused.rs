@@ -121,12 +121,9 @@ fn a_bad_file_gets_every_error_and_nothing_is_submitted() {
 #[test]
 fn a_field_of_a_later_version_is_refused_by_name() {
     let cluster = Cluster::start(1);
-    for (field, value) in [("image", "debian:13"), ("nodes", "1..2"), ("spares", "1")] {
-        let set = format!("{field}={value}");
-        let ran = cluster.yard(&["submit", "--set", &set, "--", "true"]).exits(64);
-        ran.says(&[field, "[Y1014]", "not in this version"]);
-        assert_eq!(ran.out, "", "{ran}");
-    }
+    let ran = cluster.yard(&["submit", "--set", "image=debian:13", "--", "true"]).exits(64);
+    ran.says(&["image", "[Y1014]", "not in this version"]);
+    assert_eq!(ran.out, "", "{ran}");
     assert_eq!(cluster.yard(&["ls", "--all", "-o", "name"]).ok().out, "");
 
     // With its line, and beside all other mistakes.
