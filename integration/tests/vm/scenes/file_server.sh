@@ -75,7 +75,8 @@ for machine in head n2; do
 done
 # are_gone: nothing is mounted on either machine, nobody serves, and nobody waits for a server.
 are_gone() {
-  kill -0 "$agent" && ! grep -hE ' /run/yard/| - nfs4? ' /proc/self/mountinfo "/proc/$agent/mountinfo" &&
+  kill -0 "$agent" &&
+    ! grep -hE ' /run/yard/| - nfs4? ' /proc/self/mountinfo "/proc/$agent/mountinfo" &&
     ! pgrep -af 'ganesha| mount-volume |^u?mount' && [ -z "$(ls /run/yard 2>/dev/null)" ] &&
     ! grep -h '^v4' /proc/fs/nfsfs/servers "/proc/$agent/net/nfsfs/servers"
 }
