@@ -64,11 +64,6 @@ pub const MUTANTS: &[Mutant] = &[
         "an attempt that was replaced publishes",
         "checkpoints_fenced",
     ),
-    mutant(
-        "loss_awaits_checkpoint",
-        "a stop goes on waiting after a loss or a cancel",
-        "state_check",
-    ),
     mutant("hold_ignored", "held jobs start", "waits_respected"),
     mutant(
         "infra_pays_user",

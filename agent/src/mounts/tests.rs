@@ -192,8 +192,11 @@ fn a_share_that_hangs_is_let_go() {
     let (sshd, share) = (Sshd::start(), tempfile::tempdir().unwrap());
     let node = Node { directory: tempfile::tempdir().unwrap() };
     node.touch("a", "57-0", wanted(&sshd, share.path(), &sshd.host_key())).unwrap();
+    std::fs::write(share.path().join("file"), "").unwrap();
     sshd.freeze();
-    let mut looks = Command::new("ls").arg(node.at("a")).stderr(Stdio::null()).spawn().unwrap();
+    // Not the directory: for a moment that is there, and empty, after the share has gone.
+    let file = node.at("a").join("file");
+    let mut looks = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
     node.touch("a", "57-0", Task::LetGo { is_forced: true }).unwrap();
     assert!(!looks.wait().unwrap().success());
     assert!(!node.base().exists());

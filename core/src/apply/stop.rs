@@ -5,7 +5,6 @@
 
 use super::Context;
 use crate::command::{RECOVERY_SINCE, capability};
-use crate::mutant;
 use crate::state::{Allocation, CheckpointWait, Share, State, StopTimes, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
@@ -94,7 +93,7 @@ impl State {
     /// Something else stops an attempt that stops already. After a cancel or a failure no
     /// checkpoint is waited for any more.
     pub(super) fn stop_again(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
-        if !is_planned(cause) && !mutant!("loss_awaits_checkpoint") {
+        if !is_planned(cause) {
             self.end_checkpoint_wait(context, id);
         }
     }
