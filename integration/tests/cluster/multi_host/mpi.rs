@@ -53,16 +53,17 @@ fn a_rank_that_is_killed_ends_the_gang_and_is_named() {
         // Open MPI may leave the file of a rank that had no time to remove it.
         for host in (1..=4).filter(|_| library == "mpich") {
             let what = format!("nothing is left in the memory of n{host}");
-            await_true(&what, || shared_memory(&hosts, host) == ["names"]);
+            await_true(&what, || shared_memory(&hosts, host).is_empty());
         }
     }
 }
 
-/// What lies in the shared memory of a host.
+/// What lies in the shared memory of a host, beside the files that make it one.
 fn shared_memory(hosts: &Hosts, host: u8) -> Vec<std::ffi::OsString> {
     let directory = format!("/proc/{}/root/dev/shm", hosts.agent(host).pid);
     let files = std::fs::read_dir(directory).expect("it has some");
-    files.map(|file| file.expect("it can be listed").file_name()).collect()
+    let names = files.map(|file| file.expect("it can be listed").file_name());
+    names.filter(|name| name != "boot" && name != "names").collect()
 }
 
 #[test]
