@@ -7,13 +7,14 @@ use std::path::PathBuf;
 /// Where the files lie.
 const ROOT: &str = "proto";
 /// What everybody may see, and what reflection tells of.
-const PUBLIC: [&str; 13] = [
+const PUBLIC: [&str; 14] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
     "yard/v1/events.proto",
     "yard/v1/explain.proto",
     "yard/v1/holders.proto",
+    "yard/v1/images.proto",
     "yard/v1/interactive.proto",
     "yard/v1/jobs.proto",
     "yard/v1/nodes.proto",

@@ -206,6 +206,7 @@ async fn request(node_files: &NodeFiles, options: &Options) -> Result<Request, J
     let look = inventory::Options {
         root: options.directory.clone(),
         address: options.address.clone(),
+        program: None,
         labels: options.labels.clone(),
         gpus_fake: options.gpus_fake,
         node: options.name.clone(),

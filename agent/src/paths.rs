@@ -12,6 +12,7 @@
 //!   trees/         files that travel with jobs, as they were fetched
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      by which names the leader knows what is in it
+//!   images/        what references have named, see `images`
 //!   setup/         what runs of the pool's setup wrote
 //!   volumes/       what clients of volumes have not handed on yet
 //!   file-server/   settings and log of what this node serves to others, and who has locks there
@@ -109,6 +110,12 @@ impl Paths {
     #[must_use]
     pub fn locality(&self) -> PathBuf {
         self.root.join("locality")
+    }
+
+    /// What the node knows of images, beside their layers.
+    #[must_use]
+    pub fn images(&self) -> PathBuf {
+        self.root.join("images")
     }
 
     /// What runs of the pool's setup wrote.

@@ -22,6 +22,7 @@ use crate::fatal::Fatal;
 use crate::file_server::{FileServer, Keeper};
 use crate::health::command::Command;
 use crate::health::xids::Xids;
+use crate::images;
 use crate::inventory::InventoryError;
 use crate::kill_all::KillAllError;
 use crate::mounts::{Volumes, Watched, Watcher};
@@ -209,6 +210,7 @@ impl Service {
             samples: Samples::default(),
             trees: Arc::new(Trees::new(&Paths::new(&options.directory))),
             cache: options.cache(),
+            images: options.images(&cgroups),
             visits: options.visits(&start.node, &cgroups),
             node_files: start.node_files.clone(),
             rosters,
@@ -482,8 +484,9 @@ impl Start {
         if let Some(Ok(listener)) = self.listener.take() {
             let folder = self.node_files.folder().to_path_buf();
             let renewed = (folder, self.certificates.subscribe());
-            let (trees, arbiter) = (shared.trees.clone(), shared.arbiter.clone());
-            let served = listener.run(paths.clone(), trees, arbiter, renewed, stop.clone());
+            let (kept, arbiter) =
+                ((shared.trees.clone(), shared.images.clone()), shared.arbiter.clone());
+            let served = listener.run(paths.clone(), kept, arbiter, renewed, stop.clone());
             self.tasks.spawn("peers", served);
         }
         let (node, tls) = (shared.name.clone(), shared.tls.clone());
@@ -511,6 +514,7 @@ impl Start {
         self.tasks.spawn("output", told(self.fatal.clone(), output));
         self.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
         self.tasks.spawn("cache", cache::tend(shared.clone(), stop.clone()));
+        self.tasks.spawn("images", images::preload(shared.clone(), stop.clone()));
         self.tasks.spawn("samples", samples::take(shared.clone(), stop.clone()));
         let generation = self.certificates.clone();
         let renewer = Renewer { shared: shared.clone(), identity, generation };

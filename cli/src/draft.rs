@@ -12,6 +12,7 @@ use crate::submit_context::SubmitContext;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
+use yard_common::image::{Local, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
 use yard_common::spec::run::InheritEnv;
@@ -25,6 +26,17 @@ use inherit::Inherited;
 
 /// What sets the fields that a job takes along from where it is submitted.
 const HERE: &str = "where it is submitted";
+/// Variables that a job in an image inherits only by their names.
+const OF_MACHINE: [&str; 8] = [
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "LD_PRELOAD",
+    "PYTHONPATH",
+    "PYTHONHOME",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "CUDA_HOME",
+];
 
 /// A job that was read, and not checked yet.
 #[derive(Clone, Debug)]
@@ -175,6 +187,14 @@ impl Unchecked {
                 self.draft.set_text(field, &whole, HERE);
             }
         }
+        let named = self.draft.text("image").or(self.draft.text("image.ref"));
+        if let Some(Ok(Reference::File(file))) = named.map(str::parse)
+            && !file.path.starts_with('/')
+        {
+            let path = context.absolute(&with_home(&file.path))?;
+            let whole = Reference::File(Local { path, ..file });
+            self.draft.set_text("image.ref", &whole.to_string(), HERE);
+        }
         if self.draft.text("workdir").is_none() && !self.draft.has("code") {
             self.submit_dir = context.directory()?.to_string();
         }
@@ -185,11 +205,8 @@ impl Unchecked {
     /// The directory whose files travel with a job: a path of a job file counts from that file.
     fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Failure> {
         let Some(path) = spec.code.as_ref().map(|path| path.as_str()) else { return Ok(None) };
-        if let Some(rest) =
-            path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'))
-        {
-            let home = std::env::var("HOME").unwrap_or_default();
-            return Ok(Some(format!("{home}{rest}").into()));
+        if let Cow::Owned(path) = with_home(path) {
+            return Ok(Some(path.into()));
         }
         let beside = Path::new(&self.file_name).parent().filter(|_| !self.is_code_from_here);
         let path = beside.unwrap_or(Path::new("")).join(path);
@@ -225,7 +242,11 @@ impl Unchecked {
             found.map(|(_, value)| value.as_str())
         };
         let mut variables = inherited.variables.clone();
-        if !own("PATH") && value("PATH").is_none() {
+        if spec.container().is_some() {
+            // They lead to programs of this machine, and would hide those of the image.
+            let is_named = spec.inherit_env != InheritEnv::All;
+            variables.retain(|(name, _)| is_named || !OF_MACHINE.contains(&name.as_str()));
+        } else if !own("PATH") && value("PATH").is_none() {
             let active = self.context.environments.iter();
             variables.extend(active.map(|(name, path)| ((*name).to_string(), path.clone())));
         }
@@ -322,6 +343,14 @@ impl Unchecked {
     }
 }
 
+/// A path with the user's home in place of a `~` at its beginning.
+fn with_home(path: &str) -> Cow<'_, str> {
+    match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+        Some(rest) => Cow::Owned(std::env::var("HOME").unwrap_or_default() + rest),
+        None => Cow::Borrowed(path),
+    }
+}
+
 /// The name of a file in messages; standard input has none.
 fn name_of(file: &str) -> Option<&str> {
     (!file.is_empty() && file != "-").then_some(file)
@@ -342,7 +371,7 @@ fn told(found: &Problems, file: Option<&str>, text: Option<&str>) -> Failure {
 
 /// Sets the fields that have flags of their own.
 fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), Failure> {
-    let fields: [(&str, &str, &Option<String>); 13] = [
+    let fields: [(&str, &str, &Option<String>); 14] = [
         ("name", "--name", &flags.name),
         ("queue", "--queue", &flags.queue),
         ("pool", "--pool", &flags.pool),
@@ -356,6 +385,7 @@ fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), Failure> {
         ("launch", "--launch", &flags.launch),
         ("workdir", "--workdir", &flags.workdir),
         ("code", "--code", &flags.code),
+        ("image.ref", "--image", &flags.image),
     ];
     for (path, flag, value) in fields {
         if let Some(value) = value {

@@ -91,60 +91,33 @@ pub fn main(build: Build) -> ExitCode {
 /// shim has one.
 fn helper() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
-    match arguments.next()?.to_str()? {
-        "shim" => Some(yard_agent::shim::main(arguments)),
-        "shim-dial" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::shim::rsh_main(words))
-        }
-        "mpi-watch" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::shim::mpi_watch_main(words))
-        }
-        "pmix-server" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::pmix::main(words))
-        }
-        "deliver" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::log_export::main(words))
-        }
-        "look" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::path_checks::main(words))
-        }
-        "network-check" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::network_check::main(words))
-        }
-        "mount-volume" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::mounts::volume_main(words))
-        }
-        "bind-volumes" => Some(yard_agent::mounts::bind_main()),
-        "find-inputs" => Some(yard_agent::inputs::find_main()),
-        "copy-inputs" => Some(yard_agent::inputs::copy_main()),
-        "copy-public-inputs" => Some(yard_agent::inputs::copy_public_main()),
-        "python-packages" => Some(yard_agent::packages::main()),
-        "secret-files" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::secret_files::main(words))
-        }
-        "unpack" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::code::unpack_main(words))
-        }
-        "pack" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::code::pack_main(words))
-        }
-        "file-access" => Some(yard_agent::session::file_access_main()),
-        "sweep" => {
-            let words = arguments.map(|word| word.to_string_lossy().into_owned());
-            Some(yard_agent::tree::main(words))
-        }
-        _ => None,
+    let name = arguments.next()?;
+    if name == "shim" {
+        return Some(yard_agent::shim::main(arguments));
     }
+    let words = arguments.map(|word| word.to_string_lossy().into_owned());
+    Some(match name.to_str()? {
+        "shim-dial" => yard_agent::helper::call::dial(words),
+        "mpi-watch" => yard_agent::shim::mpi_watch_main(words),
+        "pmix-server" => yard_agent::pmix::main(words),
+        "deliver" => yard_agent::log_export::main(words),
+        "look" => yard_agent::path_checks::main(words),
+        "network-check" => yard_agent::network_check::main(words),
+        "mount-volume" => yard_agent::mounts::volume_main(words),
+        "bind-volumes" => yard_agent::mounts::bind_main(),
+        "image-reader" => yard_agent::images::reader_main(words),
+        "image-root" => yard_agent::images::root_main(words),
+        "find-inputs" => yard_agent::inputs::find_main(),
+        "copy-inputs" => yard_agent::inputs::copy_main(),
+        "copy-public-inputs" => yard_agent::inputs::copy_public_main(),
+        "python-packages" => yard_agent::packages::main(),
+        "secret-files" => yard_agent::secret_files::main(words),
+        "unpack" => yard_agent::code::unpack_main(words),
+        "pack" => yard_agent::code::pack_main(words),
+        "file-access" => yard_agent::session::file_access_main(),
+        "sweep" => yard_agent::tree::main(words),
+        _ => return None,
+    })
 }
 
 fn report(failure: &Failure) -> ExitCode {

@@ -6,7 +6,7 @@ use tonic::{Request, Streaming};
 use yard_proto::convert;
 use yard_proto::v1::volume_service_client;
 use yard_proto::v1::{self, cluster_service_client, holder_service_client, job_service_client};
-use yard_proto::v1::{interactive_service_client, node_service_client};
+use yard_proto::v1::{image_service_client, interactive_service_client, node_service_client};
 use yard_proto::v1::{sample_service_client, secret_service_client, user_service_client};
 
 /// Largest answer that is taken, in bytes: a page of jobs with all that belongs to them.
@@ -183,6 +183,19 @@ calls! {
 }
 
 calls! {
+    image_service_client::ImageServiceClient {
+        /// The images that a node has.
+        read images = list(ListImagesRequest) -> ListImagesResponse;
+        /// Takes an image from a node.
+        read remove_image = remove(RemoveImageRequest) -> RemoveImageResponse;
+        /// Sets or removes the cluster's login for a registry.
+        change set_registry_login = set_login(SetRegistryLoginRequest) -> Changed;
+        /// The registries that have one.
+        read registry_logins = list_logins(ListRegistryLoginsRequest) -> ListSecretsResponse;
+    }
+}
+
+calls! {
     volume_service_client::VolumeServiceClient {
         /// A page of volumes.
         read volumes = list(ListVolumesRequest) -> ListVolumesResponse;
@@ -268,6 +281,22 @@ impl Client {
             let mut client = node_service_client::NodeServiceClient::new(channel);
             let request = request.clone();
             async move { client.setup_log(request).await }
+        };
+        self.attempt(open).await
+    }
+
+    /// Brings an image to a node, and tells how far it is.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn pull_image(
+        &self,
+        request: v1::PullImageRequest,
+    ) -> Result<Streaming<v1::PullImageResponse>, ClientError> {
+        let open = |channel| {
+            let mut client = image_service_client::ImageServiceClient::new(channel);
+            let request = request.clone();
+            async move { client.pull(request).await }
         };
         self.attempt(open).await
     }

@@ -122,6 +122,9 @@ pub enum PrepareStep {
     /// The owner has no unix login, so that no node knows as whom to run it.
     #[n(13)]
     Login,
+    /// The image that the job names does not exist, is not for its login, or cannot run.
+    #[n(14)]
+    ImageRefused,
 }
 
 /// Why an exit status cannot be known.
@@ -259,7 +262,8 @@ impl PrepareStep {
             | PrepareStep::Setup
             | PrepareStep::Secret
             | PrepareStep::LogDir
-            | PrepareStep::Login => Fault::User,
+            | PrepareStep::Login
+            | PrepareStep::ImageRefused => Fault::User,
             PrepareStep::Account
             | PrepareStep::Code
             | PrepareStep::Mount
@@ -289,7 +293,8 @@ impl PrepareStep {
             | PrepareStep::Setup
             | PrepareStep::Barrier
             | PrepareStep::LogDir
-            | PrepareStep::Login => false,
+            | PrepareStep::Login
+            | PrepareStep::ImageRefused => false,
         }
     }
 }

@@ -26,6 +26,7 @@ pub mod condition;
 pub mod decode;
 pub mod gpu;
 pub mod id;
+pub mod image;
 pub mod limits;
 pub mod name;
 pub mod reason;

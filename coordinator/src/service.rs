@@ -150,6 +150,9 @@ pub fn features() -> Features {
         Feature::Checkpoints,
         Feature::Elastic,
         Feature::Spares,
+        Feature::Images,
+        Feature::Mig,
+        Feature::GpuViews,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)

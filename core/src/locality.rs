@@ -1,7 +1,7 @@
 //! Locality: which nodes have on their disks what a job would otherwise copy, install or fetch
 //! there.
 //!
-//! Copies of inputs, environments of packages and code stay on a node for the jobs to come. Each of
+//! Copies of inputs, environments of packages, images and code stay on a node for the jobs to come. Each of
 //! these things has a short name, its *locality key*, which follows from the job alone: it is
 //! compiled with the job, told to the agents that run it, and told back by them for as long as they
 //! keep the thing. The leader holds what agents tell in memory, as a [`Locality`]. The scheduler
@@ -18,6 +18,7 @@ use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use yard_common::id::NodeId;
+use yard_common::image::Reference;
 
 /// Names a thing that nodes keep. It is the same for all jobs that can use what one of them has
 /// left.
@@ -29,6 +30,13 @@ impl LocalityKey {
     /// Names a thing by all that it is made of.
     pub(crate) fn of<T: Encode<()>>(parts: &T) -> LocalityKey {
         LocalityKey(hash_on(0, parts))
+    }
+
+    /// Names an image. A file is read for each account by itself.
+    #[must_use]
+    pub fn of_image(reference: &Reference, account: &str) -> LocalityKey {
+        let account = if matches!(reference, Reference::File(_)) { account } else { "" };
+        LocalityKey::of(&("image", account, reference.to_string()))
     }
 
     /// Names the files that travel with a job, by the hash of their list in hexadecimal digits: the
@@ -48,13 +56,17 @@ pub struct LocalityKeys {
     /// The environment of its packages.
     #[n(1)]
     pub packages: Option<LocalityKey>,
+    /// Its image.
+    #[n(2)]
+    pub image: Option<LocalityKey>,
 }
 
 impl JobPlan {
     /// Names all that nodes may have of the job already.
     pub(crate) fn locality_keys(&self) -> BTreeSet<LocalityKey> {
         let keys = self.locality.iter();
-        let keys = keys.flat_map(|keys| keys.inputs.iter().chain(&keys.packages).copied());
+        let keys = keys
+            .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
         let first = |code: &CodeRef| code.tree.first_chunk().copied().map(u64::from_be_bytes);
         keys.chain(self.code.as_deref().and_then(first).map(LocalityKey)).collect()
     }

@@ -5,6 +5,7 @@ mod support;
 use std::collections::BTreeSet;
 use support::*;
 use yard_common::id::*;
+use yard_common::image::Digest;
 use yard_core::command::*;
 use yard_core::lease::{Lift, Lost};
 
@@ -94,6 +95,7 @@ fn who(command: &Command) -> &'static str {
             Access::AddToken { scope: Scope::Login(_) | Scope::Member, .. } => "A",
             Access::RedeemLogin { .. } | Access::JoinMember { .. } => "B",
             Access::PutSecret { .. } | Access::DropSecret { .. } => "Aa",
+            Access::PutRegistryLogin { .. } | Access::DropRegistryLogin(_) => "AO",
         },
         Command::Holder(command) => match command {
             Holder::AddWorkspace(_)
@@ -131,7 +133,7 @@ fn who(command: &Command) -> &'static str {
 fn who_of_node(command: &NodeCommand) -> &'static str {
     match command {
         NodeCommand::Join { .. } => "B",
-        NodeCommand::Update { .. } => "n",
+        NodeCommand::Update { .. } | NodeCommand::PinImage { .. } => "n",
         NodeCommand::Maintenance { .. }
         | NodeCommand::GoesDown { .. }
         | NodeCommand::Notice { .. }
@@ -169,6 +171,8 @@ fn access_commands(cast: &Cast) -> Vec<Command> {
         Access::Revoke { serial: vec![1], reason: "lost".into(), expires_wall_ms: u64::MAX },
         Access::PutSecret { workspace, name: "s".into(), ciphertext: vec![1], version: 1 },
         Access::DropSecret { workspace, name: "s".into() },
+        Access::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 },
+        Access::DropRegistryLogin("r.io".into()),
         Access::JoinMember {
             token,
             secret_sha256,
@@ -226,6 +230,7 @@ fn node_commands(cast: &Cast) -> Vec<Command> {
         NodeCommand::DrainGpu { node, gpu: "g".into(), reason: String::new() },
         NodeCommand::UndrainGpu { node, gpu: "g".into() },
         NodeCommand::Check(node),
+        NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
     ];
     all.into_iter().map(Command::Node).collect()
 }

@@ -98,8 +98,9 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         outputs,
         secrets,
         prepare_ms,
-        // It comes from the job, and is the same whoever launches it.
+        // They come from the job, and are the same whoever launches it.
         locality: _,
+        image: _,
     } = launch;
     let mut what = match starts {
         Starts::Ranks | Starts::FirstRank => format!("  starts {starts:?}\n"),

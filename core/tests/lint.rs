@@ -146,7 +146,7 @@ fn a_copy_that_a_machine_in_use_has_is_noticed() {
         lab.place(busy, TaskRange::one(0), &[node]);
     }
     let (key, bytes) = (LocalityKey(7), 100 << 30);
-    let keys = LocalityKeys { inputs: vec![key], packages: None };
+    let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
     lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
     let mut policy = Policy::default();
     policy.locality.tell(NodeId(1), vec![Kept { key, bytes }]);

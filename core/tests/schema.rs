@@ -14,6 +14,7 @@ use support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::*;
+use yard_common::image::Digest;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths, Sizing};
@@ -40,7 +41,11 @@ fn story(level: FeatureLevel) -> State {
         lab.submit(JobPlan { code: Some(Box::new(code)), ..single() });
     }
     if level >= FeatureLevel(7) {
-        let keys = LocalityKeys { inputs: vec![LocalityKey(3)], packages: Some(LocalityKey(4)) };
+        let keys = LocalityKeys {
+            inputs: vec![LocalityKey(3)],
+            packages: Some(LocalityKey(4)),
+            image: None,
+        };
         lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
     }
     if level >= RECOVERY_SINCE {
@@ -50,6 +55,9 @@ fn story(level: FeatureLevel) -> State {
         let plan = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
         lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
         repairs(&mut lab);
+    }
+    if level >= IMAGES_SINCE {
+        images(&mut lab);
     }
     people(&mut lab);
     // Until the digest has seen all of it.
@@ -225,6 +233,26 @@ fn checkpoints(lab: &mut Lab) {
     lab.start(node, allocation, 1);
     lab.report(node, allocation, checkpoint(9, false));
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
+}
+
+fn images(lab: &mut Lab) {
+    let node = lab.join("images", 4, &[]);
+    lab.enable(node, capability::IMAGE);
+    let keys = LocalityKeys { image: Some(LocalityKey(5)), ..LocalityKeys::default() };
+    let mut plan = JobPlan { locality: Some(keys.into()), ..single() };
+    plan.shape.place.needs = Some(vec![capability::IMAGE.into()]);
+    let job = lab.submit(plan);
+    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
+    let allocation = lab.place(job, TaskRange::one(0), &[node]);
+    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
+    lab.ok(Actor::Node(node), Command::Node(pin));
+    let (image, preload) = (Some("a:1".into()), Some(vec!["b:2".into()]));
+    let pool =
+        Holder::AddPool("images".into(), PoolChange { image, preload, ..PoolChange::default() });
+    lab.ok(lab.user(), Command::Holder(pool));
+    let login = Access::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 };
+    lab.ok(lab.user(), Command::Access(login));
 }
 
 fn capabilities(lab: &mut Lab) {

@@ -140,7 +140,8 @@ proptest! {
             _ => Some(vec!["/share".into()]),
         };
         let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None,
- fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict) };
+            fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict),
+            image: Some("a:1".into()), preload: Some(vec!["b:2".into()]) };
         prop_assert_eq!(PoolChange::from(&v1::PoolSettings::from(&set)), set);
     }
 

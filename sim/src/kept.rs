@@ -14,7 +14,7 @@ const SIZES_GIB: [u64; 6] = [1, 2, 4, 20, 80, 300];
 #[must_use]
 pub fn inputs_of(nth: u64) -> Option<Box<LocalityKeys>> {
     let key = LocalityKey(nth / 3 % SIZES_GIB.len() as u64);
-    let keys = LocalityKeys { inputs: vec![key], packages: None };
+    let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
     (!nth.is_multiple_of(3)).then(|| keys.into())
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Says that an entry is whole.
-pub(super) const WHOLE: &str = "whole";
+pub(crate) const WHOLE: &str = "whole";
 
 /// Between two looks at a lock that is not waited for without end.
 const LOOK: Duration = Duration::from_millis(200);

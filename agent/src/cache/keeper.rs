@@ -88,6 +88,12 @@ impl Keeper {
         self.kept.subscribe()
     }
 
+    /// What an entry takes of the disk. Blocks.
+    pub(crate) fn bytes_of(&self, path: &Path) -> u64 {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.look(path.into()).map_or(0, |found| found.bytes)
+    }
+
     /// Removes what is too much, as long as `goes_on`. Blocks.
     fn tend(&self, goes_on: &dyn Fn() -> bool) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -166,7 +172,7 @@ impl Keeper {
     }
 
     /// Removes an entry, unless somebody uses it. Returns whether it did.
-    fn evict(&self, path: &Path, goes_on: &dyn Fn() -> bool) -> io::Result<bool> {
+    pub(crate) fn evict(&self, path: &Path, goes_on: &dyn Fn() -> bool) -> io::Result<bool> {
         let entry = enter(path)?;
         if flock(&entry, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);

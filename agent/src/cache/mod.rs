@@ -1,11 +1,12 @@
 //! What stays on the disk of a node for the next jobs of an account: virtual environments of Python
-//! packages, and copies of inputs.
+//! packages, and copies of inputs; and for all accounts, layers of images.
 //!
 //! ```text
 //! cache/packages/1000/   of that account: nobody else gets into it
 //!   <key>/               an entry; whoever fills it or begins to use it holds its lock
 //!     whole              made last; its time is that of the last use
 //! cache/public/65533/    copies for all accounts, which a user without any rights makes
+//! cache/images/0/        see `crate::images`
 //! ```
 //!
 //! - `entry` is how programs of a job use it, which run as the job's user.
@@ -23,10 +24,10 @@ mod keeper;
 mod locality;
 mod order;
 
-pub(crate) use entry::Entry;
+pub(crate) use entry::{Entry, WHOLE};
 pub(crate) use keeper::{Keeper, tend};
 pub(crate) use locality::note;
-pub(crate) use order::{Answer, answers, ask, take_order};
+pub(crate) use order::{Answer, answers, ask, in_use, take_order};
 
 use crate::launch::{Account, PrepareError, make_dir};
 use crate::paths::Paths;
@@ -42,23 +43,26 @@ pub(crate) enum Kind {
     Inputs,
     /// Copies of inputs for all accounts.
     Public,
+    /// Layers and documents of images.
+    Images,
 }
 
 impl Kind {
-    const ALL: [Kind; 3] = [Kind::Packages, Kind::Inputs, Kind::Public];
+    const ALL: [Kind; 4] = [Kind::Packages, Kind::Inputs, Kind::Public, Kind::Images];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Packages => "packages",
             Kind::Inputs => "inputs",
             Kind::Public => "public",
+            Kind::Images => "images",
         }
     }
 
     /// Who gets into the directory of an account.
     fn mode(self) -> u32 {
         match self {
-            Kind::Packages | Kind::Inputs => 0o700,
+            Kind::Packages | Kind::Inputs | Kind::Images => 0o700,
             // Whoever knows the name of an entry.
             Kind::Public => 0o711,
         }
@@ -81,7 +85,9 @@ pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 
 /// Whether a line of an answer names an entry.
 pub(crate) fn is_key(text: &str) -> bool {
-    text.len() == KEY_LEN && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    // Those of images are whole digests: nobody must find two layers with one key.
+    [KEY_LEN, 64].contains(&text.len())
+        && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Makes the directory of an account, in which nobody else writes.

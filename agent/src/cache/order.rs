@@ -72,7 +72,7 @@ fn read(home: &Path, kind: Kind) -> io::Result<Vec<String>> {
 }
 
 /// All entries that assignments of this node use. Whatever cannot be read may name any of them.
-pub(super) fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
+pub(crate) fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
     let mut named = BTreeSet::new();
     let homes = match std::fs::read_dir(paths.shims()) {
         Err(error) if is_none(&error) => return Ok(named),

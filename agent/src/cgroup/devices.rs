@@ -32,9 +32,16 @@ impl Default for GpuNodes {
     }
 }
 
+/// A whole GPU, as its driver shows it.
+pub(crate) struct GpuNode {
+    pub(crate) uuid: String,
+    pub(crate) minor: u32,
+    pub(crate) model: String,
+}
+
 impl GpuNodes {
-    /// UUID and minor of each GPU.
-    fn found(&self) -> Vec<(String, u32)> {
+    /// Each GPU.
+    pub(crate) fn found(&self) -> Vec<GpuNode> {
         let entries = fs::read_dir(Path::new(&self.directory)).into_iter().flatten().flatten();
         let read = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("information")).ok()?;
@@ -42,7 +49,8 @@ impl GpuNodes {
                 let line = text.lines().find_map(|line| line.strip_prefix(name))?;
                 Some(line.trim_start_matches(':').trim().to_string())
             };
-            Some((value("GPU UUID")?, value("Device Minor")?.parse().ok()?))
+            let (uuid, minor) = (value("GPU UUID")?, value("Device Minor")?.parse().ok()?);
+            Some(GpuNode { uuid, minor, model: value("Model").unwrap_or_default() })
         };
         entries.take(NODE_DEVICES_MAX).filter_map(read).collect()
     }
@@ -52,11 +60,11 @@ impl GpuNodes {
     pub(crate) fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
         let found = self.found();
         let minor = |gpu: &GrantedGpu| {
-            found.iter().find(|(uuid, _)| *uuid == gpu.uuid).map(|(_, minor)| *minor)
+            found.iter().find(|node| node.uuid == gpu.uuid).map(|node| node.minor)
         };
         let mut allowed = granted.iter().map(minor).collect::<Option<Vec<u32>>>()?;
         allowed.extend(&self.common);
-        let present = found.iter().map(|(_, minor)| *minor).collect();
+        let present = found.iter().map(|node| node.minor).collect();
         let rule = DeviceRule { major: self.major, allowed, present };
         (!found.is_empty()).then_some(rule)
     }

@@ -170,7 +170,7 @@ impl Support {
     }
 
     /// Whether a job can be kept from the GPUs of others.
-    fn keeps_gpus_apart(&self) -> bool {
+    pub(crate) fn keeps_gpus_apart(&self) -> bool {
         self.programs || self.v1.iter().any(|(name, _)| name == DEVICES)
     }
 

@@ -4,6 +4,7 @@ use super::disk_quota::DiskQuota;
 use super::event_loop::EventLoop;
 use super::shims::Shim;
 use crate::disk;
+use crate::images::TOP;
 use crate::launch::{Orders, explain};
 use crate::shim::DETAIL;
 use std::io;
@@ -95,7 +96,8 @@ impl EventLoop {
         let logs =
             logs.map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
         let scratch = self.paths.scratch(assignment.job, id);
-        let directories = std::iter::once(scratch).chain(logs).collect();
+        let directories =
+            [scratch, self.paths.shim(id).join(TOP)].into_iter().chain(logs).collect();
         self.quota_monitor.watch(id, DiskQuota { directories, bytes_max });
     }
 

@@ -10,6 +10,7 @@ pub use gpu::GpuFinding;
 
 use crate::cgroup::Support;
 use crate::file_server;
+use crate::images;
 use crate::process;
 use hardware::Hardware;
 use std::io;
@@ -27,6 +28,8 @@ use yard_core::command::Inventory;
 pub struct Options {
     /// The directory whose disk holds scratch and logs.
     pub root: PathBuf,
+    /// Our own program, which tries whether images can be mounted; none: that is not tried.
+    pub program: Option<PathBuf>,
     /// Address that other nodes reach this one by; none: its host name.
     pub address: Option<String>,
     /// Labels from the configuration, sorted by key.
@@ -118,6 +121,8 @@ pub fn take(
     others.push(capability::gang(&options.peer_port));
     others.push(file_server::ability(&options.peer_port));
     others.extend(capability::mounts(&options.volume_programs));
+    let program = options.program.iter();
+    others.extend(program.flat_map(|program| images::root::capabilities(&options.root, program)));
     others.extend(options.shared_dir.as_deref().map(capability::shared));
     let inventory = Inventory {
         boot,
@@ -183,6 +188,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let options = Options {
             root: directory.path().into(),
+            program: None,
             address: None,
             labels: Vec::new(),
             gpus_fake: Some(2),

@@ -4,6 +4,7 @@ use super::command::paths;
 use super::error::PrepareError;
 use super::sandbox::Sandbox;
 use super::task::{Process, process};
+use crate::sys::Disguise;
 use std::path::Path;
 
 /// What runs on each node.
@@ -14,6 +15,7 @@ impl Sandbox {
     pub(super) fn offers_all_reduce(&self) -> bool {
         let Ok(task) = self.before_first_task() else { return false };
         let variables = self.environment(&task, None);
+        let _disguise = Disguise::of(self.owner());
         let outside = |path: &Path| self.outside(path);
         let path = variables.get("PATH").map_or("", String::as_str);
         // The first is the one that runs.

@@ -22,7 +22,7 @@ const STRINGS: u64 = 5;
 const RUN_PATHS: [u64; 2] = [15, 29];
 
 /// The names of the libraries that a file needs by itself; none if it is no program of this kind.
-pub(super) fn needed(path: &Path) -> Vec<String> {
+pub(crate) fn needed(path: &Path) -> Vec<String> {
     texts(path, &[NEEDED])
 }
 

@@ -1,6 +1,7 @@
 //! The environment of a rank: nothing of the agent's own, all that DESIGN promises, what the steps
 //! of preparing add ([`crate::prepare`]), then what the launcher and the job set.
 
+use super::assignment::GrantedGpu;
 use super::checkpoint;
 use super::orders::NodeSettings;
 use super::sandbox::Sandbox;
@@ -29,6 +30,7 @@ impl Sandbox {
     pub(super) fn environment(&self, task: &TaskContext, local_rank: Option<u32>) -> Variables {
         let mut all = Variables::new();
         self.set_account(&mut all);
+        self.set_image(&mut all);
         self.set_job(task, &mut all);
         self.set_gang(&mut all);
         self.set_gpus(local_rank, &mut all);
@@ -49,11 +51,12 @@ impl Sandbox {
         match &self.virtual_env {
             Some(own) => virtual_env::enter(own, &mut all),
             // One that was active where it was submitted has other packages.
-            None if self.launch.packages.is_some() => {}
+            None if self.launch.packages.is_some() || self.launch.image.is_some() => {}
             None => {
                 virtual_env::activate(&self.launch.env, |path| self.outside(path), &mut all);
             }
         }
+        self.set_libraries(&mut all);
         if let Some(first) = self.wrappers() {
             let others = all.get("PATH").map_or("", String::as_str);
             let path = format!("{}:{others}", first.display());
@@ -152,11 +155,26 @@ impl Sandbox {
         let names: Vec<String> = granted
             .iter()
             .map(|gpu| match self.launch.gpus.by_index {
-                true => gpu.index.to_string(),
+                true => self.index_of(gpu).to_string(),
                 false => gpu.uuid.clone(),
             })
             .collect();
         set(all, "CUDA_VISIBLE_DEVICES", names.join(","));
+        if self.launch.gpus.by_index {
+            // By itself CUDA counts from the fastest.
+            set(all, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
+        }
+    }
+
+    /// The number that CUDA has for a GPU: it counts those that it can open.
+    fn index_of(&self, gpu: &GrantedGpu) -> usize {
+        let (settings, granted) = (&self.orders.settings, &self.orders.assignment.gpus);
+        let is_filtered =
+            settings.cgroups().keeps_gpus_apart() && settings.gpu_nodes.rule(granted).is_some();
+        match is_filtered || self.launch.image.is_some() {
+            true => granted.iter().filter(|other| other.index < gpu.index).count(),
+            false => gpu.index as usize,
+        }
     }
 }
 

@@ -107,6 +107,9 @@ pub enum PrepareError {
     /// What was fetched of the job's files is gone.
     #[error("the files of the job are not on the node: {0}")]
     Code(std::io::Error),
+    /// What was fetched or made of the job's image is gone.
+    #[error("the image of the job is not ready on the node: {0}")]
+    Image(std::io::Error),
     /// An input is not on the node, and others may have it.
     #[error("{why}")]
     Input {
@@ -174,6 +177,7 @@ impl PrepareError {
             PrepareError::Workdir { .. } => PrepareStep::Workdir,
             PrepareError::NoMounts { .. } => PrepareStep::Mount,
             PrepareError::Secret(_) => PrepareStep::Secret,
+            PrepareError::Image(_) => PrepareStep::Image,
             PrepareError::Scratch { source, .. } if is_full(source) => PrepareStep::Disk,
             PrepareError::Limits(_) | PrepareError::Scratch { .. } => PrepareStep::Limits,
             PrepareError::Details(_)

@@ -11,8 +11,9 @@ mod all_reduce;
 mod assignment;
 mod checkpoint;
 mod command;
+mod container;
 mod cpus;
-mod elf;
+pub(crate) mod elf;
 mod environment;
 mod error;
 mod files;
@@ -31,6 +32,7 @@ pub(crate) use account::{Account, AccountPolicy, EVERYBODY, account_of, identity
 pub use assignment::{Assignment, GangNode, GrantedGpu, ShownTasks, TaskParams};
 pub(crate) use checkpoint::CheckpointRequest;
 pub(crate) use command::paths;
+pub(crate) use container::Container;
 pub(crate) use environment::{mark, mark_below};
 pub use error::PrepareError;
 pub(crate) use files::{explain, make_dir, open_output, open_stream};

@@ -66,7 +66,9 @@ impl Sandbox {
         drop(disguise);
         // One rank is a world of its own in any case.
         let is_alone = self.orders.assignment.world_size() == 1;
-        Ok(Some(Found { is_sure: found.is_sure || is_alone, ..found }))
+        // Our server cannot load the library of an image: its own `mpirun` starts the ranks.
+        let served = found.served.filter(|_| self.container.is_none());
+        Ok(Some(Found { is_sure: found.is_sure || is_alone, served, ..found }))
     }
 
     /// What this node tells the others of it. What is wrong with it is said when its ranks start.

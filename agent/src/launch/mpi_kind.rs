@@ -168,7 +168,8 @@ fn starter(place: Place<'_>) -> Option<MpiKind> {
     let mut files = ["mpirun", "mpiexec"].into_iter().flat_map(|name| paths(name, place.path));
     files.find_map(|file| {
         // Where several are installed, it is a link to the one that was chosen.
-        let file = (place.outside)(Path::new(&file))?.canonicalize().ok()?;
+        let file = (place.outside)(Path::new(&file)).filter(|file| file.is_file())?;
+        let file = if file.is_symlink() { file.canonicalize().ok()? } else { file };
         let name = file.file_name()?.to_string_lossy().into_owned();
         let has = |sibling: &str| file.with_file_name(sibling).is_file();
         match () {

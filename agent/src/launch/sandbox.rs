@@ -3,6 +3,7 @@
 
 use super::account::{self, Account};
 use super::checkpoint::CheckpointRequest;
+use super::container::Container;
 use super::environment::Variables;
 use super::error::PrepareError;
 use super::mpi::Pmix;
@@ -65,6 +66,10 @@ pub(crate) struct Sandbox {
     pub(crate) mounts: Option<OwnedFd>,
     /// Directories that are mounted there, and where the shim has them.
     pub(crate) moved: Vec<(&'static str, PathBuf)>,
+    /// While its image is being mounted: the way by which the namespace comes, our end first.
+    pub(crate) handover: Option<[OwnedFd; 2]>,
+    /// Its image; none: it has none, or not yet.
+    pub(crate) container: Option<Container>,
     /// The virtual environment of its packages; none: it has none, or not yet.
     pub(crate) virtual_env: Option<PathBuf>,
     /// What all nodes of the gang offer, in their order; empty until they have met.
@@ -106,6 +111,8 @@ impl Sandbox {
             entrance: None,
             mounts: None,
             moved: Vec::new(),
+            handover: None,
+            container: None,
             virtual_env: None,
             offers: Vec::new(),
             pmix: None,
@@ -144,6 +151,9 @@ impl Sandbox {
     fn place(&self, path: &Path) -> Option<PathBuf> {
         if self.is_on_volume(path) {
             return None;
+        }
+        if let Some(container) = &self.container {
+            return Some(container.place(path));
         }
         let moved = self.moved.iter().find_map(|(inside, outside)| {
             let below = path.strip_prefix(inside).ok()?;
@@ -227,6 +237,14 @@ impl Sandbox {
     pub(crate) fn wrappers(&self) -> Option<PathBuf> {
         let has_any = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
         has_any.then(|| self.home.join(WRAPPERS))
+    }
+
+    /// `yard` as the job's processes can run it: in an image, a small one that needs no library.
+    pub(crate) fn own_program(&self) -> PathBuf {
+        match self.launch.image {
+            Some(_) => self.home.join(WRAPPERS).join("yard"),
+            None => self.orders.settings.program.clone().into(),
+        }
     }
 
     /// Where scripts of Python look for modules that were beside them.

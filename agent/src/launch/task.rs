@@ -54,6 +54,8 @@ pub(crate) struct Process {
     pub(crate) directory: Option<CString>,
     /// Whether it is root's own: it runs as nobody else, and may do what the agent may.
     pub(crate) is_privileged: bool,
+    /// Whether it is the node's own program, which no image has.
+    pub(crate) is_of_node: bool,
 }
 
 /// A pipe by which a process that a launcher starts finds its own output.
@@ -191,7 +193,7 @@ impl Sandbox {
             end_pipes = self.end_pipes();
             if part == Part::Launcher {
                 let mut line = words(&starter.words, "", variables);
-                line.extend(self.words(self.program(), variables));
+                line.extend(self.rank_words(variables));
                 let streams = context.files.streams("launcher");
                 processes.push(process(None, &line, variables, streams)?);
             }
@@ -203,12 +205,13 @@ impl Sandbox {
                 mpi::skip_fabrics(&mut variables);
                 self.set_protocol(protocol, local_rank, &mut variables);
             }
-            let words = self.words(self.program(), &variables);
+            let words = self.rank_words(&variables);
             let streams = context.files.streams(&self.owner_of(local_rank));
             let process = process(Some(local_rank), &words, &variables, streams)?;
             processes.push(Process { cpus: self.cpus(local_rank), ..process });
         }
-        if let Some(first) = processes.first_mut().filter(|_| self.virtual_env.is_none()) {
+        let is_activated = self.virtual_env.is_none() && self.container.is_none();
+        if let Some(first) = processes.first_mut().filter(|_| is_activated) {
             let outside = |path: &Path| self.outside(path);
             let node = &self.orders.settings.node;
             first.remark = virtual_env::remark(&self.launch.env, outside, node);
@@ -343,12 +346,18 @@ impl Sandbox {
     pub(crate) fn tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let words: Vec<String> = words.iter().map(ToString::to_string).collect();
-        process(None, &words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))
+        let streams = self.files(task, attempt)?.streams("prepare");
+        Ok(Process { is_of_node: true, ..process(None, &words, &Variables::new(), streams)? })
     }
 
     /// This program itself, as one that runs as the job's user before its first task.
     pub(crate) fn own_tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
         Ok(Process { paths: vec![c"/proc/self/exe".into()], ..self.tool(words)? })
+    }
+
+    /// Where the output of the first task goes; it is made if it is not there.
+    pub(crate) fn first_logs(&self) -> Result<PathBuf, PrepareError> {
+        Ok(self.before_first_task()?.files.directory)
     }
 
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
@@ -358,6 +367,9 @@ impl Sandbox {
 
     /// The shell of an exec session: its user's, or the job's where that is no shell.
     fn shell(&self) -> String {
+        if let Some(container) = &self.container {
+            return container.root.made.shell.clone();
+        }
         let own = self.account.shell.as_str();
         let is_shell =
             own.starts_with('/') && !own.ends_with("/nologin") && !own.ends_with("/false");
@@ -456,7 +468,7 @@ pub(super) fn own_process(
     streams: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
     let own = process(None, words, variables, streams)?;
-    Ok(Process { paths: vec![c"/proc/self/exe".into()], ..own })
+    Ok(Process { paths: vec![c"/proc/self/exe".into()], is_of_node: true, ..own })
 }
 
 pub(super) fn process(
@@ -481,6 +493,7 @@ pub(super) fn process(
         input: None,
         directory: None,
         is_privileged: false,
+        is_of_node: false,
     })
 }
 

@@ -1,5 +1,5 @@
-//! Contents that one node has and others need: the files of jobs. An agent reads them from another
-//! one, and serves what it has itself, also while it still comes in.
+//! Contents that one node has and others need: the files and the images of jobs. An agent reads them
+//! from another one, and serves what it has itself, also while it still comes in.
 
 use super::link::at;
 use crate::session::link::told;
@@ -15,11 +15,12 @@ use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
-use yard_proto::internal::{FetchRequest, TreePiece, TreeSource};
+use yard_proto::internal::{FetchBlobRequest, FetchRequest, TreePiece, TreeSource};
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, Expect, channel_over, dial};
@@ -29,9 +30,9 @@ use yard_runtime::tls::{ClientTls, Expect, channel_over, dial};
 const CONNECTION: Duration = Duration::from_secs(3);
 const ANSWER: Duration = Duration::from_secs(10);
 /// Pieces that are read before they can be sent.
-const AHEAD: usize = 2;
+pub(super) const AHEAD: usize = 2;
 /// How often a node says that there is nothing new.
-const NOTHING: Duration = Duration::from_secs(1);
+pub(super) const NOTHING: Duration = Duration::from_secs(1);
 
 /// Why another node gives nothing.
 #[derive(Debug, Error)]
@@ -50,6 +51,24 @@ pub(crate) async fn fetch(
     source: &TreeSource,
     offset: u64,
 ) -> Result<Streaming<TreePiece>, FetchError> {
+    let request = FetchRequest { content: source.name.clone(), offset };
+    ask(tls, source, |mut client| async move { client.fetch(request).await }).await
+}
+
+/// Asks another node of a gang for a blob of their image.
+pub(crate) async fn fetch_blob(
+    tls: &Arc<ClientTls>,
+    source: &TreeSource,
+    request: FetchBlobRequest,
+) -> Result<Streaming<TreePiece>, FetchError> {
+    ask(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
+}
+
+async fn ask<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>(
+    tls: &Arc<ClientTls>,
+    source: &TreeSource,
+    call: impl FnOnce(PeerServiceClient<Channel>) -> F,
+) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
     let address = at(&source.address, port).ok_or(FetchError::Unreached)?;
     let expect = Expect::Only(Principal::Node(NodeId(source.node_id)));
@@ -65,9 +84,7 @@ pub(crate) async fn fetch(
     };
     let channel = channel_over(&address, tls, expect, dial);
     let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
-    let mut client = PeerServiceClient::new(channel);
-    let request = FetchRequest { content: source.name.clone(), offset };
-    let mut asked = pin!(client.fetch(request));
+    let mut asked = pin!(call(PeerServiceClient::new(channel)));
     let answer = match timeout(CONNECTION, &mut asked).await {
         Err(_) if !is_reached.load(Ordering::Relaxed) => return Err(FetchError::Unreached),
         // A machine may be too busy with its ranks to answer at once.
@@ -112,7 +129,7 @@ impl Sending {
     }
 
     /// The next piece; none: that was all.
-    async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
+    pub(super) async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         loop {
             let Progress { held, size } = *self.from.progress.borrow_and_update();
             if held > self.offset {

@@ -1,8 +1,10 @@
 //! The port of an agent, at which other agents call.
 
 use super::admission::{Refused, admit, node_of};
+use super::blobs::Wanted;
 use super::fetch::Sending;
 use super::{Arbiter, SHIM, connect_soon, orders, say};
+use crate::images::Images;
 use crate::paths::Paths;
 use crate::shim::gang::Message;
 use crate::staging::Trees;
@@ -15,17 +17,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
-use yard_common::limits::{PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX};
+use yard_common::id::AllocationId;
+use yard_common::limits::{
+    IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
+};
+use yard_core::agent::AssignmentId;
 use yard_core::lease::Question;
 use yard_proto::LinkCall;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
-use yard_proto::internal::{FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse};
+use yard_proto::internal::{
+    FetchBlobRequest, FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse,
+};
 use yard_proto::wire::Payload;
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{Identity, Peer, Principal};
@@ -70,14 +78,16 @@ impl Listener {
     pub(crate) async fn run(
         self,
         paths: Paths,
-        trees: Arc<Trees>,
+        (trees, images): (Arc<Trees>, Arc<Images>),
         arbiter: Arbiter,
         (folder, replaced): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let Listener { incoming, tls } = self;
         let readers = Arc::new(Semaphore::new(PEER_READERS_MAX));
-        let gate = Gate { paths, trees, arbiter, readers, stop: stop.clone() };
+        let blob_readers = Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
+        let gate =
+            Gate { paths, trees, images, arbiter, readers, blob_readers, stop: stop.clone() };
         let server = Server::builder()
             .http2_keepalive_interval(Some(PING))
             .http2_keepalive_timeout(Some(PING))
@@ -111,9 +121,12 @@ async fn renew(tls: &ServerTls, folder: PathBuf, mut replaced: watch::Receiver<u
 struct Gate {
     paths: Paths,
     trees: Arc<Trees>,
+    images: Arc<Images>,
     arbiter: Arbiter,
     /// Places of those that read contents.
     readers: Arc<Semaphore>,
+    /// The same for blobs of images, of which each node reads several at a time.
+    blob_readers: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -135,6 +148,12 @@ impl Gate {
     }
 }
 
+/// A place among those that read.
+fn place(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
+    let busy = |_| Status::resource_exhausted("too many nodes read here already");
+    Arc::clone(places).try_acquire_owned().map_err(busy)
+}
+
 /// The node behind a call.
 fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
@@ -147,6 +166,7 @@ fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
 impl PeerService for Gate {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<RelayPiece, Status>> + Send>>;
     type FetchStream = ReceiverStream<Result<TreePiece, Status>>;
+    type FetchBlobStream = Self::FetchStream;
 
     async fn fetch(
         &self,
@@ -159,12 +179,23 @@ impl PeerService for Gate {
         let name =
             name.map_err(|_| Status::invalid_argument("a content has a name of 32 bytes"))?;
         let from = self.trees.open(name).ok_or_else(|| Status::not_found("it is not here"))?;
-        let permit = Arc::clone(&self.readers).try_acquire_owned();
-        let busy = |_| Status::resource_exhausted("too many nodes read here already");
-        let sending = Sending { from, offset, _permit: permit.map_err(busy)? };
+        let sending = Sending { from, offset, _permit: place(&self.readers)? };
         // The name is a secret.
         tracing::debug!(%node, offset, "a node reads a content here");
         Ok(Response::new(sending.pieces(self.stop.clone())))
+    }
+
+    async fn fetch_blob(
+        &self,
+        request: Request<FetchBlobRequest>,
+    ) -> Result<Response<Self::FetchBlobStream>, Status> {
+        let refused = |refused: Refused| Status::permission_denied(refused.to_string());
+        let caller = node_of(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
+        let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
+        let home = self.paths.shim(AssignmentId { allocation: AllocationId(allocation_id), group });
+        let wanted = Wanted { images: Arc::clone(&self.images), caller, home, key, offset };
+        Ok(Response::new(wanted.pieces(place(&self.blob_readers)?, self.stop.clone())))
     }
 
     async fn vouch(

@@ -11,6 +11,7 @@
 
 mod admission;
 mod arbiters;
+mod blobs;
 mod fetch;
 mod link;
 mod listener;
@@ -18,7 +19,7 @@ mod listener;
 mod tests;
 
 pub(crate) use arbiters::{Arbiter, poll};
-pub(crate) use fetch::{FetchError, fetch};
+pub(crate) use fetch::{FetchError, fetch, fetch_blob};
 pub(crate) use listener::Listener;
 
 use crate::launch::Orders;

@@ -4,6 +4,8 @@ use super::admission::{Refused, admit};
 use super::link::Parent;
 use super::{Arbiter, Links, Listener, fetch};
 use crate::cgroup::GpuNodes;
+use crate::cgroup::Support;
+use crate::images::{self, Images};
 use crate::launch::{Assignment, GangNode, NodeSettings, Orders};
 use crate::node_files::NodeFiles;
 use crate::paths::Paths;
@@ -184,7 +186,7 @@ async fn start(authority: &Authority, count: u32, stop: &CancellationToken) -> V
         let trees = Arc::new(Trees::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
-            trees,
+            (trees, images(&paths)),
             arbiter(&paths),
             certificate,
             stop.clone(),
@@ -243,7 +245,13 @@ async fn giver(
         Readable { file: Arc::new(file.try_clone().unwrap()), progress: progress.subscribe() };
     trees.show([7; 32], shown);
     let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
-    tokio::spawn(listener.run(paths.clone(), trees, arbiter(&paths), certificate, stop.clone()));
+    tokio::spawn(listener.run(
+        paths.clone(),
+        (trees, images(&paths)),
+        arbiter(&paths),
+        certificate,
+        stop.clone(),
+    ));
     let name = vec![7; 32].into();
     (TreeSource { node_id: 10, address, port, name }, file, progress)
 }
@@ -302,4 +310,8 @@ async fn contents_are_for_nodes_that_can_name_them_and_for_a_few_at_a_time() {
     let refused = fetch(&node, &source, 0).await.unwrap_err().to_string();
     assert!(refused.contains("too many nodes read here"), "{refused}");
     stop.cancel();
+}
+
+fn images(paths: &Paths) -> Arc<Images> {
+    Images::new(paths, "yard".into(), images::Settings::default(), Support::none())
 }

@@ -4,6 +4,7 @@
 use super::{Step, StepProgram, scripts};
 use crate::launch::{PrepareError, Sandbox};
 use crate::mounts::MISTAKE;
+use std::path::PathBuf;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_DIR_MS;
 
@@ -16,10 +17,13 @@ impl Step for Checkpoints {
         "checkpoint.dir"
     }
 
-    /// The agent's own program comes first on `PATH`, wherever it is installed.
+    /// The agent's own program comes first on `PATH`, wherever it is installed. An image gets its
+    /// own there.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let directory = sandbox.wrappers().filter(|_| sandbox.launch.checkpoint.is_some());
-        let Some(directory) = directory else { return Ok(()) };
+        let Some(directory) = directory.filter(|_| sandbox.launch.image.is_none()) else {
+            return Ok(());
+        };
         let quoted = sandbox.orders.settings.program.replace('\'', "'\\''");
         let text = format!("#!/bin/sh\nexec '{quoted}' \"$@\"\n");
         scripts::write(&directory.join("yard"), &text, 0o500, &sandbox.account)
@@ -28,7 +32,13 @@ impl Step for Checkpoints {
     /// As the job's user, with its volumes, and where storage that hangs holds up nobody.
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
-        let Some(path) = sandbox.attempt_checkpoints(task, attempt) else { return Ok(None) };
+        // What ranks made themselves in an image would go with the attempt.
+        let of_image =
+            sandbox.launch.checkpoint.as_ref().filter(|_| sandbox.launch.image.is_some());
+        let of_image = of_image.map(|checkpoint| PathBuf::from(&*checkpoint.dir));
+        let Some(path) = sandbox.attempt_checkpoints(task, attempt).or(of_image) else {
+            return Ok(None);
+        };
         // A path that is refused is the job's mistake. Storage that hangs is none: the attempt is
         // tried again, as for a volume.
         let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {MISTAKE}; }}");

@@ -33,7 +33,7 @@ impl Step for Gang {
         }
         if sandbox.launch.starts != Starts::Ranks {
             let path = sandbox.home.join("rsh");
-            let text = remote_shell(&sandbox.orders.settings.program);
+            let text = remote_shell(&sandbox.own_program().to_string_lossy());
             scripts::write(&path, &text, 0o755, &sandbox.account)?;
             sandbox.set("YARD_RSH", path.display());
         }

@@ -183,7 +183,7 @@ fn directory(sandbox: &Sandbox, kind: Kind) -> Result<PathBuf, PrepareError> {
     let paths = Paths::new(&sandbox.orders.settings.root);
     match kind {
         Kind::Public => directory_of(&paths, kind, &Account::everybody()),
-        Kind::Inputs | Kind::Packages => directory_of(&paths, kind, &sandbox.account),
+        _ => directory_of(&paths, kind, &sandbox.account),
     }
 }
 

@@ -14,6 +14,7 @@ mod checkpoints;
 mod code;
 mod command;
 mod gang;
+mod image;
 mod inputs;
 mod limits;
 mod mounts;
@@ -65,6 +66,8 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &inputs::Copied,
     &packages::Packages,
     &packages::Environment,
+    &image::Mount,
+    &image::Mounted,
     &command::Command,
     &network_check::NetworkCheck,
     &network_check::AllReduce,

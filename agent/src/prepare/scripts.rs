@@ -17,23 +17,23 @@ impl Step for Scripts {
     /// They are made on every node of the gang: a launcher starts them wherever it likes.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for (script, path) in sandbox.scripts() {
-            write(&path, &script.text, 0o500, &sandbox.account)?;
+            write(&path, &*script.text, 0o500, &sandbox.account)?;
         }
         Ok(())
     }
 }
 
-/// Writes a program of text, for its user alone, into a directory that the user cannot change.
+/// Writes a program, for its user alone, into a directory that the user cannot change.
 pub(super) fn write(
     path: &Path,
-    text: &str,
+    bytes: impl AsRef<[u8]>,
     mode: u32,
     account: &Account,
 ) -> Result<(), PrepareError> {
     path.parent().map_or(Ok(()), |directory| make_dir(directory, 0o711))?;
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(mode);
-    let written = options.open(path).and_then(|mut file| file.write_all(text.as_bytes()));
+    let written = options.open(path).and_then(|mut file| file.write_all(bytes.as_ref()));
     written.map_err(|source| PrepareError::Scratch { path: path.into(), source })?;
     account.give(path)
 }

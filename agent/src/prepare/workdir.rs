@@ -20,8 +20,8 @@ impl Step for Workdir {
         let root = code.as_deref().or(submitted).unwrap_or(&sandbox.scratch);
         let workdir = sandbox.launch.workdir.as_deref();
         let path = workdir.map_or_else(|| root.to_path_buf(), |workdir| root.join(workdir));
-        if code.is_some_and(|code| path.starts_with(code)) {
-            // It is not there yet. Whoever enters it says whether it is.
+        if code.is_some_and(|code| path.starts_with(code)) || sandbox.launch.image.is_some() {
+            // It is not there yet, or may be in the image. Whoever enters it says whether it is.
             sandbox.directory = text(&path.to_string_lossy())?;
             return Ok(());
         }

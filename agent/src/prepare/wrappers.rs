@@ -21,7 +21,7 @@ impl Step for Wrappers {
             // A name is one part of a path, whoever sent it.
             let Some(name) = Path::new(&*wrapper.name).file_name() else { continue };
             let path = directory.join(name);
-            scripts::write(&path, &wrapper.text, 0o500, &sandbox.account)?;
+            scripts::write(&path, &*wrapper.text, 0o500, &sandbox.account)?;
             let function = format!("BASH_FUNC_{}%%", name.to_string_lossy());
             sandbox.set(&function, function_of(&path.to_string_lossy()));
         }

@@ -5,6 +5,7 @@ use crate::cgroup::{GpuNodes, Support};
 use crate::cloud;
 use crate::driver;
 use crate::health::{self, OwnProcesses};
+use crate::images::{self, Images};
 use crate::inventory;
 use crate::launch::AccountPolicy;
 use crate::node_files::NodeFile;
@@ -16,6 +17,7 @@ use crate::setup;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
@@ -89,10 +91,12 @@ pub struct Options {
     pub health: health::Options,
     /// How the setup of its pool runs.
     pub setup: setup::Options,
-    /// What packages and copies of inputs may take of the disk; none: a part of it.
+    /// What images, packages and copies of inputs may take of the disk; none: a part of it.
     pub cache_size: Option<Bytes>,
     /// Where packages of jobs come from.
     pub packages: packages::Settings,
+    /// How it gets images.
+    pub images: images::Settings,
 }
 
 impl Options {
@@ -127,6 +131,7 @@ impl Options {
             setup: setup::Options::default(),
             cache_size: None,
             packages: packages::Settings::default(),
+            images: images::Settings::default(),
         }
     }
 
@@ -205,14 +210,13 @@ impl Options {
         root.about("How long it may be away when it is stopped on purpose, in milliseconds");
         let range = 1_000..=MAINTENANCE_MS_MAX;
         options.maintenance_ms = root.number("maintenance_ms", MAINTENANCE_MS, range);
-        root.about(
-            "What packages and copies of inputs may take of the disk; if not set, a quarter",
-        );
+        root.about("What images, packages and inputs may take of the disk; if not set, a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
         options.cloud = cloud::Settings::read(root);
         options.health = root.section("health", super::health::read);
         options.setup = root.section("setup", read_setup);
         options.packages = root.section("packages", read_packages);
+        options.images = root.section("images", images::Settings::read);
         options
     }
 
@@ -242,6 +246,7 @@ impl Options {
             peer_port,
             root: self.directory.clone(),
             address: self.address.clone(),
+            program: Some(self.program.clone()),
             labels: self.labels.clone(),
             gpus_fake: self.gpus_fake,
             node: node.name.clone(),
@@ -283,6 +288,11 @@ impl Options {
     /// What looks after packages and copies of inputs.
     pub(super) fn cache(&self) -> cache::Keeper {
         cache::Keeper::new(&Paths::new(&self.directory), self.cache_size.map(|size| size.0))
+    }
+
+    pub(super) fn images(&self, cgroups: &Support) -> Arc<Images> {
+        let paths = Paths::new(&self.directory);
+        Images::new(&paths, self.program.clone(), self.images.clone(), cgroups.clone())
     }
 
     /// How people get to volumes: as the accounts that jobs run as here.

@@ -74,7 +74,17 @@ fn tell_delays(shared: &Shared, shares: &[AssignmentStatus]) {
     let preparing = |share: &AssignmentStatus| {
         let (job_id, allocation_id, group, node) = place(share);
         let (step, since_wall_ms) = share.preparing.clone()?;
-        Some(v1::PreparingStep { job_id, allocation_id, group, step, since_wall_ms, node })
+        let (done_bytes, total_bytes) = shared.images.progress(share.id).unwrap_or_default();
+        Some(v1::PreparingStep {
+            job_id,
+            allocation_id,
+            group,
+            step,
+            since_wall_ms,
+            node,
+            done_bytes,
+            total_bytes,
+        })
     };
     let delays = Delays {
         stuck: shares.iter().filter_map(stuck).take(STUCK_TOLD_MAX).collect(),

@@ -4,24 +4,30 @@
 //! An agent that does not reach a member, and does reach another one, has its connections to the
 //! first carried by the second.
 
+use super::Shared;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 use tonic::transport::Channel;
 use yard_common::id::MemberId;
-use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, STREAM_QUEUE_LEN_MAX};
+use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, MEMBERS_MAX, STREAM_QUEUE_LEN_MAX};
 use yard_proto::RELAY_TO;
 use yard_proto::internal::RelayPiece;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
+use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
 use yard_runtime::tls::{
     ClientTls, ConnectError, Connector, Expect, Tunnel, channel, channel_over, dial, endpoint,
 };
+
+/// How long a member may take for an answer.
+const ANSWER: Duration = Duration::from_secs(10);
 
 /// How often an agent looks whether it reaches the leader by itself again.
 const LOOK: Duration = Duration::from_secs(10);
@@ -108,6 +114,34 @@ pub(crate) fn client_by(
     match by {
         Some(through) => client_through(address, through, Some(member), tls, expect),
         None => client(address, tls, expect),
+    }
+}
+
+/// Asks whichever member answers. While none does, it asks on: the cluster ends what is not prepared
+/// in time, and blames nobody for it. The error is a refusal that every member would give.
+pub(crate) async fn ask_any<T, F>(shared: &Shared, ask: impl Fn(Client) -> F) -> Result<T, String>
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let mut pause = Backoff::new(100, 5_000);
+    loop {
+        for address in shared.rosters.addresses().iter().take(MEMBERS_MAX) {
+            let why = match client(address, &shared.tls, Expect::Any(PrincipalKind::Member)) {
+                Ok(client) => match timeout(ANSWER, ask(client)).await {
+                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                    Ok(Err(status))
+                        if [Code::NotFound, Code::DataLoss].contains(&status.code()) =>
+                    {
+                        return Err(status.message().into());
+                    }
+                    Ok(Err(status)) => told(&status),
+                    Err(_) => "it does not answer".into(),
+                },
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(address, why, "a coordinator does not give what a job needs");
+        }
+        sleep(pause.next(rand::random())).await;
     }
 }
 

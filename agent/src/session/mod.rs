@@ -40,6 +40,7 @@ use crate::cache;
 use crate::cloud;
 use crate::driver;
 use crate::file_server::FileServer;
+use crate::images::Images;
 use crate::mounts::Volumes;
 use crate::node_files::NodeFiles;
 use crate::paths::Paths;
@@ -81,6 +82,8 @@ pub(crate) struct Shared {
     pub(crate) samples: Samples,
     /// Files of jobs that were fetched.
     pub(crate) trees: Arc<Trees>,
+    /// Images of jobs.
+    pub(crate) images: Arc<Images>,
     /// What stays for the next jobs of an account.
     pub(crate) cache: cache::Keeper,
     /// Volumes that people look at.

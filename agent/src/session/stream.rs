@@ -29,8 +29,8 @@ use yard_common::ErrorCode;
 use yard_common::condition::ConditionKind;
 use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
 use yard_common::limits::{
-    CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, NODE_ASSIGNMENTS_MAX, REPORTS_PER_BATCH_MAX,
-    STREAM_QUEUE_LEN_MAX,
+    CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
+    REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX,
 };
 use yard_core::agent::{AssignmentId, Desired, Report};
 use yard_core::command::{Inventory, PathCheck};
@@ -342,6 +342,7 @@ impl Stream<'_> {
             | In::Reported(_)
             | In::DataCall(_)
             | In::Setup(_)
+            | In::Preload(_)
             | In::FileServer(_)
             | In::Terms(_)
                 if welcomed.is_none() =>
@@ -354,6 +355,10 @@ impl Stream<'_> {
             }
             In::DataCall(call) => self.calls.answer(call),
             In::Setup(setup) => self.hear_setup(setup)?,
+            In::Preload(mut images) => {
+                images.references.truncate(IMAGES_PRELOADED_MAX);
+                self.shared.images.want(images.references);
+            }
             In::Terms(terms) => {
                 let terms = Terms::from_payload(&terms.payload)?;
                 let receipt = self.shared.arbiter.learn(&terms).await.map_err(Fatal::from)?;

@@ -151,16 +151,16 @@ pub(crate) struct RshRequest {
 
 /// What a job reports of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct JobReport {
+pub(crate) struct JobReport {
     /// Where a checkpoint is that is whole, and its step.
     #[n(0)]
-    pub checkpoint: Option<(Box<str>, u64)>,
+    pub(crate) checkpoint: Option<(Box<str>, u64)>,
     /// Whether it gets on with one that it writes.
     #[n(1)]
-    pub progress: bool,
+    pub(crate) progress: bool,
     /// Whether the answer comes only once the checkpoint is published.
     #[n(2)]
-    pub waits: bool,
+    pub(crate) waits: bool,
 }
 
 /// How the program ended, or why there was none.

@@ -38,7 +38,6 @@ mod reap;
 pub mod record;
 mod remote_exec;
 mod reports;
-mod rsh;
 mod run;
 mod standby;
 mod startup;
@@ -46,10 +45,8 @@ mod task;
 mod time_limit;
 mod write_order;
 
-pub use message::JobReport;
 pub use mpi_watch::main as mpi_watch_main;
 pub(crate) use reports::read_checkpoint;
-pub use rsh::{main as rsh_main, report};
 pub(crate) use standby::assign_standby;
 
 use std::ffi::OsString;

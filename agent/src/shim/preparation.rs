@@ -275,6 +275,7 @@ fn failed_step(
     let is_mistake = !is_late && cause == ExitCause::Exited(MISTAKE.into());
     match step {
         PrepareStep::Mount | PrepareStep::Code if is_mistake => PrepareStep::Setup,
+        PrepareStep::Image if is_mistake => PrepareStep::ImageRefused,
         // Packages are installed in the time and the memory that the job gives them.
         PrepareStep::Code if is_late || lack == Some(Lack::Limit) => PrepareStep::Setup,
         step => step,

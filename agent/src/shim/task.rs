@@ -435,7 +435,14 @@ fn say_why(sandbox: &Sandbox, process: &Process, error: StartError) {
             let program = process.words.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let words = start_words(error.errno).map_or_else(system, str::to_string);
-            (errors.clone(), format!("yard: {program} did not start: {words}"))
+            let fix = match error.errno {
+                libc::ENOENT if sandbox.container.is_some() && program.ends_with("bash") => {
+                    "; the image has no bash: set shell: [/bin/sh, -c], or write the command as a list"
+                }
+                libc::ENOENT if sandbox.container.is_some() => " in the image",
+                _ => "",
+            };
+            (errors.clone(), format!("yard: {program} did not start: {words}{fix}"))
         }
     };
     // The cause is told in any case.
@@ -487,19 +494,24 @@ pub(super) fn start_on(
     session_kind: SessionKind,
     strict_ms: u64,
 ) -> Result<i32, StartError> {
-    let is_privileged = process.is_privileged || sandbox.account.uid == 0;
+    let root = sandbox.container.as_ref().filter(|_| !process.is_of_node).map(|it| &it.root);
+    let is_privileged = root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
+    // Where ranks start may be in their image alone.
+    let is_outside = sandbox.launch.image.is_some() && root.is_none();
+    let directory = if is_outside { c"/" } else { &sandbox.directory };
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
     sys::start(&Program {
         paths: &process.paths,
         words: &process.words,
         variables: &process.variables,
-        directory: process.directory.as_ref().unwrap_or(&sandbox.directory),
+        directory: process.directory.as_deref().unwrap_or(directory),
         stdio,
         keeps,
         cpus: process.cpus.as_ref(),
         session_kind,
         cgroup: sandbox.entrance.as_ref(),
-        mounts: sandbox.mounts.as_ref().map(AsFd::as_fd),
+        mounts: root.map(|root| &root.mounts).or(sandbox.mounts.as_ref()).map(AsFd::as_fd),
+        users: root.and_then(|root| root.users.as_ref()).map(AsFd::as_fd),
         limits: &sandbox.limits,
         umask: sandbox.umask(),
         identity,

@@ -51,12 +51,11 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
         {
             return (StartStep::Cgroup, errno());
         }
-        if let Some(mounts) = layout.mounts
-            && libc::setns(mounts, libc::CLONE_NEWNS) != 0
-        {
+        // Before: root opens no path in an image.
+        reset_priority();
+        if !enter_mounts(layout) {
             return (StartStep::Mounts, errno());
         }
-        reset_priority();
         for (target, fd) in layout.stdio.iter().enumerate() {
             if libc::dup2(*fd, target as RawFd) < 0 {
                 return (StartStep::Setup, errno());
@@ -71,9 +70,7 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
             set_limit(limit);
         }
         libc::umask(layout.umask);
-        let identity = layout.identity.as_ref();
-        let identity = identity.map(|(uid, gid, groups)| (*uid, *gid, groups.as_slice()));
-        if !become_user(identity, layout.is_privileged) {
+        if !become_owner(layout) {
             return (StartStep::Identity, errno());
         }
         // A change of identity clears it.
@@ -111,6 +108,42 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
             }
         }
         (StartStep::Exec, failure)
+    }
+}
+
+/// Enters the mount namespace, if there is one. Returns whether it is there.
+///
+/// # Safety
+/// Only in the child.
+// SAFETY: for callers, see above.
+unsafe fn enter_mounts(layout: &Layout) -> bool {
+    // Who is not root has made it within a user namespace, and may enter it from there alone.
+    let users = layout.users.filter(|_| layout.identity.is_none());
+    // SAFETY: system calls on numbers.
+    unsafe {
+        users.is_none_or(|users| libc::setns(users, libc::CLONE_NEWUSER) == 0)
+            && layout.mounts.is_none_or(|mounts| libc::setns(mounts, libc::CLONE_NEWNS) == 0)
+    }
+}
+
+/// Becomes whom the layout names. Returns whether all of that is so.
+///
+/// # Safety
+/// Only in the child.
+// SAFETY: for callers, see above.
+unsafe fn become_owner(layout: &Layout) -> bool {
+    let identity = layout.identity.as_ref().map(|(uid, gid, groups)| (*uid, *gid, &groups[..]));
+    // SAFETY: system calls on numbers, and on a list of ours.
+    unsafe {
+        let (Some(users), Some((_, _, groups))) = (layout.users, identity) else {
+            return become_user(identity, layout.is_privileged);
+        };
+        // The user is root there. Its groups have no numbers there, and so come first.
+        libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
+            && libc::setns(users, libc::CLONE_NEWUSER) == 0
+            && libc::syscall(libc::SYS_setresgid, 0, 0, 0) == 0
+            && libc::syscall(libc::SYS_setresuid, 0, 0, 0) == 0
+            && become_user(None, false)
     }
 }
 

@@ -12,6 +12,7 @@ mod child;
 mod cpu_share;
 mod devices;
 mod disguise;
+mod mounts;
 mod nvml;
 mod pmix;
 mod spawn;
@@ -21,6 +22,7 @@ pub(crate) use addresses::refuse_addresses;
 pub(crate) use cpu_share::CpuShare;
 pub(crate) use devices::{DeviceRule, can_filter_devices, filter_devices};
 pub(crate) use disguise::{Disguise, open_given};
+pub(crate) use mounts::{make_read_only, map_ids};
 pub(crate) use nvml::gpu_memory_before_510;
 pub(crate) use pmix::{Answer, Event, PmixError, Server, is_known_pmix};
 pub(crate) use start::{

@@ -74,6 +74,8 @@ pub(crate) struct Program<'a> {
     pub(crate) cgroup: Option<&'a Entrance>,
     /// The mount namespace that it enters, before it becomes somebody else; none: it stays in ours.
     pub(crate) mounts: Option<BorrowedFd<'a>>,
+    /// The user namespace that it enters, in which it is the only user; none: it stays in ours.
+    pub(crate) users: Option<BorrowedFd<'a>>,
     /// Limits.
     pub(crate) limits: &'a [ProcessLimit],
     /// Mode bits that new files do not get.
@@ -131,6 +133,7 @@ pub(super) struct Layout {
     /// To be entered by itself, where the kernel did not start it in its cgroup.
     pub(super) procs: Option<RawFd>,
     pub(super) mounts: Option<RawFd>,
+    pub(super) users: Option<RawFd>,
     pub(super) limits: Vec<ProcessLimit>,
     pub(super) umask: libc::mode_t,
     pub(super) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
@@ -169,6 +172,7 @@ pub(crate) fn start(program: &Program<'_>) -> Result<i32, StartError> {
         session_kind: program.session_kind,
         procs: None,
         mounts: program.mounts.map(|fd| fd.as_raw_fd()),
+        users: program.users.map(|fd| fd.as_raw_fd()),
         limits: program.limits.to_vec(),
         umask: program.umask as libc::mode_t,
         identity: program.identity.map(|who| (who.uid, who.gid, who.groups.clone())),

@@ -21,7 +21,8 @@ use yard_proto::internal::member_data::What as Want;
 use yard_proto::internal::{
     AgentCertificate, AgentData, AgentMessage, CoordinatorMessage, CopyLogsRequest,
     CopyLogsResponse, FetchTreeRequest, Goodbye, Hello, JoinRequest, JoinResponse, LogCopy,
-    MemberAddress, MemberData, Members, Pong, PutOutputRequest, PutOutputResponse, RelayPiece,
+    MemberAddress, MemberData, Members, PinImageRequest, PinImageResponse, Pong, PutOutputRequest,
+    PutOutputResponse, RegistryLoginRequest, RegistryLoginResponse, RelayPiece,
     RenewAgentCertificateRequest, RenewRequest, RenewResponse, SecretsRequest, SecretsResponse,
     TreePiece, Welcome, renew_response,
 };
@@ -377,6 +378,20 @@ impl AgentService for Member {
     ) -> Result<Response<SecretsResponse>, Status> {
         node_of(&request)?;
         Ok(Response::new(SecretsResponse::default()))
+    }
+
+    async fn pin_image(
+        &self,
+        _: Request<PinImageRequest>,
+    ) -> Result<Response<PinImageResponse>, Status> {
+        Err(Status::unimplemented("no test has an image"))
+    }
+
+    async fn registry_login(
+        &self,
+        _: Request<RegistryLoginRequest>,
+    ) -> Result<Response<RegistryLoginResponse>, Status> {
+        Err(Status::unimplemented("no test has an image"))
     }
 
     async fn copy_logs(

@@ -15,7 +15,7 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
     match arguments.next().as_deref() {
         Some("shim") => yard_agent::shim::main(arguments.map(OsString::from)),
-        Some("shim-dial") => yard_agent::shim::rsh_main(arguments),
+        Some("shim-dial") => yard_agent::helper::call::dial(arguments),
         Some("mpi-watch") => yard_agent::shim::mpi_watch_main(arguments),
         Some("pmix-server") => yard_agent::pmix::main(arguments),
         Some("deliver") => yard_agent::log_export::main(arguments),
@@ -26,6 +26,7 @@ fn main() -> ExitCode {
         Some("copy-inputs") => yard_agent::inputs::copy_main(),
         Some("copy-public-inputs") => yard_agent::inputs::copy_public_main(),
         Some("python-packages") => yard_agent::packages::main(),
+        Some("image-root") => yard_agent::images::root_main(arguments),
         Some("sweep") => yard_agent::tree::main(arguments),
         Some("agent") => agent(arguments.collect()),
         _ => ExitCode::FAILURE,

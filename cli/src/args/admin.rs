@@ -149,6 +149,13 @@ pub(crate) struct PoolArgs {
     /// team/sets:/data of workspace team; '' takes them away
     #[arg(long, value_name = "VOLUME:PATH,...", value_delimiter = ',')]
     pub(crate) mount: Option<Vec<String>>,
+    /// The image of its jobs that name none; '' takes it away
+    #[arg(long, value_name = "REF")]
+    pub(crate) image: Option<String>,
+    /// Images that its nodes fetch before a job wants them, in place of all that it had; '' takes
+    /// them away
+    #[arg(long, value_name = "REF,...", value_delimiter = ',')]
+    pub(crate) preload: Option<Vec<String>>,
     #[command(flatten)]
     pub(crate) setup: SetupArgs,
 }

@@ -84,6 +84,9 @@ pub(crate) struct FieldFlags {
     /// A directory of this machine whose files travel with the job, as they are now
     #[arg(long, value_name = "DIR")]
     pub(crate) code: Option<String>,
+    /// The container image that its ranks run in: python:3.12, docker-archive:FILE, FILE.sqsh
+    #[arg(long, value_name = "REF")]
+    pub(crate) image: Option<String>,
     /// Start held
     #[arg(long)]
     pub(crate) hold: bool,

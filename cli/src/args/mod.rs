@@ -5,12 +5,14 @@
 mod admin;
 mod daemon;
 mod files;
+mod images;
 mod job;
 pub(crate) mod typos;
 
 pub(crate) use admin::*;
 pub(crate) use daemon::*;
 pub(crate) use files::*;
+pub(crate) use images::*;
 pub(crate) use job::*;
 
 use crate::output::Format;
@@ -138,6 +140,9 @@ pub(crate) enum Verb {
     /// Secrets that only jobs of a workspace get
     #[command(subcommand)]
     Secret(SecretVerb),
+    /// Container images on nodes, and logins of registries
+    #[command(subcommand)]
+    Image(ImageVerb),
     /// People: roles, logins, invitations
     #[command(subcommand)]
     User(UserVerb),

@@ -100,6 +100,11 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
         mounts: mounts.transpose()?.or(present.mounts),
         fence_ms: args.fence.map(|fence| fence.ms()).or(present.fence_ms),
         isolation: class.map_or(present.isolation, Into::into),
+        image: args.image.clone().or(present.image),
+        preload: args.preload.as_ref().map_or(present.preload, |all| {
+            let references = all.iter().filter(|one| !one.is_empty()).cloned().collect();
+            Some(v1::PoolImages { references })
+        }),
     })
 }
 

@@ -12,6 +12,7 @@ mod exec_pipes;
 mod file_servers;
 mod files;
 mod follow;
+mod images;
 mod inspect;
 mod limits;
 mod local;
@@ -152,6 +153,7 @@ async fn ask(session: &Session, verb: &Verb) -> Result<u8, Failure> {
         Verb::Workspace(verb) => admin::workspace(session, verb).await,
         Verb::Mount(verb) => mounts::mount(session, verb).await,
         Verb::Fileserver(verb) => file_servers::file_server(session, verb).await,
+        Verb::Image(verb) => images::image(session, verb).await,
         Verb::Secret(verb) => secrets::secret(session, verb).await,
         Verb::User(verb) => users::user(session, verb).await,
         Verb::Cluster(verb) => cluster::cluster(session, verb).await,

@@ -29,7 +29,9 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
                 name: secret.clone(),
-                value: Some(v1::SecretValue { data: value(secret)?.into() }),
+                value: Some(v1::SecretValue {
+                    data: typed(&format!("the value of {secret}"))?.into(),
+                }),
                 ..Default::default()
             };
             session.client.set_secret(request).await?;
@@ -47,12 +49,12 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
     Ok(0)
 }
 
-/// What is to be the value.
-fn value(secret: &str) -> Result<Vec<u8>, Failure> {
+/// What standard input holds, or what is typed when this is asked for.
+pub(super) fn typed(what: &str) -> Result<Vec<u8>, Failure> {
     let bytes = match io::stdin().is_terminal() {
         false => input::read(Path::new("-"), SECRET_BYTES_MAX)?,
         true => {
-            say(&format!("the value of {secret}, which is not shown:"));
+            say(&format!("{what}, which is not shown:"));
             let _silent = Silent::take();
             let mut line = Vec::new();
             let read = io::stdin().lock().read_until(b'\n', &mut line);

@@ -161,6 +161,8 @@ pub(crate) fn pools(pools: &[v1::Pool]) -> Listing {
                 "needs": settings.needs.unwrap_or_default().paths,
                 "mounts": settings.mounts.unwrap_or_default().mounts.iter().map(pool_mount)
                     .collect::<Vec<_>>(),
+                "image": settings.image,
+                "preload": settings.preload.unwrap_or_default().references,
                 "nodes": pool.nodes,
                 "floor": amounts(floor),
                 "floor_gpus": pool.floor_gpus,

@@ -151,7 +151,11 @@ fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
 pub(crate) fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
     let (step, node) = (text::harmless(&one.step), &one.node);
     let span = text::duration(now.wall_ms.saturating_sub(one.since_wall_ms));
-    format!("preparing on {node}: {step}, for {span}")
+    let so_far = match one.total_bytes {
+        0 => String::new(),
+        total => format!(" {}", super::images::progress(one.done_bytes, total)),
+    };
+    format!("preparing on {node}: {step}{so_far}, for {span}")
 }
 
 /// That its ranks do nothing, or which of them do not.

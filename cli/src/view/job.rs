@@ -231,6 +231,7 @@ pub(crate) fn value(job: &v1::Job) -> Value {
         "silent_attempts": job.silent_attempts,
         "silent_cluster_ms": job.silent_cluster_ms,
         "checkpoint": job.checkpoint.as_ref().map(super::checkpoint::value),
+        "image_digests": super::images::value(&job.image_digests),
     })
 }
 
@@ -260,6 +261,7 @@ pub(crate) fn describe(
         ("pool", job.pool.clone()),
         ("experiment", job.experiment.clone()),
         ("code", code.map_or(String::new(), self::code)),
+        ("image", super::images::line(&job.image_digests)),
         ("size", format!("{} (nodes x GPUs)", size(job))),
         ("tasks", if job.is_array { counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),

@@ -94,6 +94,8 @@ pub(crate) fn preparing_value(one: &v1::PreparingStep) -> Value {
         "job_id": one.job_id,
         "node": one.node,
         "step": one.step,
+        "done_bytes": one.done_bytes,
+        "total_bytes": one.total_bytes,
         "since_wall_ms": one.since_wall_ms,
     })
 }

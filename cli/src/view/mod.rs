@@ -10,6 +10,7 @@ pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod file;
 pub(crate) mod file_servers;
+pub(crate) mod images;
 pub(crate) mod isolation;
 pub(crate) mod job;
 pub(crate) mod lines;

@@ -178,7 +178,7 @@ impl Draft {
     /// How `after` names the jobs that must end first. A spec has their ids; whoever submits the
     /// job may look up others and write them here.
     pub fn jobs_before(&mut self) -> Vec<&mut String> {
-        self.lengthen_after();
+        self.lengthen("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
         let after = fields.iter_mut().find(|(key, _)| key.text == "after");
         let Some(Node { value: Value::Map(lists), .. }) = after.map(|(_, node)| node) else {
@@ -281,14 +281,14 @@ impl Draft {
         node.value = Value::Map(indices.into_iter().chain(running).collect());
     }
 
-    /// Writes out `after: 812`.
-    fn lengthen_after(&mut self) {
+    /// Writes out a short form such as `after: 812`, which stands for this part of the field.
+    fn lengthen(&mut self, field: &str, part: &str) {
         let Value::Map(entries) = &mut self.root.value else { return };
-        let after = entries.iter_mut().find(|(key, _)| key.text == "after");
-        if let Some((_, node)) = after.filter(|(_, node)| !node.is_null())
+        let found = entries.iter_mut().find(|(key, _)| key.text == field);
+        if let Some((_, node)) = found.filter(|(_, node)| !node.is_null())
             && !matches!(node.value, Value::Map(_))
         {
-            *node = long_form(node, "ok");
+            *node = long_form(node, part);
         }
     }
 
@@ -316,7 +316,10 @@ impl Draft {
             self.lengthen_array();
         }
         if path.starts_with("after.") {
-            self.lengthen_after();
+            self.lengthen("after", "ok");
+        }
+        if path.starts_with("image.") {
+            self.lengthen("image", "ref");
         }
         let (at, shown_value) = (node.at.clone(), node.shown());
         if let Err(issue) = put(&mut self.root, &steps(path), node) {

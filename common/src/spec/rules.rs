@@ -390,6 +390,12 @@ impl<'n> Rules<'_, '_, 'n> {
             let issue = Issue::new(ErrorCode::FieldMissing, message, "add code: .");
             self.report("python", issue);
         }
+        if self.job.python.is_some() && self.job.container().is_some() {
+            let message =
+                "its packages are made for the Python of the node, and ranks run in an image";
+            let fix = "write prepare: pip install --user -r FILE; or image: host";
+            self.report("python", Issue::new(ErrorCode::Conflict, message, fix));
+        }
         let python = self.job.python.as_ref().map_or("", |file| file.as_str());
         let name = python.rsplit('/').next().unwrap_or(python);
         if let Some((_, fix)) = OF_OTHER_TOOLS.iter().find(|(other, _)| *other == name) {

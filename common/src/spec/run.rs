@@ -1,12 +1,14 @@
 //! How ranks are started: launcher, command, environment, image, limits.
 
 use super::declare::{record, words};
+use super::job::JobFields;
 use super::json::Json;
 use super::problem::Issue;
 use super::scalar::{Count, Limit};
 use super::text::{EnvName, ImageRef, Interface, Name, Text, Word};
 use super::tree::{Node, Value};
 use super::walk::{Detail, MapView, Part, Walk, long_form};
+use crate::image::HOST;
 use crate::{Bytes, ErrorCode};
 
 words! {
@@ -302,9 +304,9 @@ impl Limits {
 words! {
     /// When an image is fetched.
     pub enum Pull("missing, always or never") {
-        /// When the node does not have it.
+        /// What the node lacks of it; if the registry does not answer, the node's copy will do.
         Missing = "missing",
-        /// For every attempt.
+        /// The same, and the registry must answer.
         Always = "always",
         /// Never: the node must have it.
         Never = "never",
@@ -314,14 +316,50 @@ words! {
 record! {
     /// A container image.
     pub struct Image short "ref" check check_image {
-        /// The reference.
+        /// The reference; `host`: no image, also where the pool has one.
         reference as "ref": ImageRef,
         /// The secret that logs in to the registry.
         login: Option<Name> = None,
+        /// Whether the login is read from `~/.docker/config.json` on the node.
+        docker_config: bool = false,
         /// Size of `/dev/shm`; none: as the job's memory.
         shm_size: Option<Bytes> = None,
         /// When it is fetched.
         pull: Pull = Pull::Missing,
+        /// Whether its `ENTRYPOINT` runs, with the command as its words.
+        entrypoint: bool = false,
+        /// Whether the user's home is there, and not an empty one.
+        home: bool = false,
+        /// Whether the user is root inside, and owns what root owns in the image.
+        root: bool = false,
+        /// Whether ranks start in its `WORKDIR`; none: if the job names neither `workdir` nor `code`.
+        use_workdir: Option<bool> = None,
+    }
+}
+
+impl Image {
+    /// One of which no more is said.
+    #[must_use]
+    pub fn new(reference: ImageRef) -> Image {
+        Image {
+            reference,
+            login: None,
+            docker_config: false,
+            shm_size: None,
+            pull: Pull::Missing,
+            entrypoint: false,
+            home: false,
+            root: false,
+            use_workdir: None,
+        }
+    }
+}
+
+impl JobFields {
+    /// The image that its ranks run in; none: they run on the node itself.
+    #[must_use]
+    pub fn container(&self) -> Option<&Image> {
+        self.image.as_ref().filter(|image| image.reference.as_str() != HOST)
     }
 }
 
@@ -329,5 +367,9 @@ fn check_image(value: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if value.shm_size == Some(Bytes(0)) {
         let issue = Issue::new(ErrorCode::OutOfRange, "no shared memory at all", "write some");
         walk.within("shm_size", |walk| walk.report(map.at, "0".into(), issue));
+    }
+    if value.login.is_some() && value.docker_config {
+        let issue = Issue::new(ErrorCode::Conflict, "login is set too", "keep one of the two");
+        walk.within("docker_config", |walk| walk.report(map.at, "true".into(), issue));
     }
 }

@@ -5,6 +5,7 @@ use super::problem::Issue;
 use super::typography::words;
 use super::walk::{Reading, Scalar, UserKey};
 use crate::ErrorCode;
+use crate::image::Reference;
 use crate::limits::{LABELS_MAX, NAME_BYTES_MAX, NODE_LIST_MAX, SPEC_BYTES_MAX};
 use crate::name::is_name;
 
@@ -14,8 +15,6 @@ const PATH_BYTES_MAX: usize = 4_095;
 const VARIABLE_BYTES_MAX: usize = 255;
 /// Bytes of a node's name: a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
-/// Bytes of a reference to an image.
-const IMAGE_BYTES_MAX: usize = 512;
 
 /// Declares a text that a check makes.
 macro_rules! checked_text {
@@ -370,17 +369,7 @@ fn check_relative(text: &str) -> Result<(), Issue> {
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {
-    let legal = |b: u8| b.is_ascii_alphanumeric() || b"/:@._-+".contains(&b);
-    if (1..=IMAGE_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(legal)
-        && text.as_bytes()[0].is_ascii_alphanumeric()
-    {
-        return Ok(());
-    }
-    Err(bad_name(
-        "this is no reference to an image",
-        "write for instance nvcr.io/nvidia/pytorch:25.01",
-    ))
+    text.parse::<Reference>().map(drop).map_err(|bad| bad_name(bad.message, &bad.fix))
 }
 
 fn check_interface(text: &str) -> Result<(), Issue> {

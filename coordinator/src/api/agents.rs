@@ -73,6 +73,22 @@ impl AgentService for Api {
         Ok(Response::new(self.secrets_of(node, &request.into_inner()).await?))
     }
 
+    async fn pin_image(
+        &self,
+        request: Request<internal::PinImageRequest>,
+    ) -> Result<Response<internal::PinImageResponse>, Status> {
+        let node = ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.pin_image_of(node, &request.into_inner()).await?))
+    }
+
+    async fn registry_login(
+        &self,
+        request: Request<internal::RegistryLoginRequest>,
+    ) -> Result<Response<internal::RegistryLoginResponse>, Status> {
+        ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.registry_login_of(&request.into_inner()).await?))
+    }
+
     async fn copy_logs(
         &self,
         request: Request<internal::CopyLogsRequest>,

@@ -107,6 +107,9 @@ impl FailedAttempt<'_> {
             (ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_), _) => {
                 return format!("look at all that was written: {}", self.logs(" --prepare"));
             }
+            (ExitCause::StartFailed(2 | 20), _) if self.job.plan.has_image() => {
+                "name a program that the image has; where it has no bash, set shell: [/bin/sh, -c]"
+            }
             (ExitCause::StartFailed(2 | 20), _) if self.starter().is_some() => {
                 "install Open MPI on the nodes, or name the directory of its mpirun in env.PATH"
             }

@@ -20,6 +20,7 @@ mod file_servers;
 mod file_targets;
 mod files;
 mod holders;
+mod images;
 mod jobs;
 mod last_lines;
 mod leaving;
@@ -46,6 +47,7 @@ mod serve;
 mod setup;
 mod stream_auth;
 mod submit;
+mod submit_image;
 mod unauthenticated;
 mod unheard;
 mod unknown_names;
@@ -67,6 +69,7 @@ use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;
 use yard_proto::v1::code_service_server::CodeServiceServer;
 use yard_proto::v1::holder_service_server::HolderServiceServer;
+use yard_proto::v1::image_service_server::ImageServiceServer;
 use yard_proto::v1::interactive_service_server::InteractiveServiceServer;
 use yard_proto::v1::job_service_server::JobServiceServer;
 use yard_proto::v1::node_service_server::NodeServiceServer;
@@ -104,6 +107,7 @@ pub(crate) fn routes(member: &Arc<Member>) -> Routes {
         .add_service(public!(InteractiveServiceServer))
         .add_service(public!(NodeServiceServer))
         .add_service(public!(SampleServiceServer))
+        .add_service(public!(ImageServiceServer))
         .add_service(public!(SecretServiceServer))
         .add_service(public!(HolderServiceServer))
         .add_service(public!(UserServiceServer))

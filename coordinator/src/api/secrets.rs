@@ -38,22 +38,35 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
         let value = request.value.unwrap_or_default().data;
+        let key = name_of(&view, &request.workspace, &request.name)?;
+        let (workspace, name) = (key.workspace, key.name.to_string());
+        let put = |ciphertext, version| Access::PutSecret { workspace, name, ciphertext, version };
+        self.put_sealed(who, &view, &request.request_id, (&key, &value), put).await
+    }
+
+    /// Seals the next value of a secret, and stores it by the command that `put` makes.
+    pub(super) async fn put_sealed(
+        &self,
+        who: &ApiCaller,
+        view: &View,
+        request_id: &[u8],
+        (key, value): (&SecretName, &[u8]),
+        put: impl FnOnce(Vec<u8>, u32) -> Access,
+    ) -> Result<v1::Changed, Refusal> {
         let bytes_max = SECRET_BYTES_MAX - SEAL_BYTES;
         if value.is_empty() || value.len() > bytes_max {
             let problem = format!("{} bytes; 1 to {bytes_max}", value.len());
             return Err(Refusal::invalid("value", &problem));
         }
-        let key = name_of(&view, &request.workspace, &request.name)?;
-        let version = view.state.secrets.get(&key).map_or(0, |secret| secret.version) + 1;
-        let ciphertext = secrets::seal(self, &key, version, &value).await?;
-        let (workspace, name) = (key.workspace, key.name.to_string());
-        let put = Access::PutSecret { workspace, name, ciphertext, version };
-        let changed = self.changed(who, &request.request_id, Command::Access(put)).await;
+        let version = view.state.secrets.get(key).map_or(0, |secret| secret.version) + 1;
+        let ciphertext = secrets::seal(self, key, version, value).await?;
+        let put = Command::Access(put(ciphertext, version));
+        let changed = self.changed(who, request_id, put).await;
         // A retry seals anew, and so asks for something else than the first try did.
         match changed {
             Err(refusal) if !refusal.is_unavailable() => {
                 let view = self.view(who, None).await?;
-                let request = convert::request_id(&request.request_id)?;
+                let request = convert::request_id(request_id)?;
                 let first = view.state.dedup.get(Actor::User(view.user), request);
                 let applied_index = view.applied_index();
                 first.map(|_| v1::Changed { applied_index }).ok_or(refusal)
@@ -153,9 +166,10 @@ impl Api {
     }
 }
 
-/// The secrets that a job names, and those of its volumes.
+/// The secrets that a job names, and those of its volumes and its image.
 fn names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
     let own = spec.secrets.values().map(|secret| secret.secret.to_string());
+    let own = own.chain(spec.container().and_then(|image| Some(image.login.as_ref()?.to_string())));
     let volumes = spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
     let volumes = volumes.filter_map(|name| launch::volume(state, workspace, name.as_str()));
     own.chain(volumes.filter_map(|volume| volume.secret.map(String::from))).collect()

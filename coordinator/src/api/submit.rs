@@ -6,6 +6,7 @@ use super::code::code_ref;
 use super::read::View;
 use super::refusal::Refusal;
 use super::secrets;
+use super::submit_image;
 use super::unknown_names::Found;
 use crate::env::run_blocking;
 use crate::member::user_limits::UserPermit;
@@ -44,6 +45,8 @@ struct Read {
     code: Option<CodeRef>,
     /// The hash of the one that lists its packages; none: it has none, or this member lacks them.
     packages: Option<Hash>,
+    /// Whether it says where its ranks start.
+    names_workdir: bool,
 }
 
 impl Read {
@@ -91,7 +94,7 @@ impl Read {
         let canonical = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
         let code = code.map(code_ref).transpose()?;
-        Ok(Read { draft, spec, canonical, code, packages: None })
+        Ok(Read { draft, spec, canonical, code, packages: None, names_workdir: is_named })
     }
 }
 
@@ -220,11 +223,10 @@ impl Api {
             Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => *id,
             Some(Made::Other(..)) | None => return Err(refusal),
         };
-        let canonical_spec = read.canonical.to_string();
-        let job = view.state.jobs.get(id);
-        if !job.is_some_and(|job| **job.spec == *canonical_spec && found(job, id)) {
-            return Err(refusal);
-        }
+        let is_it =
+            |text: &str| *text == *read.canonical || submit_image::is_made_of(text, &read.spec);
+        let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
+        let Some(canonical_spec) = job.map(|job| job.spec.to_string()) else { return Err(refusal) };
         Ok(SubmitResponse {
             job_id: id.0,
             canonical_spec,
@@ -335,6 +337,9 @@ impl Api {
             found.check()?;
             return Err(Refusal::invalid("spec", "it names something that does not exist"));
         };
+        let of_pool = state.default_image(pool, queue);
+        let completed = submit_image::completed(spec, of_pool, read.names_workdir)?;
+        let spec = completed.as_ref().unwrap_or(spec);
         super::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;
         let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
@@ -355,7 +360,7 @@ impl Api {
             queue,
             experiment: spec.experiment.as_ref().map(|name| name.as_str().to_string()),
             plan,
-            spec: read.canonical.clone(),
+            spec: completed.map_or_else(|| read.canonical.clone(), |spec| spec.to_json().into()),
         })
     }
 
@@ -489,7 +494,7 @@ const GPUS: &str = "resources.gpus";
 /// What is told of a job that is taken all the same.
 fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let mut warnings: Vec<Warning> = never_fits(state, submit).into_iter().collect();
-    if spec.workdir.is_none() && spec.code.is_none() {
+    if spec.workdir.is_none() && spec.code.is_none() && !submit.plan.has_image() {
         let message = "no directory is named, so its ranks start in one that is removed with the \
                        attempt, and all that they write there";
         let fix = "set workdir, or send submit_dir";

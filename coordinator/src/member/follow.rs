@@ -179,5 +179,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::Remove(node) => Some(*node),
         NodeCommand::Lost(lost) => Some(lost.node),
         NodeCommand::Lift(lift) => Some(lift.node),
+        // It changes a job.
+        NodeCommand::PinImage { .. } => None,
     }
 }

@@ -35,6 +35,7 @@ use yard_proto::internal::{
     AgentMessage, ArbiterTerms, CoordinatorMessage, Detail, FileServer, Goodbye, Hello,
     MemberAddress, Pong, PoolSetup, Reported, Welcome,
 };
+use yard_proto::v1::PoolImages;
 use yard_proto::wire::Payload;
 use yard_runtime::identity::Peer;
 
@@ -73,6 +74,7 @@ pub(crate) fn control(
         members_told: None,
         setup: SetupId::default(),
         looks: Vec::new(),
+        preload: None,
         serves: Serves::default(),
         terms: None,
         batches_heard: 0,
@@ -148,6 +150,8 @@ struct Session {
     setup: SetupId,
     /// What it was told to look for.
     looks: Vec<PathCheck>,
+    /// The images that it was told to keep; none: the agent knows of no images.
+    preload: Option<Vec<String>>,
     serves: Serves,
     /// None: the agent knows of no arbiters.
     terms: Option<TermsTold>,
@@ -313,6 +317,7 @@ impl Session {
             self.setup = hello.setup.map(SetupId::from).unwrap_or_default();
             let looked = inventory.looked.iter().flatten();
             self.looks = looked.map(|one| one.look.clone()).collect();
+            self.preload = inventory.can(capability::IMAGE).then(Vec::new);
             self.say_setup(&state, node, true)?;
             self.serves.is_heard = inventory.capability(capability::SERVE).is_some();
             self.say_served();
@@ -408,6 +413,11 @@ impl Session {
             self.say(What::Setup(PoolSetup { looks: payload, ..setup_for(pool, told) }));
         }
         (self.setup, self.looks) = (wanted, looks);
+        let references = pool.set.preload.as_deref().unwrap_or_default();
+        if self.preload.as_ref().is_some_and(|told| is_first || told != references) {
+            self.preload = Some(references.to_vec());
+            self.say(What::Preload(PoolImages { references: references.to_vec() }));
+        }
         Ok(())
     }
 

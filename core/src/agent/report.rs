@@ -3,7 +3,7 @@
 use super::chain::{Chain, ChainLink};
 use super::checkpoint::CheckpointReport;
 use super::desired::AssignmentId;
-use crate::command::RECOVERY_SINCE;
+use crate::command::{IMAGES_SINCE, RECOVERY_SINCE};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -125,6 +125,7 @@ fn known_since(cause: ExitCause) -> FeatureLevel {
     match () {
         () if cause == ExitCause::NodeOutOfMemory => FeatureLevel(1),
         () if matches!(cause, ExitCause::InputMissing(_)) => FeatureLevel(6),
+        () if cause == ExitCause::PrepareFailed(PrepareStep::ImageRefused) => IMAGES_SINCE,
         () => FeatureLevel(0),
     }
 }

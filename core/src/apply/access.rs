@@ -9,6 +9,7 @@ use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope
 use crate::state::{Principal, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, PrincipalId, TokenId, WorkspaceId};
+use yard_common::image::registry_host;
 use yard_common::limits;
 use yard_common::name::is_user_name;
 
@@ -55,6 +56,18 @@ impl State {
             Access::DropSecret { workspace, name } => {
                 let key = SecretName { workspace: *workspace, name: name.as_str().into() };
                 self.drop_secret(context, &key)
+            }
+            Access::PutRegistryLogin { host, ciphertext, version } => {
+                if registry_host(host).as_ref() != Ok(host) {
+                    return Err(Rejection::invalid("host", "this is no host of a registry"));
+                }
+                self.store_secret(context, SecretName::of_registry(host), ciphertext, *version)
+            }
+            Access::DropRegistryLogin(host) => {
+                let dropped = self.secrets.remove(&SecretName::of_registry(host));
+                dropped.ok_or(Rejection::NotFound(Object::Definition))?;
+                context.changed(Object::Definition);
+                Ok(Reply::Done)
             }
             Access::JoinMember { token, secret_sha256, key_sha256, address, level_max } => {
                 let proof = (*token, secret_sha256, key_sha256);
@@ -327,9 +340,20 @@ impl State {
         ciphertext: &[u8],
         version: u32,
     ) -> Result<Reply, Rejection> {
-        let by = context.user()?;
         self.existing_workspace(key.workspace)?;
         legal_name(self.feature_level, "name", &key.name)?;
+        self.store_secret(context, key, ciphertext, version)
+    }
+
+    /// Stores a secret of a workspace that there is, or of the cluster.
+    fn store_secret(
+        &mut self,
+        context: &mut Context,
+        key: SecretName,
+        ciphertext: &[u8],
+        version: u32,
+    ) -> Result<Reply, Rejection> {
+        let by = context.user()?;
         between("ciphertext", ciphertext.len(), 1, limits::SECRET_BYTES_MAX)?;
         let old = self.secrets.get(&key).map(|secret| secret.version);
         if old.unwrap_or(0).checked_add(1) != Some(version) {
@@ -337,7 +361,9 @@ impl State {
         }
         if old.is_none() {
             room("secrets", self.secrets.len(), limits::DEFINITIONS_MAX)?;
-            self.workspaces[key.workspace].holds += 1;
+            if key.workspace != SecretName::CLUSTER {
+                self.workspaces[key.workspace].holds += 1;
+            }
         }
         let secret = Secret { version, ciphertext: Shared::from(ciphertext.to_vec()), by };
         self.secrets.insert(key, secret);
@@ -347,6 +373,9 @@ impl State {
 
     fn drop_secret(&mut self, context: &mut Context, key: &SecretName) -> Result<Reply, Rejection> {
         let object = Object::Definition;
+        if key.workspace == SecretName::CLUSTER {
+            return Err(Rejection::NotFound(object));
+        }
         if let Some(pool) = self.pool_that_needs(key).filter(|_| self.secrets.contains(key)) {
             let pool = self.name_of(Object::Pool(pool));
             return Err(Rejection::InUse(object, format!("a volume of {pool} needs it")));

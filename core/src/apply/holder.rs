@@ -5,6 +5,7 @@
 
 use super::Context;
 use super::cluster::DEFAULT;
+use super::image::legal_images;
 use super::validation::{at_most_bytes, between, legal_name, room};
 use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
@@ -208,6 +209,7 @@ impl State {
             }
             self.legal_secret(mount.workspace, self.volume_of(mount))?;
         }
+        legal_images(set)?;
         if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
             between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
@@ -475,5 +477,7 @@ fn merged(set: &PoolChange, before: PoolChange) -> PoolChange {
     let mounts = set.mounts.clone().or(before.mounts).filter(|mounts| !mounts.is_empty());
     let fence_ms = set.fence_ms.or(before.fence_ms).filter(|ms| *ms > 0);
     let isolation = set.isolation.or(before.isolation);
-    PoolChange { needs, mounts, fence_ms, isolation, ..set.clone() }
+    let image = set.image.clone().or(before.image).filter(|image| !image.is_empty());
+    let preload = set.preload.clone().or(before.preload).filter(|all| !all.is_empty());
+    PoolChange { needs, mounts, fence_ms, isolation, image, preload, ..set.clone() }
 }

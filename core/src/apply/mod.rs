@@ -12,6 +12,7 @@ mod cluster;
 mod context;
 mod health;
 mod holder;
+mod image;
 mod job;
 mod member;
 mod missing_path;

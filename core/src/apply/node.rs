@@ -42,6 +42,9 @@ impl State {
             NodeCommand::Maintenance { node, for_ms } => self.maintenance(context, *node, *for_ms),
             NodeCommand::GoesDown { node, for_ms } => self.goes_down(context, *node, *for_ms),
             NodeCommand::Notice { node, plan } => self.set_notice(context, *node, plan.as_ref()),
+            NodeCommand::PinImage { node, allocation, digest } => {
+                self.pin_image(context, *node, *allocation, *digest)
+            }
             NodeCommand::Back(node) => self.back(context, *node),
             NodeCommand::Drain { node, plan } => self.drain(context, *node, plan),
             NodeCommand::Undrain(node) => self.undrain(context, *node),

@@ -62,6 +62,7 @@ impl State {
             task_duration: None,
             failures: None,
             checkpoints: None,
+            image: None,
             bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });
@@ -133,6 +134,8 @@ impl State {
         job.tasks = Tasks::new(plan.tasks(), phase);
         (job.queue, job.experiment, job.shape, job.waits) = (new.queue, experiment, shape, waits);
         (job.plan, job.spec) = (Shared::from(plan), Shared::from(new.spec.clone()));
+        // An attempt that was taken back before its start may have found one.
+        job.image = None;
         job.bytes = bytes;
         job.revision += 1;
         context.touch(id);

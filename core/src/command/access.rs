@@ -133,6 +133,22 @@ pub enum Access {
         #[n(4)]
         level_max: FeatureLevel,
     },
+    /// Stores the cluster's login for a registry, as [`Access::PutSecret`] stores a secret.
+    #[n(11)]
+    PutRegistryLogin {
+        /// The registry.
+        #[n(0)]
+        host: String,
+        /// The login, sealed.
+        #[n(1)]
+        ciphertext: Vec<u8>,
+        /// The version that was sealed in.
+        #[n(2)]
+        version: u32,
+    },
+    /// Removes the cluster's login for a registry.
+    #[n(12)]
+    DropRegistryLogin(#[n(0)] String),
     /// Refuses all certificates that a user has, from now on. The user may log in anew.
     #[n(10)]
     RevokeUser(#[n(0)] PrincipalId),
@@ -161,6 +177,10 @@ impl std::fmt::Debug for Access {
                 write!(f, "PutSecret({workspace}, {name}, version {version}, {len} bytes)")
             }
             Access::DropSecret { workspace, name } => write!(f, "DropSecret({workspace}, {name})"),
+            Access::PutRegistryLogin { host, version, .. } => {
+                write!(f, "PutRegistryLogin({host}, version {version})")
+            }
+            Access::DropRegistryLogin(host) => write!(f, "DropRegistryLogin({host})"),
             Access::JoinMember { token, address, .. } => {
                 write!(f, "JoinMember({token}, {address})")
             }

@@ -37,6 +37,13 @@ pub const FILES: &str = "files";
 /// Agents that report it take reports of checkpoints, and ask for one before they stop a job.
 pub const CHECKPOINT: &str = "checkpoint";
 
+/// Machines that report it start ranks in an image.
+pub const IMAGE: &str = "images";
+/// Machines that report it show the files of root in an image as those of the job's user.
+pub const IMAGE_ROOT: &str = "images.root";
+/// Machines that report it unpack images that are one squashfs.
+pub const IMAGE_SQUASHFS: &str = "images.squashfs";
+
 /// Agents that report it ask arbiters and are one, stop ranks before their fence kills them, and
 /// keep to leases of jobs.
 pub const FENCING: &str = "fencing";
@@ -90,7 +97,7 @@ pub fn is_of_data(name: &str) -> bool {
 /// Something that an agent can do for jobs, or could if the machine had what it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Capability {
-    /// Such as `launch`, `image` or `mount.nfs`.
+    /// Such as `launch`, `images` or `mount.nfs`.
     #[n(0)]
     pub name: Box<str>,
     /// The programs and versions that were found for it. For people.

@@ -89,6 +89,13 @@ pub struct PoolChange {
     /// The class of jobs that name none; none: `fenced`. In a change, none leaves it as it is.
     #[n(5)]
     pub isolation: Option<IsolationClass>,
+    /// The image of jobs that name none. In a change, none leaves it as it is, and an empty text
+    /// removes it.
+    #[n(6)]
+    pub image: Option<String>,
+    /// Images that its machines fetch before a job wants them. None, and an empty list: as above.
+    #[n(7)]
+    pub preload: Option<Vec<String>>,
 }
 
 /// A volume for all jobs of a pool.

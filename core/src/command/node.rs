@@ -8,7 +8,8 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::gpu::GpuDevice;
-use yard_common::id::{BootId, FeatureLevel, LeaseId, NodeId, TokenId};
+use yard_common::id::{AllocationId, BootId, FeatureLevel, LeaseId, NodeId, TokenId};
+use yard_common::image::Digest;
 
 /// Life of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -146,6 +147,19 @@ pub enum NodeCommand {
         /// None: nothing, or nothing any more.
         #[n(1)]
         plan: Option<NoticePlan>,
+    },
+    /// What the image of an attempt is, as one of its nodes has found. The first word counts.
+    #[n(17)]
+    PinImage {
+        /// The node.
+        #[n(0)]
+        node: NodeId,
+        /// What the attempt holds.
+        #[n(1)]
+        allocation: AllocationId,
+        /// What the reference of its job names.
+        #[n(2)]
+        digest: Digest,
     },
 }
 

@@ -16,7 +16,7 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
 /// The highest feature level that this version understands.
-pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(8);
+pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(9);
 /// What all versions understand.
 const FIRST: FeatureLevel = FeatureLevel(0);
 /// What came with level 1.
@@ -35,6 +35,8 @@ const SEVENTH: FeatureLevel = FeatureLevel(6);
 pub(super) const EIGHTH: FeatureLevel = FeatureLevel(7);
 /// What came with level 8: how jobs go on after a machine died, was taken, or was needed.
 pub const RECOVERY_SINCE: FeatureLevel = FeatureLevel(8);
+/// What came with level 9: images.
+pub const IMAGES_SINCE: FeatureLevel = FeatureLevel(9);
 /// Since when nodes tell what they found of paths, and since when what their agents can do.
 pub(super) const LOOKED_SINCE: FeatureLevel = THIRD;
 pub(super) const CAPABILITIES_SINCE: FeatureLevel = FIFTH;
@@ -175,6 +177,8 @@ fn of_access(command: &Access) -> Rule {
             Rule::of(Need::Workspace(Role::Admin, *workspace)).new_work()
         }
         Access::DropSecret { workspace, .. } => Rule::of(Need::Workspace(Role::Admin, *workspace)),
+        Access::PutRegistryLogin { .. } => OPERATOR.new_work().since(IMAGES_SINCE),
+        Access::DropRegistryLogin(_) => OPERATOR.since(IMAGES_SINCE),
     }
 }
 
@@ -221,6 +225,9 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
 }
 
 fn level_of_pool(set: &PoolChange) -> FeatureLevel {
+    if set.image.is_some() || set.preload.is_some() {
+        return IMAGES_SINCE;
+    }
     if set.fence_ms.is_some() || set.isolation.is_some() {
         return RECOVERY_SINCE;
     }
@@ -247,6 +254,7 @@ fn of_node(command: &NodeCommand) -> Rule {
         NodeCommand::Notice { node, .. } => {
             Rule::of(Need::AgentOrOperator(*node)).since(RECOVERY_SINCE)
         }
+        NodeCommand::PinImage { node, .. } => Rule::of(Need::Agent(*node)).since(IMAGES_SINCE),
         NodeCommand::Suspect { .. }
         | NodeCommand::Lost(_)
         | NodeCommand::Returned { .. }
@@ -292,6 +300,10 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
+    // An earlier leader would tell nodes of the job without it.
+    if plan.has_image() {
+        return IMAGES_SINCE;
+    }
     // An earlier leader would not wait the lease out, nor for a checkpoint, nor know spares.
     if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() || plan.sizing.is_some() {
         return RECOVERY_SINCE;

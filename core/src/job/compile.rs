@@ -149,7 +149,7 @@ fn needs(spec: &JobSpec) -> Option<RequiredPaths> {
         program: program.map(Into::into),
         inputs: inputs.iter().any(|path| !path.is_empty()).then_some(inputs),
     };
-    (needs.paths().next().is_some() && spec.image.is_none()).then_some(needs)
+    (needs.paths().next().is_some() && spec.container().is_none()).then_some(needs)
 }
 
 /// The groups of the gang: the roles, or the one that the top of the spec describes.

@@ -159,16 +159,23 @@ impl JobPlan {
         needs.any(|name| **name == *capability::SAVE)
     }
 
+    /// Whether its ranks run in an image.
+    #[must_use]
+    pub fn has_image(&self) -> bool {
+        self.shape.place.needs.iter().flatten().any(|name| **name == *capability::IMAGE)
+    }
+
     /// Whether tasks of it can run in turn on one allocation. A strict attempt ends when nothing
     /// of it is left on the node, which cannot be told apart within one allocation. Where the end
     /// of a task waits until its output is saved, the next one would wait too. Tasks with
-    /// checkpoints are long, and each resumes from its own.
+    /// checkpoints are long, and each resumes from its own. Each task finds its image as it is.
     #[must_use]
     pub fn chains(&self) -> bool {
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
             && !self.saves()
             && self.checkpoint.is_none()
+            && !self.has_image()
     }
 }
 

@@ -102,6 +102,7 @@ pub fn compile(
         prepare_ms: Some(spec.prepare_timeout.ms()),
         // It was compiled with the job.
         locality: None,
+        image: spec.container().map(|image| Box::new(image.into())),
     })
 }
 

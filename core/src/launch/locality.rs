@@ -22,7 +22,9 @@ pub(crate) fn locality_keys(
         // The kind of a file shows in its name.
         LocalityKey::of(&("packages", account, file.as_str(), &hash[..]))
     });
-    let keys = LocalityKeys { inputs, packages };
+    let reference = spec.container().and_then(|image| image.reference.as_str().parse().ok());
+    let image = reference.map(|reference| LocalityKey::of_image(&reference, account));
+    let keys = LocalityKeys { inputs, packages, image };
     (keys != LocalityKeys::default()).then(|| keys.into())
 }
 

@@ -3,6 +3,7 @@
 
 use super::data::{Sources, mounts};
 use crate::command::capability;
+use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
 
@@ -14,7 +15,14 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
     let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
     let writes = volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
     let python = spec.python.as_ref().map_or("", |file| file.as_str());
+    let image = spec.container();
+    let reference = image.and_then(|image| image.reference.as_str().parse().ok());
+    let is_squashed = matches!(reference, Some(Reference::File(f)) if f.format == Format::Squashfs);
     let needs = [
+        (image.is_some(), capability::IMAGE),
+        // Its files are the user's own, and need no other ids.
+        (image.is_some_and(|image| image.root) && !is_squashed, capability::IMAGE_ROOT),
+        (is_squashed, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
         (spec.python.is_some(), capability::PACKAGES),
         (python.ends_with("uv.lock"), capability::PACKAGES_LOCKED),

@@ -5,6 +5,7 @@
 //! ([`crate::command::capability`]).
 
 use super::data::{CodeRef, InputSpec, MountSpec, OutputSpec, SecretSpec};
+use super::image::ImageSpec;
 use crate::locality::LocalityKeys;
 use crate::retry::CausePattern;
 use minicbor::{Decode, Encode};
@@ -100,6 +101,9 @@ pub struct LaunchSpec {
     /// By which names the leader knows what the node keeps of it.
     #[n(27)]
     pub locality: Option<Box<LocalityKeys>>,
+    /// The root file system of the ranks; none: that of the node.
+    #[n(28)]
+    pub image: Option<Box<ImageSpec>>,
 }
 
 /// A program that adds something to the words that it is called with, and runs the next one of its

@@ -171,6 +171,7 @@ fn job(tasks: Tasks) -> Job {
         task_duration: None,
         failures: None,
         checkpoints: None,
+        image: None,
         bytes: None,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::checkpoint::Checkpoint;
 use super::failures::Failures;
+use super::image::ImagePins;
 use super::quota_usage::Holding;
 use super::task::Tasks;
 use super::task_duration::TaskDuration;
@@ -80,6 +81,9 @@ pub struct Job {
     /// The last checkpoint of each task that has reported one.
     #[n(19)]
     pub checkpoints: Option<Box<Ordered<TaskIndex, Checkpoint>>>,
+    /// What the reference of its image has named; none: it has none, or no node has asked yet.
+    #[n(20)]
+    pub image: Option<Box<ImagePins>>,
 }
 
 /// What a job with this file takes of the memory of each member, in bytes.

@@ -60,6 +60,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (FeatureLevel(6), 37),
     (FeatureLevel(7), 37),
     (FeatureLevel(8), 40),
+    (FeatureLevel(9), 40),
 ];
 
 /// How the state is hashed at a feature level.
@@ -164,6 +165,6 @@ mod tests {
         let grows = |pair: &[(FeatureLevel, u16)]| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1;
         assert!(SCHEMAS.windows(2).all(grows));
         assert_eq!(SCHEMAS[0].0, FeatureLevel(0));
-        assert_eq!(Schema::of(FeatureLevel(9)).number, SCHEMAS.len() as u16);
+        assert_eq!(Schema::of(FeatureLevel(99)).number, SCHEMAS.len() as u16);
     }
 }

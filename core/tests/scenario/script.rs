@@ -214,7 +214,7 @@ impl Script {
         plan.after.ok =
             words.list("after").iter().map(|id| JobId(id.parse().expect("a number"))).collect();
         let inputs: Vec<_> = words.list("reads").iter().map(|name| thing(name)).collect();
-        let keys = LocalityKeys { inputs, packages: None };
+        let keys = LocalityKeys { inputs, packages: None, image: None };
         plan.locality = (!keys.inputs.is_empty()).then(|| keys.into());
         plan.array = words.get("array").map(|text| {
             let (tasks, running_max) = array(text);

@@ -197,7 +197,7 @@ impl Agent {
                         }
                         What::Goodbye(told) => return told.leader.map(|leader| leader.address),
                         What::DataCall(_)
-                        | What::FileServer(_)
+                        | What::FileServer(_) | What::Preload(_)
                         | What::Terms(_)
                         | What::Members(_)
                         | What::Pong(_)

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use prost::Message;
 use yard_common::ExitCause;
 use yard_common::id::{NodeId, TaskRange, WorkspaceId};
+use yard_common::image::Reference;
 use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use yard_common::spec::JobSpec;
 use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
 use yard_core::job::Shape;
 use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
-use yard_core::state::{Job, Share, State};
+use yard_core::state::{Job, SecretName, Share, State};
 
 /// Details beside the largest set, with a MiB for what is around the two.
 const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX - (1 << 20);
@@ -79,7 +80,10 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         ),
         owner: named(owner.map(|owner| &*owner.name)),
         unix_login: named(owner.and_then(|owner| owner.unix.as_deref())),
-        launch: launch(text, &gang, place, &sources, (job, &allocation.chain), of_pool.collect()),
+        launch: launch(text, &gang, place, &sources, (job, &allocation.chain), of_pool.collect())
+            .map(|launch| with_image(launch, state, id))
+            .and_then(|launch| launch.to_payload().ok())
+            .unwrap_or_default(),
         spec: text.earlier.clone(),
         group_name: group_name(shape, share.group),
         node_rank: u32::try_from(at).ok()?,
@@ -115,7 +119,7 @@ fn launch(
     sources: &Sources<'_>,
     (job, chain): (&Job, &Chain),
     of_pool: Vec<(WorkspaceId, MountSpec)>,
-) -> Bytes {
+) -> Option<LaunchSpec> {
     let nodes = gang.iter().map(|node| launch::GangNode {
         group: u8::try_from(node.group).unwrap_or(u8::MAX),
         address: &node.address,
@@ -131,12 +135,22 @@ fn launch(
         resume: last.map(|last| (last.uri.clone(), last.step)),
         ..own
     };
-    let launch = launch.map(|launch| LaunchSpec {
+    launch.map(|launch| LaunchSpec {
         locality: job.plan.locality.clone(),
         checkpoint: launch.checkpoint.clone().map(checkpoint),
         ..launch::with_pool(launch, of_pool)
-    });
-    launch.and_then(|launch| launch.to_payload().ok()).unwrap_or_default()
+    })
+}
+
+/// With what the state knows of its image.
+fn with_image(mut launch: LaunchSpec, state: &State, id: AssignmentId) -> LaunchSpec {
+    let Some(image) = &mut launch.image else { return launch };
+    image.digest = state.image_of(id.allocation);
+    if let (None, Ok(Reference::Registry(remote))) = (&image.login, image.reference.parse()) {
+        let has_one = state.secrets.contains(&SecretName::of_registry(&remote.host));
+        image.login = has_one.then_some(launch::ImageLogin::Cluster);
+    }
+    launch
 }
 
 /// What the ranks of a gang speak over.

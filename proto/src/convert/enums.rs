@@ -59,7 +59,7 @@ same! {
     }
     PrepareStep {
         Account, Workdir, Code, Mount, Image, Secret, Setup, GpuCheck, Limits, Barrier, Disk,
-        NodeCheck, LogDir, Login,
+        NodeCheck, LogDir, Login, ImageRefused,
     }
     ConditionKind {
         GpuGone, GpuUnresponsive, GpuFault, GpuMemory, GpuResetDue, GpuForeign, GpuDirty, GpuSlow,

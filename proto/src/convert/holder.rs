@@ -135,6 +135,8 @@ impl From<&PoolChange> for v1::PoolSettings {
             mounts: None,
             fence_ms: set.fence_ms,
             isolation: set.isolation.map_or(0, |class| v1::IsolationClass::from(class).into()),
+            image: set.image.clone(),
+            preload: set.preload.clone().map(|references| v1::PoolImages { references }),
         }
     }
 }
@@ -149,7 +151,18 @@ impl From<&v1::PoolSettings> for PoolChange {
         });
         let (description, lease_ms) = (settings.description.clone(), settings.lease_ms);
         let (fence_ms, isolation) = (settings.fence_ms, settings.isolation().try_into().ok());
-        PoolChange { description, lease_ms, needs, mounts: None, fence_ms, isolation }
+        let image = settings.image.clone();
+        let preload = settings.preload.clone().map(|preload| preload.references);
+        PoolChange {
+            description,
+            lease_ms,
+            needs,
+            mounts: None,
+            fence_ms,
+            isolation,
+            image,
+            preload,
+        }
     }
 }
 

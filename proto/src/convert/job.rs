@@ -61,6 +61,7 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         cancel_reason: cancel.map_or(String::new(), |cancel| cancel.reason.to_string()),
         cut_off_ms: state.cut_off_ms(plan, job.queue),
         checkpoint: super::checkpoint::latest(job),
+        image_digests: image_digests(job),
         ..v1::Job::default()
     };
     message.set_state(job.state.into());
@@ -69,6 +70,12 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         message.set_reason(reason.into());
     }
     message
+}
+
+fn image_digests(job: &Job) -> Vec<v1::ImageDigest> {
+    let runs = job.image.iter().flat_map(|pins| &pins.runs);
+    runs.map(|(from, digest)| v1::ImageDigest { digest: digest.to_string(), first_attempt: from.0 })
+        .collect()
 }
 
 fn name(name: Option<&str>) -> String {

@@ -10,6 +10,7 @@ mod files;
 mod flow_control;
 mod forward;
 mod gang;
+mod images;
 mod kept_output;
 mod logs;
 mod merged;
@@ -294,6 +295,7 @@ async fn answer(shared: &Arc<Shared>, want: Want, answers: &Answers) -> Result<(
         Want::RemoveOutput(want) => kept_output::remove_all(shared, want, answers).await,
         Want::OutputSizes(want) => kept_output::sizes(shared, want, answers).await,
         Want::Serve(want) => serve::answer(shared, want, answers).await,
+        Want::Image(want) => images::answer(shared, want, answers).await,
         Want::Exec(_)
         | Want::Forward(_)
         | Want::Gang(_)

@@ -2,6 +2,7 @@
 
 use super::{Findings, Rule};
 use crate::command::{LimitScope, Role, Scope};
+use crate::state::SecretName;
 use crate::state::State;
 use crate::table::Named;
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,7 +134,7 @@ fn check_references(state: &State, findings: &mut Findings) {
         };
         findings.expect(rule, exists, || format!("token {id} is for {:?}: gone", token.scope));
     }
-    for (key, _) in state.secrets.iter() {
+    for (key, _) in state.secrets.range(..SecretName::of_registry("")) {
         expect_workspace(state, key.workspace, || format!("secret {}", key.name), findings);
     }
     for (id, mount) in state.mounts.iter() {

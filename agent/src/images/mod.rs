@@ -1,0 +1,176 @@
+//! Container images: a root file system for ranks, and no service (docs/adr/0050).
+//!
+//! ```text
+//!  registry, file --reader--> blob --unpack--> cache/images/0/<key>/root --root--> ranks
+//!  another node   --peers---/
+//! ```
+//!
+//! - `pull` brings all of an image: `manifest` reads what it is made of, `layer` fetches and
+//!   unpacks one layer, `source` knows from where. `store` keeps them, and `records` what each
+//!   reference has named, and for whom.
+//! - `reader` is a process without rights that speaks to a registry, or reads a user's file.
+//! - `root` is the process that makes the mount namespace of an attempt of those layers.
+//! - `operator` lists, pulls and removes for `yard image`, and keeps what the pool wants.
+//!
+//! **Invariants:** no byte counts before its digest has been compared. A layer serves images of the
+//! registry that it came from, or files of the same account, and no others: to know a digest opens
+//! nothing. A job gets an image of a registry only after that has allowed it to the job's login.
+
+mod layer;
+mod login;
+mod manifest;
+mod operator;
+mod pull;
+mod reader;
+mod records;
+pub(crate) mod root;
+mod settings;
+mod source;
+mod store;
+mod unpack;
+
+pub use login::check_login;
+pub(crate) use login::{Login, of_cluster};
+pub(crate) use manifest::Config;
+pub(crate) use operator::{list, preload, pull_for_all, remove};
+pub(crate) use pull::{Pull, Pulled};
+pub use reader::main as reader_main;
+pub use root::main as root_main;
+pub use settings::Settings;
+pub(crate) use source::{Asker, Parent};
+
+use crate::cgroup::Support;
+use crate::paths::Paths;
+use layer::{Slots, Tally};
+use minicbor::{Decode, Encode};
+use reader::Readers;
+use records::Records;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use store::Store;
+use tokio::sync::watch;
+use yard_common::cause::PrepareStep;
+use yard_core::agent::AssignmentId;
+use yard_runtime::reserved_space::is_full;
+
+/// What a stage has brought of an image, in the directory of the shim.
+pub(crate) const BROUGHT: &str = "image";
+/// What ranks write over their image, in the directory of the shim.
+pub(crate) const TOP: &str = "top";
+
+/// The images of a node.
+#[derive(Debug)]
+pub(crate) struct Images {
+    pub(crate) settings: Settings,
+    store: Store,
+    records: Records,
+    readers: Readers,
+    slots: Slots,
+    /// How far the images of assignments are.
+    tallies: Mutex<BTreeMap<AssignmentId, Weak<Tally>>>,
+    /// What the pool wants the node to have.
+    wanted: watch::Sender<Vec<String>>,
+}
+
+impl Images {
+    /// `program`: our own.
+    pub(crate) fn new(
+        paths: &Paths,
+        program: PathBuf,
+        settings: Settings,
+        cgroups: Support,
+    ) -> Arc<Images> {
+        Arc::new(Images {
+            settings,
+            store: Store::new(paths),
+            records: Records::new(paths),
+            readers: Readers::new(program, cgroups),
+            slots: Slots::default(),
+            tallies: Mutex::default(),
+            wanted: watch::Sender::default(),
+        })
+    }
+
+    /// The pool wants the node to have these, and no others.
+    pub(crate) fn want(&self, references: Vec<String>) {
+        self.wanted.send_if_modified(|known| std::mem::replace(known, references) != *known);
+    }
+
+    /// Bytes of the image of an assignment that are there, and all; none: it waits for none.
+    pub(crate) fn progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
+        Some(lock(&self.tallies).get(&id)?.upgrade()?.so_far())
+    }
+}
+
+fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Nothing panics while it is held.
+    what.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Why there is no image.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Failure {
+    #[n(0)]
+    pub(crate) blame: Blame,
+    /// One line for people, with the fix.
+    #[n(1)]
+    pub(crate) why: String,
+}
+
+/// What is to blame for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub(crate) enum Blame {
+    /// What the job names: no other try and no other node would do.
+    #[n(0)]
+    Job,
+    /// The source does not answer, or has broken off: it may go on in a moment.
+    #[n(1)]
+    Source,
+    /// This node.
+    #[n(2)]
+    Node,
+}
+
+impl Failure {
+    pub(crate) fn of_job(why: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Job, why: why.into() }
+    }
+
+    fn of_source(why: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Source, why: why.into() }
+    }
+
+    pub(crate) fn of_node(why: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Node, why: why.into() }
+    }
+
+    /// As the coordinator counts it. A full disk is no `Disk`: that counts against the machine, and
+    /// one huge image would have node after node taken out of service.
+    pub(crate) fn step(&self) -> PrepareStep {
+        match self.blame {
+            Blame::Job => PrepareStep::ImageRefused,
+            Blame::Source | Blame::Node => PrepareStep::Image,
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    /// Of the node's own disk.
+    fn from(error: io::Error) -> Failure {
+        Failure::of_node(match is_full(&error) {
+            true => "the disk of the node has no room for it; an operator frees some".to_string(),
+            false => format!("it cannot be kept on the node: {error}"),
+        })
+    }
+}
+
+/// Runs what may wait for a disk where nobody else waits.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(Failure::of_node(format!("the work was cut off: {error}"))))
+}

@@ -1,0 +1,399 @@
+//! An image on its way to the node: what its reference names, and then all that this is made of.
+
+use super::layer::{self, Tally};
+use super::manifest::{self, Blob, Config, Document, architecture};
+use super::reader::Request;
+use super::records::Record;
+use super::source::{Asker, Patience, Source, as_user};
+use super::{Blame, Failure, Images, blocking, lock};
+use crate::disk;
+use crate::session::Shared;
+use crate::sys::Identity;
+use futures_util::future::try_join_all;
+use minicbor::{Decode, Encode};
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use yard_common::image::{Digest, Format, Local, Reference, Remote};
+use yard_common::limits::IMAGE_DOCUMENT_BYTES_MAX;
+use yard_core::agent::AssignmentId;
+use yard_core::launch::Pull as Policy;
+use yard_runtime::digest::Sha256;
+
+/// Indexes on the way to a manifest.
+const INDEXES_MAX: usize = 3;
+
+/// An image that is on the node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Pulled {
+    #[n(0)]
+    pub(crate) digest: Digest,
+    /// The entries of its layers, the lowest first.
+    #[n(1)]
+    pub(crate) layers: Vec<String>,
+    /// Those of its documents.
+    #[n(2)]
+    pub(super) documents: Vec<String>,
+    #[n(3)]
+    pub(crate) config: Config,
+    /// Whether it is a squashfs, whose files are those of the job's user.
+    #[n(4)]
+    pub(crate) is_squashed: bool,
+    /// The entry that has most of its bytes.
+    #[n(5)]
+    pub(crate) largest: String,
+}
+
+impl Pulled {
+    /// All of its entries.
+    pub(super) fn keys(&self) -> Vec<String> {
+        [&self.documents[..], &self.layers].concat()
+    }
+}
+
+/// One who wants an image.
+pub(crate) struct Pull<'a> {
+    source: Source<'a>,
+    /// Where the entries are named that it uses, so that they stay; none: nowhere.
+    claims: Option<PathBuf>,
+    pub(super) tally: Arc<Tally>,
+    /// The size of its file, and what changes with that.
+    stamp: String,
+    /// What it is made of, as far as that is known.
+    documents: Vec<String>,
+    /// For people: why the registry has not said what it is.
+    pub(crate) note: Option<String>,
+}
+
+impl Images {
+    /// A small file, as a user reads it.
+    pub(crate) async fn read_as(
+        &self,
+        who: Option<&Identity>,
+        path: String,
+    ) -> Result<Vec<u8>, Failure> {
+        let answer = self.readers.ask(&as_user(who), &Request::File(path, None)).await?;
+        answer.whole(IMAGE_DOCUMENT_BYTES_MAX).await
+    }
+}
+
+impl<'a> Pull<'a> {
+    /// The names of logins among the records that all jobs may use: nobody's, and the cluster's.
+    pub(crate) const OF_ALL: [&'static str; 2] = ["", "cluster"];
+
+    pub(crate) fn new(shared: &'a Arc<Shared>, reference: Reference, asker: Asker<'a>) -> Pull<'a> {
+        let (source, tally) = (Source::new(shared, reference, asker), Arc::default());
+        Pull {
+            source,
+            claims: None,
+            tally,
+            stamp: String::new(),
+            documents: Vec::new(),
+            note: None,
+        }
+    }
+
+    /// For an assignment, which names in a file what it uses.
+    pub(crate) fn of_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
+        let mut tallies = lock(&self.source.images().tallies);
+        tallies.retain(|_, tally| tally.strong_count() > 0);
+        tallies.insert(id, Arc::downgrade(&self.tally));
+        drop(tallies);
+        Pull { claims: Some(claims), ..self }
+    }
+
+    fn record(&self) -> Option<Record> {
+        let Source { reference, asker, .. } = &self.source;
+        self.source.images().records.get(&reference.to_string(), &asker.name)
+    }
+
+    async fn text(&self, request: &Request) -> Result<String, Failure> {
+        let bytes = self.source.ask(request).await?.whole(IMAGE_DOCUMENT_BYTES_MAX).await?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    async fn digest(&self, request: &Request) -> Result<Digest, Failure> {
+        let digest = Digest::parse(&self.text(request).await?);
+        digest.ok_or_else(|| Failure::of_job("its digest is not SHA-256"))
+    }
+
+    /// What the reference names now, for whoever asks.
+    pub(crate) async fn resolve(&mut self) -> Result<Digest, Failure> {
+        match self.source.reference.clone() {
+            Reference::Registry(remote) => self.resolve_remote(&remote).await,
+            Reference::File(file) => self.resolve_file(&file).await,
+        }
+    }
+
+    async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, Failure> {
+        let policy = self.source.asker.pull;
+        if policy == Policy::Never
+            && let Some(digest) = self.allowed_before(remote).await?
+        {
+            return Ok(digest);
+        }
+        let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
+        let (request, mut patience) =
+            (Request::Digest(remote.repository.clone(), name), Patience::new());
+        loop {
+            let failure = match self.digest(&request).await {
+                Ok(digest) => return Ok(remote.digest.unwrap_or(digest)),
+                Err(failure) => failure,
+            };
+            if failure.blame == Blame::Job && policy != Policy::Never {
+                // What was taken away stays so while the registry is down.
+                let Source { reference, asker, .. } = &self.source;
+                self.source.images().records.remove(&reference.to_string(), &asker.name);
+            } else if (failure.blame, policy) == (Blame::Source, Policy::Missing)
+                && let Some(digest) = self.allowed_before(remote).await?
+            {
+                self.note = Some(format!("{}; it runs the node's copy", failure.why));
+                return Ok(digest);
+            }
+            patience.after(failure).await?;
+        }
+    }
+
+    /// What the registry has said last to this login, or to one that is everybody's.
+    async fn allowed_before(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
+        let (images, remote) = (Arc::clone(self.source.images()), remote.clone());
+        let own = self.source.asker.name.clone();
+        blocking(move || {
+            let is_it = |record: &&Record| {
+                let Ok(Reference::Registry(of)) = record.reference.parse() else { return false };
+                let is_named = match remote.digest {
+                    Some(digest) => record.image.digest == digest,
+                    None => of.digest.is_none() && of.tag == remote.tag,
+                };
+                is_named
+                    && (&of.host, &of.repository) == (&remote.host, &remote.repository)
+                    && (record.allowed == own || Pull::OF_ALL.contains(&&*record.allowed))
+                    && record.image.keys().iter().all(|key| images.store.has(key))
+            };
+            let all = images.records.all();
+            let found = all.iter().filter(is_it).max_by_key(|record| record.allowed == own);
+            Ok(found.map(|record| record.image.digest))
+        })
+        .await
+    }
+
+    async fn resolve_file(&mut self, file: &Local) -> Result<Digest, Failure> {
+        self.stamp = self.text(&Request::Stamp(file.path.clone())).await?;
+        if let Some(record) = self.record().filter(|record| record.stamp == self.stamp) {
+            return Ok(record.image.digest);
+        }
+        match file.format {
+            Format::Squashfs => self.digest(&Request::Hash(file.path.clone())).await,
+            Format::DockerArchive => Ok(self.saved(file).await?.config()?.digest),
+            Format::Oci => {
+                let index = Request::File(file.path.clone(), Some("index.json".into()));
+                manifest::in_layout(self.text(&index).await?.as_bytes(), file.name.as_deref())
+            }
+        }
+    }
+
+    async fn saved(&self, file: &Local) -> Result<manifest::Saved, Failure> {
+        let list = Request::File(file.path.clone(), Some("manifest.json".into()));
+        manifest::in_archive(self.text(&list).await?.as_bytes(), file.name.as_deref())
+    }
+
+    /// Brings what the node lacks of an image that the asker may have.
+    pub(crate) async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
+        let before = self.record();
+        let known = before.clone().map(|record| record.image).filter(|it| it.digest == digest);
+        let image = match known {
+            Some(image) if self.claim(image.keys()).await?.is_empty() => image,
+            _ => self.fetch_anew(digest).await?,
+        };
+        let Source { reference, asker, .. } = &self.source;
+        let (reference, allowed) = (reference.to_string(), asker.name.clone());
+        let record = Record { reference, allowed, stamp: self.stamp.clone(), image: image.clone() };
+        // A node that has asked no registry knows no more than it did.
+        let has_asked = !self.source.is_remote() || asker.pull != Policy::Never;
+        if before.as_ref() != Some(&record) && has_asked && self.note.is_none() {
+            let images = Arc::clone(self.source.images());
+            blocking(move || Ok(images.records.put(&record)?)).await?;
+        }
+        Ok(image)
+    }
+
+    async fn fetch_anew(&mut self, digest: Digest) -> Result<Pulled, Failure> {
+        let image = match self.source.reference.clone() {
+            Reference::File(file) if file.format == Format::Squashfs => {
+                self.unsquash(&file, digest).await?
+            }
+            Reference::File(file) if file.format == Format::DockerArchive => {
+                let saved = self.saved(&file).await?;
+                let config = self.document(&saved.config()?, false).await?;
+                self.layers(digest, &config, saved.layers(&config)?).await?
+            }
+            Reference::File(_) | Reference::Registry(_) => {
+                let (config, layers) = self.manifest(digest).await?;
+                let config = self.document(&config, false).await?;
+                self.layers(digest, &config, layers).await?
+            }
+        };
+        let (store, keys) = (self.source.images().store.clone(), image.keys());
+        // On a thread that nobody waits for, not even the end of the agent. If it fails, the image
+        // is fetched again after a boot.
+        let _ = std::thread::Builder::new().spawn(move || store.flush(&keys));
+        Ok(image)
+    }
+
+    /// The configuration and the layers of the image for this machine.
+    async fn manifest(&mut self, digest: Digest) -> Result<(Blob, Vec<Blob>), Failure> {
+        let mut next = Blob::of(digest);
+        for _ in 0..=INDEXES_MAX {
+            match manifest::document(&self.document(&next, true).await?, architecture())? {
+                Document::Index(chosen) => next = chosen,
+                Document::Manifest { config, layers } => return Ok((config, layers)),
+            }
+        }
+        Err(Failure::of_job(format!("it has more than {INDEXES_MAX} indexes within each other")))
+    }
+
+    /// Says that these entries are used. Returns those that are not there.
+    async fn claim(&self, keys: Vec<String>) -> Result<BTreeSet<String>, Failure> {
+        let (store, claims) = (self.source.images().store.clone(), self.claims.clone());
+        blocking(move || {
+            if let Some(path) = claims {
+                let mut file =
+                    OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+                file.write_all((keys.join("\n") + "\n").as_bytes())?;
+            }
+            Ok(keys.into_iter().filter(|key| !store.use_now(key)).collect())
+        })
+        .await
+    }
+
+    /// A document, from the node's own if it is there.
+    async fn document(&mut self, blob: &Blob, is_manifest: bool) -> Result<Vec<u8>, Failure> {
+        let (images, key) = (self.source.images(), self.source.key(blob.digest));
+        self.documents.push(key.clone());
+        let slot = images.slots.of(&key);
+        let _turn = slot.turn.lock().await;
+        self.claim(vec![key.clone()]).await?;
+        if let Some(mut file) = images.store.blob(&key) {
+            let mut bytes = Vec::new();
+            return blocking(move || Ok(file.read_to_end(&mut bytes).map(|_| bytes)?)).await;
+        }
+        let mut patience = Patience::new();
+        let bytes = loop {
+            match self.fetch_document(blob, is_manifest).await {
+                Ok(bytes) => break bytes,
+                Err(failure) => patience.after(failure).await?,
+            }
+        };
+        let store = images.store.clone();
+        blocking(move || {
+            let entry = store.take(&key)?;
+            entry.clear(false)?;
+            entry.blob()?.write_all(&bytes)?;
+            Ok(entry.finish(None, true).map(|()| bytes)?)
+        })
+        .await
+    }
+
+    async fn fetch_document(&self, blob: &Blob, is_manifest: bool) -> Result<Vec<u8>, Failure> {
+        let (mut stream, mut bytes) = (self.source.open(blob, is_manifest, 0).await?, Vec::new());
+        while let Some(data) = self.source.next(&mut stream).await? {
+            bytes.extend_from_slice(&data);
+            if bytes.len() > IMAGE_DOCUMENT_BYTES_MAX {
+                let why = format!("{} has more than {IMAGE_DOCUMENT_BYTES_MAX} bytes", blob.digest);
+                return Err(Failure::of_job(why));
+            }
+        }
+        let mut hash = Sha256::default();
+        hash.update(&bytes);
+        if Digest(hash.finish()) == blob.digest {
+            return Ok(bytes);
+        }
+        let why = format!("{} has other bytes than its digest says", blob.digest);
+        self.source.go_alone(&why);
+        Err(Failure {
+            blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
+            why,
+        })
+    }
+
+    async fn layers(
+        &mut self,
+        digest: Digest,
+        config: &[u8],
+        mut blobs: Vec<Blob>,
+    ) -> Result<Pulled, Failure> {
+        let (source, config) = (&self.source, manifest::config(config, architecture())?);
+        // overlayfs takes no directory twice; the upper one does all that the lower one did.
+        let mut seen = BTreeSet::new();
+        blobs.reverse();
+        blobs.retain(|blob| seen.insert(blob.digest));
+        blobs.reverse();
+        let layers: Vec<String> = blobs.iter().map(|blob| source.key(blob.digest)).collect();
+        let sized = blobs.iter().zip(&layers).rev().max_by_key(|(blob, _)| blob.size);
+        let largest = sized.map(|(_, key)| key.clone()).unwrap_or_default();
+        let missing = self.claim(layers.clone()).await?;
+        let bytes = |all: &[Blob]| all.iter().filter_map(|it| it.size).fold(0, u64::saturating_add);
+        let total = bytes(&blobs);
+        blobs.retain(|blob| missing.contains(&source.key(blob.digest)));
+        // The largest first: nothing is done before it is.
+        blobs.sort_by_key(|blob| std::cmp::Reverse(blob.size));
+        let slot = |blob: &Blob| source.images().slots.of(&source.key(blob.digest));
+        let slots: Vec<_> = blobs.iter().map(slot).collect();
+        // An archive does not say how long its layers are, and is hardly longer than they.
+        let of_file = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
+        let there = total.saturating_sub(bytes(&blobs));
+        self.tally.begin(of_file.filter(|_| total == 0).unwrap_or(total), there, slots.clone());
+        let each = blobs.iter().zip(&slots).map(|(blob, slot)| layer::bring(source, blob, slot));
+        try_join_all(each).await?;
+        let documents = std::mem::take(&mut self.documents);
+        Ok(Pulled { digest, layers, documents, config, is_squashed: false, largest })
+    }
+
+    /// Has a squashfs unpacked, by its user: no kernel and no root reads what a user has made.
+    async fn unsquash(&self, file: &Local, digest: Digest) -> Result<Pulled, Failure> {
+        let (images, key) = (self.source.images(), self.source.key(digest));
+        let slot = images.slots.of(&key);
+        let _turn = slot.turn.lock().await;
+        if !self.claim(vec![key.clone()]).await?.is_empty() {
+            let (store, name) = (images.store.clone(), key.clone());
+            let owner = self.source.asker.identity.as_ref().map(|it| (it.uid, it.gid)).unzip();
+            let begin = move || {
+                let entry = store.take(&name)?;
+                let part = entry.clear(false).and_then(|()| entry.part())?;
+                std::os::unix::fs::chown(&part, owner.0, owner.1)?;
+                Ok((entry, part))
+            };
+            let (entry, part) = blocking(begin).await?;
+            let unpacked = self.unsquash_into(file, &part).await;
+            let end = move || match unpacked {
+                Ok(()) => Ok(entry.finish(Some(&part), false)?),
+                Err(failure) => {
+                    entry.discard();
+                    Err(failure)
+                }
+            };
+            blocking(end).await?;
+        }
+        let (layers, documents, config) = (vec![key.clone()], Vec::new(), Config::default());
+        Ok(Pulled { digest, layers, documents, config, is_squashed: true, largest: key })
+    }
+
+    async fn unsquash_into(&self, file: &Local, part: &std::path::Path) -> Result<(), Failure> {
+        let (readers, request) =
+            (&self.source.images().readers, Request::Unsquash(file.path.clone()));
+        let mut answer = readers.ask_in(part, self.source.setup().await?, &request).await?;
+        while answer.next().await?.is_some() {
+            if disk::shortage(part).is_some() {
+                return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
+            }
+        }
+        // Else it would be kept under the digest of another one.
+        match self.text(&Request::Stamp(file.path.clone())).await? == self.stamp {
+            true => Ok(()),
+            false => Err(Failure::of_source("it has changed while it was read")),
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! What a reader asks of a registry, by `oci-client`; and whose fault it is if that fails.
+
+use super::program::Out;
+use super::{Access, PIECE_BYTES, Request};
+use crate::images::Failure;
+use futures_util::StreamExt;
+use oci_client::client::{BlobResponse, Certificate, CertificateEncoding};
+use oci_client::client::{ClientConfig, ClientProtocol};
+use oci_client::errors::{OciDistributionError as Error, OciErrorCode};
+use oci_client::manifest::{
+    IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE,
+    OCI_IMAGE_MEDIA_TYPE,
+};
+use oci_client::secrets::RegistryAuth;
+use oci_client::{Client, Reference, RegistryOperation};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+/// How long a connection may take, and then each read.
+const PATIENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(30));
+const MANIFESTS: [&str; 4] = [
+    IMAGE_MANIFEST_MEDIA_TYPE,
+    IMAGE_MANIFEST_LIST_MEDIA_TYPE,
+    OCI_IMAGE_MEDIA_TYPE,
+    OCI_IMAGE_INDEX_MEDIA_TYPE,
+];
+/// What rustls says of a server that answers in plain HTTP.
+const NO_TLS: &str = "InvalidContentType";
+
+/// One registry, as one login.
+pub(super) struct Registry {
+    runtime: Arc<Runtime>,
+    access: Access,
+    client: Client,
+    /// The repository that it has logged in for.
+    entered: Option<String>,
+}
+
+fn client(access: &Access) -> Result<Client, Failure> {
+    let of_node = |why| Failure::of_node(format!("[images] of agent.toml does not work: {why}"));
+    let texts = access.authorities.iter();
+    let authorities = texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
+    let authorities = authorities.map(|der| {
+        der.map(|der| Certificate { encoding: CertificateEncoding::Der, data: der.to_vec() })
+    });
+    let authorities = authorities.collect::<Result<_, _>>();
+    let (proxy, no_proxy) = access.proxy.clone();
+    let config = ClientConfig {
+        protocol: if access.is_plain { ClientProtocol::Http } else { ClientProtocol::Https },
+        extra_root_certificates: authorities.map_err(|error| of_node(error.to_string()))?,
+        connect_timeout: Some(PATIENCE.0),
+        read_timeout: Some(PATIENCE.1),
+        user_agent: concat!("trainyard/", env!("CARGO_PKG_VERSION")),
+        http_proxy: proxy.clone(),
+        https_proxy: proxy,
+        no_proxy,
+        ..ClientConfig::default()
+    };
+    Client::try_from(config).map_err(|error| of_node(cause(&error)))
+}
+
+impl Registry {
+    pub(super) fn new(access: Access) -> Result<Registry, Failure> {
+        // The library brings no cryptography, and takes that of the process.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
+        Ok(Registry { runtime, client: client(&access)?, access, entered: None })
+    }
+
+    pub(super) fn answer(&mut self, request: &Request, out: &mut Out) -> Result<(), Failure> {
+        let (Request::Digest(repository, name)
+        | Request::Manifest(repository, name)
+        | Request::Blob(repository, name, _)) = request
+        else {
+            return Err(Failure::of_node("a registry has no files"));
+        };
+        let (host, path) = (self.access.host.clone(), repository.clone());
+        let image = match name.contains(':') {
+            true => Reference::with_digest(host, path, name.clone()),
+            false => Reference::with_tag(host, path, name.clone()),
+        };
+        Arc::clone(&self.runtime).block_on(async {
+            self.enter(&image).await?;
+            let (login, failed) = (self.login(), |error| failure(&self.access, &error));
+            match request {
+                Request::Blob(_, digest, offset) => self.blob(&image, digest, *offset, out).await,
+                Request::Manifest(..) => {
+                    let asked = self.client.pull_manifest_raw(&image, &login, &MANIFESTS).await;
+                    out.data(&asked.map_err(failed)?.0)
+                }
+                _ => {
+                    let asked = self.client.fetch_manifest_digest(&image, &login).await;
+                    out.data(asked.map_err(failed)?.as_bytes())
+                }
+            }
+        })
+    }
+
+    fn login(&self) -> RegistryAuth {
+        let login = self.access.login.clone();
+        login.map_or(RegistryAuth::Anonymous, |it| RegistryAuth::Basic(it.user, it.password))
+    }
+
+    /// Logs in. The library would do so by itself, and take a service of tokens that is away for a
+    /// refusal.
+    async fn enter(&mut self, image: &Reference) -> Result<(), Failure> {
+        while self.entered.as_deref() != Some(image.repository()) {
+            match self.client.auth(image, &self.login(), RegistryOperation::Pull).await {
+                Ok(_) => self.entered = Some(image.repository().into()),
+                // As Docker does: nobody else is on the way to this very machine.
+                Err(error) if cause(&error).contains(NO_TLS) && is_here(&self.access) => {
+                    self.access.is_plain = true;
+                    self.client = client(&self.access)?;
+                }
+                Err(error) => return Err(failure(&self.access, &error)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn blob(
+        &self,
+        image: &Reference,
+        digest: &str,
+        offset: u64,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let asked = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
+        let (mut pieces, mut skip) = match asked.map_err(|error| failure(&self.access, &error))? {
+            BlobResponse::Partial(rest) => (rest, 0),
+            BlobResponse::Full(all) => (all, offset),
+        };
+        let mut gathered = Vec::with_capacity(2 * PIECE_BYTES);
+        let mut since = std::time::Instant::now();
+        while let Some(piece) = pieces.next().await {
+            let piece = match piece {
+                Ok(piece) => piece,
+                Err(error) => {
+                    out.data(&gathered)?;
+                    let (host, why) = (&self.access.host, cause(&error));
+                    return Err(Failure::of_source(format!("{host} has broken off: {why}")));
+                }
+            };
+            let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(piece.len());
+            skip -= skipped as u64;
+            gathered.extend_from_slice(&piece[skipped..]);
+            // TLS gives 16 KiB at a time, and each message wakes three threads.
+            if gathered.len() >= PIECE_BYTES || since.elapsed().as_millis() >= 100 {
+                if gathered.is_empty() { out.alive() } else { out.data(&gathered) }?;
+                gathered.clear();
+                since = std::time::Instant::now();
+            }
+        }
+        out.data(&gathered)
+    }
+}
+
+/// Whether a registry is on this machine, and was not tried without TLS yet.
+fn is_here(access: &Access) -> bool {
+    let name = access.host.split(':').next().unwrap_or_default();
+    let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|it| it.is_loopback());
+    !access.is_plain && (name == "localhost" || is_loopback)
+}
+
+/// What is behind all that an error says. The rest has URLs, which may be signed.
+fn cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string().chars().filter(|c| !c.is_control()).take(160).collect()
+}
+
+/// What to tell of an error. Nothing that the server has written is part of it.
+fn failure(access: &Access, error: &Error) -> Failure {
+    let host = &access.host;
+    let refused = || {
+        Failure::of_job(match access.login {
+            Some(_) => format!("{host} refuses the login for it, or has no such image"),
+            None => format!("{host} has no such image, or wants a login: set image.login"),
+        })
+    };
+    let missing = || Failure::of_job(format!("{host} has no such image; check its name and tag"));
+    let limited = || Failure::of_source(format!("{host} limits how often it is asked; log in"));
+    match error {
+        Error::UnauthorizedError { .. } | Error::ServerError { code: 401 | 403, .. } => refused(),
+        Error::ServerError { code: 404, .. } => missing(),
+        Error::ServerError { code: 429, .. } => limited(),
+        Error::ServerError { code, .. } => Failure::of_source(format!("{host} answers {code}")),
+        // The status is lost. Refusals are JSON or plain words; gateways write pages.
+        Error::AuthenticationFailure(text) => {
+            let text = text.to_ascii_lowercase();
+            let signs = ["<html", "unavailable", "gateway", "toomanyrequests", "internal server"];
+            match signs.iter().any(|sign| text.contains(sign)) {
+                true => Failure::of_source(format!("{host} gives no token just now")),
+                false => refused(),
+            }
+        }
+        Error::RegistryError { envelope, .. } => {
+            match envelope.errors.first().map(|error| &error.code) {
+                Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => refused(),
+                Some(OciErrorCode::Toomanyrequests) => limited(),
+                _ => missing(),
+            }
+        }
+        Error::RequestError(_) => match cause(error) {
+            why if why.contains(NO_TLS) => Failure::of_node(format!(
+                "{host} has no TLS; an operator allows that by images.plain_http of agent.toml"
+            )),
+            why if why.contains("certificate") => Failure::of_node(format!(
+                "{host} is not trusted ({why}); an operator names its authority in images.ca of \
+                 agent.toml"
+            )),
+            why => Failure::of_source(format!("{host} does not answer: {why}")),
+        },
+        _ => Failure::of_source(format!("{host} does not answer as a registry does")),
+    }
+}

@@ -1,0 +1,81 @@
+//! The section `[images]` of an agent's settings.
+
+use std::path::{Path, PathBuf};
+use yard_common::image::registry_host;
+use yard_common::spec::text::AbsPath;
+use yard_runtime::config::Section;
+
+/// Entries of a list.
+const LIST_MAX: usize = 64;
+/// Where Docker and podman are told which authorities a registry has, below its host.
+const CERTIFICATES: [&str; 2] = ["/etc/docker/certs.d", "/etc/containers/certs.d"];
+/// Where the Container Device Interface has its files; the later goes over the earlier.
+const CDI: [&str; 2] = ["/etc/cdi", "/run/cdi"];
+
+/// How a node gets images, and their devices.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Authorities that registries are trusted by, beside those of the machine.
+    pub ca: Option<PathBuf>,
+    /// The proxy for registries; none: as the environment of the agent has it.
+    pub proxy: Option<String>,
+    /// Hosts that are reached without it, as in `NO_PROXY`.
+    pub no_proxy: Option<String>,
+    /// Registries that are spoken to without TLS.
+    pub plain_http: Vec<String>,
+    /// Directories with files of the Container Device Interface.
+    pub cdi_dirs: Vec<String>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        let cdi_dirs = CDI.map(String::from).into();
+        Settings { ca: None, proxy: None, no_proxy: None, plain_http: Vec::new(), cdi_dirs }
+    }
+}
+
+impl Settings {
+    /// Reads the section.
+    pub(crate) fn read(section: &mut Section<'_>) -> Settings {
+        section.about("Certificates that registries are trusted by, beside those of the machine");
+        let ca = section.optional::<AbsPath>("ca", "an absolute path");
+        section.about("The proxy for registries; if not set, HTTPS_PROXY of the agent");
+        let proxy = section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
+        section.about("Hosts that are reached without that proxy");
+        let no_proxy = section.optional("no_proxy", "hosts such as \".example.org,10.0.0.0/8\"");
+        section.about("Registries that are spoken to without TLS");
+        let plain = section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
+        section.about("Directories with files of the Container Device Interface");
+        let usual = CDI.iter().filter_map(|at| at.parse().ok()).collect();
+        let cdi_dirs = section.list_or::<AbsPath>("cdi_dirs", usual, LIST_MAX, "\"/etc/cdi\"");
+        Settings {
+            ca: ca.map(|path| path.as_str().into()),
+            proxy,
+            no_proxy,
+            plain_http: plain.into_iter().map(|host| host.0).collect(),
+            cdi_dirs: cdi_dirs.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    /// The texts of the authorities that a registry is trusted by. Blocks.
+    pub(super) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
+        let listed = CERTIFICATES.iter().flat_map(|at| Path::new(at).join(host).read_dir());
+        let files = listed.flatten().flatten().map(|entry| entry.path());
+        let files = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));
+        let read = |path: PathBuf| {
+            std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
+        };
+        self.ca.clone().into_iter().chain(files).map(read).collect()
+    }
+}
+
+/// The host of a registry.
+struct Host(String);
+
+impl std::str::FromStr for Host {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Host, &'static str> {
+        registry_host(text.trim()).map(Host).map_err(|bad| bad.message)
+    }
+}

@@ -1,0 +1,45 @@
+//! What an operator wants of the images of this node.
+
+use super::{Answers, Cut, DataError};
+use crate::images::{self, Blame, Failure};
+use crate::session::Shared;
+use std::sync::Arc;
+use yard_proto::internal::agent_data::What as Said;
+use yard_proto::internal::image_want::What;
+use yard_proto::internal::{AgentData, ImageWant};
+use yard_proto::v1;
+
+pub(super) async fn answer(
+    shared: &Arc<Shared>,
+    want: ImageWant,
+    answers: &Answers,
+) -> Result<(), Cut> {
+    let failed = |name: &str, Failure { blame, why }| {
+        let error = if blame == Blame::Job { DataError::not_allowed } else { DataError::io };
+        error(format!("{name}: {why}"))
+    };
+    let said = match want.what {
+        Some(What::List(_)) => {
+            let images = images::list(shared).await.map_err(|it| failed("images", it))?;
+            Said::Images(v1::ListImagesResponse { images })
+        }
+        Some(What::Pull(v1::PullImageRequest { reference, .. })) => {
+            let tell = |done_bytes, total_bytes| {
+                let so_far =
+                    v1::PullImageResponse { done_bytes, total_bytes, digest: String::new() };
+                // Whoever is slow to read it hears the next.
+                let _ = answers.0.try_send(AgentData { what: Some(Said::ImagePulled(so_far)) });
+            };
+            let digest = images::pull_for_all(shared, &reference, tell).await;
+            let digest = digest.map_err(|it| failed(&reference, it))?.to_string();
+            Said::ImagePulled(v1::PullImageResponse { digest, ..Default::default() })
+        }
+        Some(What::Remove(v1::RemoveImageRequest { reference, .. })) => {
+            let freed = images::remove(shared, reference.clone()).await;
+            let freed_bytes = freed.map_err(|it| failed(&reference, it))?;
+            Said::ImageRemoved(v1::RemoveImageResponse { freed_bytes })
+        }
+        None => return Err(DataError::not_allowed("this is no question").into()),
+    };
+    Ok(answers.send(said).await?)
+}

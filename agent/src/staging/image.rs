@@ -1,0 +1,165 @@
+//! The image of a job: one digest for all nodes of an attempt, and its layers on this one.
+
+use super::{Stage, Staged, Waiting, secrets};
+use crate::cache::Kind;
+use crate::driver::PreflightFailure;
+use crate::images::root::Brought;
+use crate::images::{self, Asker, BROUGHT, Failure, Login, Parent, Pull};
+use crate::launch::{Account, AccountPolicy, Assignment, account_of};
+use crate::session::link;
+use yard_common::cause::PrepareStep;
+use yard_common::id::AllocationId;
+use yard_common::image::{Digest, Reference};
+use yard_core::agent::AssignmentId;
+use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec};
+use yard_proto::internal::{PinImageRequest, TreeSource};
+
+pub(super) struct Image;
+
+impl Stage for Image {
+    fn name(&self) -> &'static str {
+        "image"
+    }
+
+    fn concerns(&self, launch: &LaunchSpec) -> bool {
+        launch.image.is_some()
+    }
+
+    fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
+        Box::pin(async move {
+            let Some(image) = &staged.launch.image else { return Ok(()) };
+            let account = account(staged).await?;
+            bring(staged, image, &account).await.map_err(|failure| PreflightFailure {
+                step: failure.step(),
+                why: format!("image {}: {}", image.reference, failure.why),
+            })
+        })
+    }
+}
+
+async fn account(staged: &Staged) -> Result<Account, PreflightFailure> {
+    let (settings, login) = (&staged.orders.settings, staged.orders.assignment.login.clone());
+    let (node, roots) = (settings.node.clone(), settings.root_logins.clone());
+    let policy = AccountPolicy { node, as_agent: settings.jobs_as_agent, roots };
+    // The name service may take its time.
+    match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
+        Ok(found) => found.map_err(|it| PreflightFailure { step: it.step(), why: it.to_string() }),
+        Err(error) => Err(PreflightFailure { step: PrepareStep::Account, why: error.to_string() }),
+    }
+}
+
+async fn bring(staged: &Staged, image: &ImageSpec, account: &Account) -> Result<(), Failure> {
+    let reference = image.reference.parse::<Reference>();
+    let reference = reference.map_err(|bad| Failure::of_job(bad.to_string()))?;
+    let (id, assignment) = (staged.orders.id, &staged.orders.assignment);
+    let (host, name) = match (&reference, &image.login) {
+        (Reference::File(_), _) => (None, format!("account {}", account.uid)),
+        (Reference::Registry(remote), login) => {
+            (Some(remote.host.clone()), login_name(login.as_ref(), assignment, account))
+        }
+    };
+    let host = host.as_deref();
+    let login = move || -> Waiting<'_, _> {
+        Box::pin(login(staged, image, account, host.unwrap_or_default()))
+    };
+    let (identity, parent) = (account.identity.clone(), parent(assignment, id.allocation));
+    let asker = Asker { name, login: Box::new(login), identity, pull: image.pull, parent };
+    let claims = staged.home.join(Kind::Images.name());
+    let mut pull = Pull::new(&staged.shared, reference, asker).of_assignment(id, claims);
+    let digest = digest(staged, image, &mut pull, host.is_none()).await?;
+    let image = pull.fetch(digest).await?;
+    let cdi_dirs = staged.shared.images.settings.cdi_dirs.clone();
+    let brought = Brought { image, note: pull.note.take(), cdi_dirs };
+    let bytes = minicbor::to_vec(brought).expect("writing to memory does not fail");
+    Ok(std::fs::write(staged.home.join(BROUGHT), bytes)?)
+}
+
+/// What all nodes of the attempt run. One asks the registry for all; a file is read by each.
+async fn digest(
+    staged: &Staged,
+    image: &ImageSpec,
+    pull: &mut Pull<'_>,
+    is_file: bool,
+) -> Result<Digest, Failure> {
+    let assignment = &staged.orders.assignment;
+    let is_first = assignment.node_rank == 0 && assignment.task_count == 1;
+    let known = match image.digest {
+        None if !is_first && !is_file => pin(staged, None).await?,
+        known => known,
+    };
+    if let Some(digest) = known.filter(|_| !is_file) {
+        return Ok(digest);
+    }
+    let own = pull.resolve().await?;
+    let pinned = match known {
+        None => pin(staged, Some(own)).await?.unwrap_or(own),
+        Some(known) => known,
+    };
+    if is_file && pinned != own {
+        return Err(Failure::of_job(format!(
+            "on {} it is not the one that the job has begun with; give a new image a new name",
+            staged.shared.name
+        )));
+    }
+    Ok(pinned)
+}
+
+/// Tells the cluster what was found, if anything was. Returns what counts; none: nothing yet.
+async fn pin(staged: &Staged, found: Option<Digest>) -> Result<Option<Digest>, Failure> {
+    let digest = found.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
+    let request = PinImageRequest { allocation_id: staged.orders.id.allocation.0, digest };
+    let ask = |mut client: link::Client| {
+        let request = request.clone();
+        async move { client.pin_image(request).await }
+    };
+    let answer = link::ask_any(&staged.shared, ask).await.map_err(Failure::of_node)?;
+    Ok(<[u8; 32]>::try_from(&*answer.digest).ok().map(Digest))
+}
+
+/// What a login is called among the records of the node. It stays when its password is renewed.
+fn login_name(login: Option<&ImageLogin>, assignment: &Assignment, account: &Account) -> String {
+    match login {
+        None => Pull::OF_ALL[0].into(),
+        Some(ImageLogin::Cluster) => Pull::OF_ALL[1].into(),
+        Some(ImageLogin::Secret(name)) => format!("secret {}/{name}", assignment.workspace),
+        Some(ImageLogin::DockerConfig) => format!("account {}", account.uid),
+    }
+}
+
+async fn login(
+    staged: &Staged,
+    image: &ImageSpec,
+    account: &Account,
+    host: &str,
+) -> Result<Option<Login>, Failure> {
+    let (what, bytes) = match &image.login {
+        None => return Ok(None),
+        Some(ImageLogin::Cluster) => return images::of_cluster(&staged.shared, host).await,
+        Some(ImageLogin::Secret(name)) => {
+            let all = secrets::fetch(staged).await.map_err(Failure::of_job)?;
+            let found = all.0.into_iter().find(|secret| *secret.name == **name);
+            (format!("the secret {name}"), found.map(|secret| secret.data).unwrap_or_default())
+        }
+        Some(ImageLogin::DockerConfig) => {
+            let path = format!("{}/.docker/config.json", account.home);
+            let read = staged.shared.images.read_as(account.identity.as_ref(), path.clone());
+            (path, read.await?)
+        }
+    };
+    let refused = |why| Failure::of_job(format!("{what} {why}; put USER:PASSWORD into a secret"));
+    Login::read(&bytes, host).map(Some).map_err(refused)
+}
+
+/// The node that this one reads from. The nodes of a gang form a tree in the order of their numbers,
+/// and not of their ranks: so no two wait for each other, whatever gangs they share.
+fn parent(assignment: &Assignment, allocation: AllocationId) -> Option<Parent> {
+    let own = assignment.node()?.node?;
+    let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.port > 0).collect();
+    nodes.sort_by_key(|node| node.node);
+    nodes.dedup_by_key(|node| node.node);
+    let before = nodes.iter().take_while(|node| node.node < Some(own)).count();
+    let parent = nodes.get(before.checked_sub(1)? / 2)?;
+    let (node_id, address) = (parent.node?.0, parent.agent_address.clone());
+    let at = TreeSource { node_id, address, port: parent.port.into(), ..TreeSource::default() };
+    Some(Parent { at, assignment: AssignmentId { allocation, group: parent.group } })
+}

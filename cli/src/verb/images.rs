@@ -1,0 +1,117 @@
+//! Images on nodes, and the cluster's logins of registries.
+
+use super::secrets::typed;
+use crate::args::ImageVerb;
+use crate::failure::Failure;
+use crate::output::say;
+use crate::session::{Session, now_wall_ms};
+use crate::{text, view};
+use futures_util::{StreamExt, stream};
+use std::io::{self, IsTerminal};
+use yard_client::ClientError;
+use yard_common::image::registry_host;
+use yard_proto::v1;
+
+/// Nodes that are asked at a time.
+const NODES_AT_ONCE: usize = 16;
+
+/// Does what the command line says.
+pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Failure> {
+    match verb {
+        ImageVerb::Ls { nodes } => {
+            let mut all = Vec::new();
+            let list = async |node: &str| {
+                let answer = session.client.images(v1::ListImagesRequest { node: node.into() });
+                Ok(answer.await?.images)
+            };
+            let keep = |node: &str, images: Vec<_>| {
+                all.extend(images.into_iter().map(|image| (node.to_string(), image)));
+            };
+            let asked = on_each(&nodes.node, list, keep).await;
+            if asked.is_ok() || !all.is_empty() {
+                session.list(&view::images::list(&all, now_wall_ms()))?;
+            }
+            asked?;
+        }
+        ImageVerb::Pull { image, nodes } => {
+            let draws = nodes.node.len() == 1 && io::stderr().is_terminal();
+            let pull = async |node: &str| pull(session, node, image, draws).await;
+            let tell = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
+            on_each(&nodes.node, pull, tell).await?;
+        }
+        ImageVerb::Rm { image, nodes } => {
+            let remove = async |node: &str| {
+                let request = v1::RemoveImageRequest { node: node.into(), reference: image.into() };
+                Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
+            };
+            let tell = |node: &str, freed| say(&format!("{node}: removed, and {freed} are free"));
+            on_each(&nodes.node, remove, tell).await?;
+        }
+        ImageVerb::Login { registry } => login(session, registry).await?,
+        ImageVerb::Logout { registry } => {
+            let host = registry.clone();
+            let request = v1::SetRegistryLoginRequest { host, ..Default::default() };
+            session.client.set_registry_login(request).await?;
+            say(&format!("{registry} is asked without a login now, unless a job names one"));
+        }
+        ImageVerb::Logins => {
+            let answer = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
+            session.list(&view::admin::secrets(&answer.secrets))?;
+        }
+    }
+    Ok(0)
+}
+
+/// Asks several nodes. One that fails keeps no other from its answer.
+async fn on_each<T>(
+    nodes: &[String],
+    ask: impl AsyncFn(&str) -> Result<T, Failure>,
+    mut take: impl FnMut(&str, T),
+) -> Result<(), Failure> {
+    let ask = &ask;
+    let asked = stream::iter(nodes).map(|node| async move { (node, ask(node).await) });
+    let (mut answers, mut outcome) = (asked.buffered(NODES_AT_ONCE), Ok(()));
+    while let Some((node, answer)) = answers.next().await {
+        match answer {
+            Ok(answer) => take(node, answer),
+            Err(failure) => {
+                if let Err(before) = std::mem::replace(&mut outcome, Err(failure)) {
+                    say(before.render().trim_end());
+                }
+            }
+        }
+    }
+    outcome
+}
+
+/// Brings an image to a node. Returns its digest.
+async fn pull(session: &Session, node: &str, image: &str, draws: bool) -> Result<String, Failure> {
+    let request = v1::PullImageRequest { node: node.into(), reference: image.into() };
+    let mut answers = session.client.pull_image(request).await?;
+    let mut digest = String::new();
+    loop {
+        let answer = answers.message().await;
+        if draws {
+            eprint!("\r\x1b[K");
+        }
+        let Some(so_far) = answer.map_err(ClientError::from)? else { return Ok(digest) };
+        if draws && so_far.total_bytes > 0 {
+            eprint!("{}", view::images::progress(so_far.done_bytes, so_far.total_bytes));
+        }
+        digest = so_far.digest;
+    }
+}
+
+async fn login(session: &Session, registry: &str) -> Result<(), Failure> {
+    let host = registry_host(registry);
+    let host = host.map_err(|bad| Failure::usage(bad.message, bad.fix))?;
+    let login = typed(&format!("USER:PASSWORD for {host}"))?;
+    yard_agent::images::check_login(&login, &host).map_err(|why| {
+        Failure::usage(format!("the login {why}"), "give USER:PASSWORD, or ~/.docker/config.json")
+    })?;
+    let login = Some(v1::SecretValue { data: login.into() });
+    let request = v1::SetRegistryLoginRequest { host: host.clone(), login, ..Default::default() };
+    session.client.set_registry_login(request).await?;
+    say(&format!("jobs of all users that name no login ask {host} with this one"));
+    Ok(())
+}

@@ -1,0 +1,36 @@
+//! The image of a job that is submitted: what is left to the cluster is written into its text, so
+//! that it stays what it was whatever becomes of its pool.
+
+use super::refusal::Refusal;
+use yard_common::image::Reference;
+use yard_common::spec::run::Image;
+use yard_common::spec::{JobFields, JobSpec};
+
+/// The job with the image of its pool, if it names none, and with the place where its ranks start;
+/// none: it stays as it is. `names_workdir`: it has said where they start.
+pub(super) fn completed(
+    spec: &JobSpec,
+    of_pool: Option<&str>,
+    names_workdir: bool,
+) -> Result<Option<JobSpec>, Refusal> {
+    let of_pool = of_pool.and_then(|reference| reference.parse().ok()).map(Image::new);
+    let image = spec.container().cloned().or(of_pool.filter(|_| spec.image.is_none()));
+    let Some(mut image) = image else { return Ok(None) };
+    if let Ok(Reference::File(file)) = image.reference.as_str().parse()
+        && !file.path.starts_with('/')
+    {
+        let problem = format!("{} is relative to nothing; write an absolute path", file.path);
+        return Err(Refusal::invalid("image", &problem));
+    }
+    image.use_workdir = image.use_workdir.or((!names_workdir).then_some(true));
+    let fields = JobFields { image: Some(image), ..(**spec).clone() };
+    JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
+}
+
+/// Whether a text that the state keeps can have been made of this job.
+pub(super) fn is_made_of(text: &str, spec: &JobSpec) -> bool {
+    let Ok(kept) = JobSpec::from_json(text) else { return false };
+    let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
+    let is_it = |names| matches!(completed(spec, of_pool, names), Ok(Some(made)) if made == kept);
+    is_it(false) || is_it(true)
+}

@@ -1,0 +1,54 @@
+//! Images: the digest of an attempt, and what pools say of them (docs/adr/0050).
+
+use super::Context;
+use crate::command::{Object, PoolChange, Rejection, Reply};
+use crate::state::State;
+use yard_common::id::{AllocationId, NodeId};
+use yard_common::image::{Digest, HOST, Reference};
+use yard_common::limits::IMAGES_PRELOADED_MAX;
+
+impl State {
+    /// A node of an attempt has found out what the reference of its job names.
+    pub(super) fn pin_image(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+        id: AllocationId,
+        digest: Digest,
+    ) -> Result<Reply, Rejection> {
+        let allocation = self.allocations.get(id);
+        let own = allocation.filter(|one| one.shares.iter().any(|share| share.node == node));
+        let own = own.and_then(|one| Some((one.job, one.attempt()?)));
+        let own = own.filter(|(job, _)| self.jobs[*job].plan.has_image());
+        let (job, attempt) = own.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
+        self.jobs[job].pin_image(attempt, digest);
+        context.changed(Object::Job(job));
+        Ok(Reply::Done)
+    }
+}
+
+/// Checks the images of a pool.
+pub(super) fn legal_images(set: &PoolChange) -> Result<(), Rejection> {
+    let read = |field: &'static str, text: &str| {
+        let shown: String = text.chars().take(80).collect();
+        let refused = |problem: String| Rejection::invalid(field, format!("{shown:?}: {problem}"));
+        match text.parse() {
+            _ if text == HOST => Err(refused("this is no image; '' takes it away".into())),
+            Err(bad) => Err(refused(format!("{bad}"))),
+            Ok(Reference::File(_)) if field == "preload" => {
+                Err(refused("files are read as the user of a job; name a registry".into()))
+            }
+            Ok(Reference::File(file)) if !file.path.starts_with('/') => {
+                Err(refused("write an absolute path".into()))
+            }
+            Ok(Reference::File(_) | Reference::Registry(_)) => Ok(()),
+        }
+    };
+    let preload = set.preload.as_deref().unwrap_or_default();
+    if preload.len() > IMAGES_PRELOADED_MAX {
+        let problem = format!("{} images; at most {IMAGES_PRELOADED_MAX}", preload.len());
+        return Err(Rejection::invalid("preload", problem));
+    }
+    set.image.iter().filter(|one| !one.is_empty()).try_for_each(|one| read("image", one))?;
+    preload.iter().try_for_each(|one| read("preload", one))
+}

@@ -1,0 +1,124 @@
+//! Images: one digest for an attempt, the image of a pool, and logins of registries.
+
+// A test that cannot go on says so by failing.
+#![allow(clippy::unwrap_used)]
+
+mod support;
+
+use support::*;
+use yard_common::ExitCause;
+use yard_common::id::*;
+use yard_common::image::Digest;
+use yard_common::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
+use yard_core::command::*;
+use yard_core::job::JobPlan;
+use yard_core::state::SecretName;
+
+fn in_image(mut plan: JobPlan) -> JobPlan {
+    plan.shape.place.needs = Some(vec![capability::IMAGE.into()]);
+    plan
+}
+
+fn able(lab: &mut Lab, name: &str) -> NodeId {
+    let node = lab.join(name, 64, &[]);
+    lab.enable(node, capability::IMAGE);
+    node
+}
+
+fn pin(node: NodeId, allocation: AllocationId, byte: u8) -> Command {
+    Command::Node(NodeCommand::PinImage { node, allocation, digest: Digest([byte; 32]) })
+}
+
+#[test]
+fn all_nodes_of_a_gang_run_what_the_first_one_has_found() {
+    let mut lab = Lab::new();
+    let [a, b, stranger] = ["a", "b", "c"].map(|name| able(&mut lab, name));
+    let job = lab.submit(in_image(gang(2, 1)));
+    let id = lab.place(job, TaskRange::one(0), &[a, b]);
+    assert_eq!((lab.state.image_of(id), lab.state.image_resolver(id)), (None, Some((id, a))));
+    let refused = lab.refused(Actor::Node(stranger), pin(stranger, id, 9));
+    assert_eq!(refused, Rejection::NotFound(Object::Allocation(id)));
+    lab.ok(Actor::Node(b), pin(b, id, 1));
+    lab.ok(Actor::Node(a), pin(a, id, 2));
+    assert_eq!(lab.state.image_of(id), Some(Digest([1; 32])));
+}
+
+#[test]
+fn tasks_of_an_array_ask_once_and_form_no_chains() {
+    let mut lab = Lab::new();
+    let node = able(&mut lab, "a");
+    let plan = in_image(array(3));
+    assert!(array(3).chains() && !plan.chains());
+    let job = lab.submit(plan);
+    let [first, second] = [0, 1].map(|task| lab.place(job, TaskRange::one(task), &[node]));
+    assert_eq!(lab.state.image_resolver(second), Some((first, node)));
+    lab.ok(Actor::Node(node), pin(node, first, 1));
+    let third = lab.place(job, TaskRange::one(2), &[node]);
+    assert_eq!([second, third].map(|id| lab.state.image_of(id)), [Some(Digest([1; 32])); 2]);
+}
+
+#[test]
+fn each_attempt_asks_anew_and_the_last_digests_are_kept() {
+    let mut lab = Lab::new();
+    let node = able(&mut lab, "a");
+    let job = lab.submit(in_image(single()));
+    for attempt in 0..2 * (IMAGE_PINS_MAX as u8 + 1) {
+        let id = lab.place(job, TaskRange::one(0), &[node]);
+        assert_eq!(lab.state.image_of(id), None);
+        // The tag moves with each second one.
+        lab.ok(Actor::Node(node), pin(node, id, attempt / 2));
+        assert_eq!(lab.state.image_of(id), Some(Digest([attempt / 2; 32])));
+        lab.start(node, id, 1);
+        lab.job(JobCommand::Requeue { job, tasks: None });
+        lab.exit(node, id, ExitCause::Requeued);
+        lab.reap(node, id);
+    }
+    let job = &lab.state.jobs[job];
+    assert_eq!(job.image.as_ref().unwrap().runs.len(), IMAGE_PINS_MAX);
+    assert_eq!(job.image_of(AttemptNumber(6)), Some(Digest([2; 32])));
+}
+
+#[test]
+fn a_job_gets_the_image_that_all_of_its_pools_have() {
+    let mut lab = Lab::new();
+    let (user, pool, queue) = (lab.user(), lab.pool, lab.queue);
+    let with = |image: &str| PoolChange { image: Some(image.into()), ..PoolChange::default() };
+    let set = |change| Command::Holder(Holder::SetPool(pool, change));
+    lab.join("a", 1, &[]);
+    lab.ok(user, set(with("a:1")));
+    // A client that knows of no images leaves it.
+    lab.ok(user, set(PoolChange::default()));
+    assert_eq!(lab.state.default_image(None, queue), Some("a:1"));
+    lab.ok(user, Command::Holder(Holder::AddPool("other".into(), with("b:1"))));
+    assert_eq!(lab.state.default_image(None, queue), None);
+    assert_eq!(lab.state.default_image(Some(pool), queue), Some("a:1"));
+    lab.ok(user, set(with("")));
+    assert_eq!(lab.state.default_image(Some(pool), queue), None);
+
+    let preload = |all: Vec<String>| PoolChange { preload: Some(all), ..PoolChange::default() };
+    let many = preload(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
+    for change in [with("A B"), with("a.sqsh"), preload(vec!["/a.sqsh".into()]), many] {
+        assert!(matches!(lab.refused(user, set(change)), Rejection::InvalidArgument { .. }));
+    }
+}
+
+#[test]
+fn the_login_of_a_registry_is_the_secret_of_no_workspace() {
+    let mut lab = Lab::new();
+    let (user, host) = (lab.user(), "r.example:5000".to_string());
+    let put = Access::PutRegistryLogin { host: host.clone(), ciphertext: vec![1], version: 1 };
+    lab.ok(user, Command::Access(put));
+    let (workspace, name) = (SecretName::CLUSTER, host.clone());
+    lab.refused(user, Command::Access(Access::DropSecret { workspace, name }));
+    assert_eq!(lab.state.registry_logins().map(|(host, _)| host).collect::<Vec<_>>(), [&host]);
+    lab.ok(user, Command::Access(Access::DropRegistryLogin(host)));
+    assert_eq!(lab.state.registry_logins().count(), 0);
+}
+
+#[test]
+fn a_cluster_with_earlier_members_takes_no_job_in_an_image() {
+    let lab = Lab::at_level(FeatureLevel(IMAGES_SINCE.0 - 1));
+    let plan = in_image(single()).at_level(lab.state.feature_level);
+    let submit = Command::Job(JobCommand::Submit(Box::new(lab.submission(plan))));
+    assert_eq!(requires(&submit), IMAGES_SINCE);
+}
