@@ -5,6 +5,7 @@
 //! - `id`: typed ids; dense ones are minted by the replicated state and never used again
 //! - `name`: names that users give: two different ones never look the same
 //! - `amount`, `gpu`: exact CPUs, bytes, GPUs, shares of a GPU, MIG profiles; no floats
+//! - `image`: references to container images as people write them, and digests
 //! - `spec`: the job file, with validation that reports every problem at once, with its line
 //! - `state`: states of job, task, attempt, assignment and node, with the tables of legal
 //!   transitions
