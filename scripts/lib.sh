@@ -146,6 +146,24 @@ need_stores() {
   fi
 }
 
+# need_images: a registry, the tools that images are made and copied with, and what runs in them.
+need_images() {
+  need_packages "images of the tests" docker-registry apache2-utils openssl busybox-static \
+    squashfs-tools skopeo
+}
+
+# need_debian: the files of a Debian with PyTorch, as an archive in $YARD_DEBIAN.
+need_debian() {
+  export YARD_DEBIAN="$PWD/target/images/debian.tar"
+  if [ -s "$YARD_DEBIAN" ]; then return; fi
+  need_packages "an image of Debian" mmdebstrap
+  say "making an image of Debian with PyTorch"
+  mkdir -p target/images
+  mmdebstrap --quiet --variant=essential --include=python3-torch --format=tar bookworm \
+    "$YARD_DEBIAN.part"
+  mv "$YARD_DEBIAN.part" "$YARD_DEBIAN"
+}
+
 # choose_linker: uses mold or lld where Rust would take the slow default. On x86-64 Linux, Rust
 # links with its own lld, and the scripts share build outputs with a bare `cargo test`.
 # CARGO_BUILD_RUSTFLAGS adds to the flags of .cargo/config.toml; RUSTFLAGS would replace them.

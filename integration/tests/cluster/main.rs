@@ -25,6 +25,7 @@ mod documents;
 mod exec;
 mod faults;
 mod gpus;
+mod images;
 mod inputs;
 mod isolation;
 mod manual_setup;

@@ -5,6 +5,7 @@ mod code;
 mod file_server;
 mod frameworks;
 pub(crate) mod hosts;
+mod images;
 mod links;
 mod mpi;
 mod recovery;

@@ -14,7 +14,7 @@ const JOB: &str = "nodes: 4\nranks_per_node: 2\nresources: {cpus: 0.2, memory: 5
 const STARTS: (usize, usize) = (3, 200);
 
 /// What passes a number around a ring, built with one of the libraries.
-fn ring(hosts: &Hosts, library: &str) -> PathBuf {
+pub(super) fn ring(hosts: &Hosts, library: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/ring.c");
     let program = hosts.home.path(library);
     let built =

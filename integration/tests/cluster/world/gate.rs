@@ -3,7 +3,7 @@
 use super::process::{Process, await_pids};
 use super::{Cluster, Home};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A job that waits behind a gate.
 pub(crate) struct Gate {
@@ -21,6 +21,11 @@ impl Gate {
         let folder = home.path(&format!("gate-{name}"));
         fs::create_dir(&folder).expect("a folder can be made");
         Gate { folder }
+    }
+
+    /// Where it is: a job in an image must be shown it.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// The command for `bash -c`: each start of a rank adds a line with its id to the file of the

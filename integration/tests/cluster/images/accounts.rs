@@ -1,0 +1,100 @@
+//! Jobs of an account that is not root: in an image it may do what it may outside, and no more.
+
+use super::inside::{NONE, PRIVILEGES};
+use super::{Jobs, REFUSED, set_mode};
+use crate::multi_host::hosts::{self, Hosts};
+use crate::world::image::{Image, Layer, tool};
+use crate::world::network::Network;
+use crate::world::registry::{Registry, USER};
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::PathBuf;
+
+/// User and group of ann.
+const ANN: u32 = 4_242;
+
+/// A host on which jobs run as ann, who is known nowhere else; and her home.
+fn start(settings: &str) -> (Hosts, PathBuf) {
+    let hosts = Hosts::start_with(1, settings);
+    let home = hosts.home.path("ann");
+    for (name, own) in
+        [("passwd", format!("{ANN}::{}:/bin/sh", home.display())), ("group", "".into())]
+    {
+        let (list, copy) = (format!("/etc/{name}"), hosts.home.path(name));
+        let known = fs::read_to_string(&list).expect("the machine has accounts");
+        fs::write(&copy, format!("{known}ann:x:{ANN}:{own}\n")).expect("a file can be written");
+        hosts.cover(1, &list, &copy);
+    }
+    fs::create_dir(&home).expect("a folder can be made");
+    for own in [&home, &hosts.home.work()] {
+        chown(own, Some(ANN), Some(ANN)).expect("the tests run as root");
+    }
+    ["", "n1"].iter().for_each(|part| set_mode(&hosts.home.path(part), 0o711));
+    Jobs(&hosts.home).run_as("ann");
+    (hosts, home)
+}
+
+#[test]
+fn a_user_is_herself_in_an_image_and_by_choice_root_there_alone() {
+    let (hosts, home) = start("");
+    let jobs = Jobs(&hosts.home);
+    let program = fs::read("/bin/busybox").expect("install busybox-static");
+    let layer = Layer::new().file("root/own", 0o600, "root's\n").file("setuid/id", 0o4755, program);
+    let reference = Image::busybox().with(layer).write_layout(&hosts.home.path("layout"));
+    let with = |part: &str| format!("image: {{ref: '{reference}', {part}}}");
+    let script = format!(
+        "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRIVILEGES}; \
+         cat /root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
+    );
+    let told = jobs.output(&with(""), &script);
+    assert_eq!(told, format!("ann ann {ANN} {}\n{NONE}\nclosed\nclosed\n", home.display()));
+    let told = jobs.output(&with("root: true"), &script);
+    assert_eq!(told, format!("root root 0 /root\n{NONE}\nroot's\n"));
+    for name in ["made-by-ann", "made-by-root"] {
+        assert_eq!(hosts.home.work().join(name).metadata().expect("it was made").uid(), ANN);
+    }
+    let closed = hosts.home.work().join("closed");
+    fs::write(&closed, "of the node's root\n").expect("a file can be written");
+    set_mode(&closed, 0o600);
+    assert_eq!(jobs.output(&with("root: true"), "cat closed || echo closed"), "closed\n");
+
+    fs::write(home.join("notes"), "").expect("a file can be written");
+    let script = "touch ~/new && ls ~";
+    assert_eq!(jobs.output(&with(""), script), "new\n");
+    assert!(!home.join("new").exists());
+    assert_eq!(jobs.output(&with("home: true"), script), "new\nnotes\n");
+    assert!(home.join("new").exists());
+}
+
+#[test]
+fn the_files_that_a_job_names_are_read_as_its_user() {
+    let mut registry = Registry::at(&Network::address(hosts::USER));
+    let (hosts, home) = start(&registry.trust());
+    registry.start();
+    let jobs = Jobs(&hosts.home);
+    let (layout, squashed) = (hosts.home.path("layout"), hosts.home.path("app.sqsh"));
+    let files = hosts.home.path("files").display().to_string();
+    tar::Archive::new(&*Layer::busybox().tar()).unpack(&files).expect("there is room");
+    let sqsh = squashed.display().to_string();
+    tool("mksquashfs", &[&files, &sqsh, "-quiet", "-no-progress"]);
+    for (reference, path) in [(Image::busybox().write_layout(&layout), layout), (sqsh, squashed)] {
+        let field = format!("image: '{reference}'");
+        assert_eq!(jobs.output(&field, "id -un"), "ann\n");
+        // Also though the node has it by now.
+        set_mode(&path, 0o700);
+        jobs.fails(&jobs.submit(&field, "true"), REFUSED, "may not read");
+    }
+
+    let reference = registry.put("app:1", &Image::named("ours"));
+    let field = format!("image: {{ref: '{reference}', docker_config: true}}");
+    let config = home.join(".docker/config.json");
+    let login =
+        json!({"auths": {&registry.host: {"username": USER, "password": registry.password}}});
+    fs::create_dir(home.join(".docker")).expect("a folder can be made");
+    fs::write(&config, login.to_string()).expect("a file can be written");
+    set_mode(&config, 0o600);
+    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "may not read");
+    chown(&config, Some(ANN), Some(ANN)).expect("the tests run as root");
+    assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
+}

@@ -1,0 +1,114 @@
+//! What an image is made of, and in which files it may come.
+
+use super::{Jobs, REFUSED, private, private_with, with_registry};
+use crate::world::Cluster;
+use crate::world::image::{Image, Layer, tool};
+use serde_json::json;
+use std::fs;
+
+#[test]
+fn layers_lie_over_each_other_as_the_specification_says() {
+    let (cluster, registry) = with_registry();
+    let jobs = Jobs(&cluster.home);
+    let long = format!("a/{}", "long".repeat(40));
+    let files = ["a/kept", "a/gone", "a/tree/deep", "a/back", "a/changed", "a/emptied/old", &long];
+    let lowest = files.iter().fold(Layer::new(), |layer, path| layer.text(path, "1\n"));
+    let lowest = lowest.text("a/kind/below", "1\n").hard_link("a/twin", "a/kept");
+    let whiteouts = ["a/.wh.gone", "a/.wh.tree", "a/.wh.back", "a/emptied/.wh..wh..opq"];
+    let middle = Layer::new().text("a/emptied/new", "2\n").text("a/kind", "2\n");
+    let middle = whiteouts.iter().fold(middle, |layer, path| layer.text(path, ""));
+    let top =
+        Layer::new().text("a/back", "3\n").text("a/changed", "3\n").directory("a/tree", 0o755);
+    let image = Image::busybox().with(lowest).with(middle).with(top);
+    let script = "cd /; grep -r '' a | sort; ls -A a/tree; stat -c %h a/twin";
+    let seen = format!(
+        "a/back:3\na/changed:3\na/emptied/new:2\na/kept:1\na/kind:2\n{long}:1\na/twin:1\n2\n"
+    );
+    let field = private(&registry.put("app:layers", &image));
+    assert_eq!(jobs.output(&field, &format!("{script}; rm /a/kept; echo 4 >/a/back")), seen);
+    assert_eq!(jobs.output(&field, script), seen, "what a job writes goes with it");
+
+    let numbered = |number: u32| {
+        Layer::new().text(&format!("all/{number}"), "").text("last", &format!("{number}\n"))
+    };
+    let deep = (2..=100).map(numbered).fold(Image::busybox(), Image::with);
+    let field = private(&registry.put("app:deep", &deep));
+    assert_eq!(jobs.output(&field, "ls /all | wc -l; cat /last"), "99\n100\n");
+}
+
+#[test]
+fn variables_and_workdir_of_an_image_count_its_entrypoint_by_choice_and_its_user_never() {
+    let (cluster, registry) = with_registry();
+    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work().display().to_string());
+    let enter = "#!/bin/sh\necho entered $1; shift; exec \"$@\"\n";
+    let image = Image::busybox().with(Layer::new().file("app/bin/enter", 0o755, enter));
+    let image = image.configured(json!({
+        "User": "4711:4711",
+        "Entrypoint": ["enter", "first"],
+        "Cmd": ["echo", "never"],
+        "Env": ["PATH=/app/bin:/bin", "KEPT=a b=c", "CHANGED=image"],
+        "WorkingDir": "/app",
+    }));
+    let reference = registry.put("app:1", &image);
+    let script = "id -u; pwd; which enter; echo $KEPT $CHANGED";
+    let job = jobs.submit(&format!("{}\nenv: {{CHANGED: job}}", private(&reference)), script);
+    assert_eq!(jobs.end(&job), "0\n/app\n/app/bin/enter\na b=c job\n");
+    assert!(jobs.notes(&job).contains("USER 4711 is ignored"), "{}", jobs.notes(&job));
+    let entered = private_with(&reference, "entrypoint: true");
+    assert_eq!(jobs.output(&entered, "echo command"), "entered first\ncommand\n");
+
+    let plain = private(&registry.put("app:plain", &Image::busybox()));
+    for (fields, directory) in [
+        (format!("{}\nworkdir: {work}", private(&reference)), &*work),
+        (private_with(&reference, "use_workdir: false"), &work),
+        (format!("{}\nworkdir: /app/bin", private(&reference)), "/app/bin"),
+        (plain.clone(), &work),
+    ] {
+        assert_eq!(jobs.output(&fields, "pwd"), format!("{directory}\n"), "{fields}");
+    }
+
+    // The shell of jobs that name none is bash.
+    let file = format!("{plain}\nretry: none\ncommand: echo never\n");
+    fs::write(cluster.home.work().join("bash.yaml"), file).expect("a file can be written");
+    let job = cluster.submit(&["bash.yaml"]);
+    assert_eq!(cluster.wait(job), 125);
+    let logs = cluster.yard(&["logs", &job.to_string()]).ok().to_string();
+    assert!(logs.contains("the image has no bash: set shell"), "{logs}");
+}
+
+#[test]
+fn images_come_in_the_files_that_other_tools_write() {
+    let cluster = Cluster::start_patient(1);
+    let jobs = Jobs(&cluster.home);
+    let at = |name: &str| cluster.home.work().join(name).display().to_string();
+    let image = Image::named("first").configured(json!({"Env": ["FROM=image"]}));
+    let layout = image.write_layout(at("layout").as_ref());
+    let [saved, packed] = [("docker", "saved.tar"), ("oci", "packed.tar")]
+        .map(|(kind, name)| format!("{kind}-archive:{}", at(name)));
+    let copy = |to: &str| tool("skopeo", &["--insecure-policy", "copy", "--quiet", &layout, to]);
+    copy(&format!("{saved}:app:1"));
+    copy(&packed);
+    // As enroot writes it.
+    let files = Layer::busybox().text("name", "first\n").text("etc/environment", "FROM=image\n");
+    tar::Archive::new(&*files.tar()).unpack(at("files")).expect("there is room");
+    tool("mksquashfs", &[&at("files"), &at("app.sqsh"), "-quiet", "-no-progress"]);
+    let script = "cat /name; echo $FROM";
+    for reference in [&layout, &saved, &format!("{saved}:app:1"), &packed, &at("app.sqsh")] {
+        let told = jobs.output(&format!("image: '{reference}'"), script);
+        assert_eq!(told, "first\nimage\n", "{reference}");
+    }
+    let relative = cluster.submit(&["--image", "app.sqsh", "--", "cat", "/name"]);
+    assert_eq!(jobs.end(&relative.to_string()), "first\n");
+
+    // A file that is replaced is read anew.
+    Image::named("second").write_layout(at("layout").as_ref());
+    fs::remove_file(at("saved.tar")).expect("it is ours");
+    copy(&saved);
+    for reference in [&layout, &saved] {
+        assert_eq!(jobs.output(&format!("image: '{reference}'"), "cat /name"), "second\n");
+    }
+    for name in ["text.tar", "text.sqsh"] {
+        fs::write(at(name), "no image\n".repeat(200)).expect("a file can be written");
+        jobs.fails(&jobs.submit(&format!("image: {name}"), "true"), REFUSED, name);
+    }
+}

@@ -1,0 +1,118 @@
+//! What ranks find in an image: no privilege, and all that they have without one.
+
+use super::{Jobs, entries};
+use crate::world::gate::Gate;
+use crate::world::image::Image;
+use crate::world::{Cluster, await_true, private_folder};
+use std::fs;
+
+/// Prints what a process may do beyond its files.
+pub(super) const PRIVILEGES: &str =
+    "grep -E '^(Cap(Prm|Eff|Amb)|NoNewPrivs)' /proc/self/status | cut -f 2 | tr -s 0 | xargs";
+/// What that prints without any capability, and without a way to get one.
+pub(super) const NONE: &str = "0 0 0 1";
+
+/// A cluster, and the reference of an image in a file.
+fn start() -> (Cluster, String) {
+    let cluster = Cluster::start_patient(1);
+    let reference = Image::named("inside").write_layout(&cluster.home.path("layout"));
+    (cluster, reference)
+}
+
+#[test]
+fn ranks_have_no_privilege_and_see_of_the_node_what_programs_count_on() {
+    let (cluster, reference) = start();
+    let (jobs, image) = (Jobs(&cluster.home), format!("image: '{reference}'"));
+    assert_eq!(jobs.output(&image, &format!("id -u; {PRIVILEGES}")), format!("0\n{NONE}\n"));
+    let devices = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
+    assert_eq!(jobs.output(&image, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"), devices);
+    let options = "for at in /sys /proc/sys; do grep \" $at \" /proc/mounts | tail -n 1; done";
+    assert_eq!(jobs.output(&image, options).matches(" ro,").count(), 2);
+    let (layout, keys) = (cluster.home.path("layout"), cluster.dev("coordinator"));
+    for hidden in [layout, keys, "/usr/bin/env".into()] {
+        jobs.output(&image, &format!("test ! -e {}", hidden.display()));
+    }
+    let network = fs::read_link("/proc/self/ns/net").expect("it has one");
+    let names = fs::read_to_string("/etc/hosts").expect("the machine has names");
+    let told = jobs.output(&image, "readlink /proc/self/ns/net; cat /etc/hosts");
+    assert_eq!(told.trim(), format!("{}\n{names}", network.display()).trim());
+
+    let shm = "touch /dev/shm/a /tmp/a && df -m /dev/shm | awk 'NR == 2 { print $2 }'";
+    assert_eq!(jobs.output(&image, shm), "32\n", "as much as its memory");
+    let sized = format!("image: {{ref: '{reference}', shm_size: 8MiB}}");
+    assert_eq!(jobs.output(&sized, shm), "8\n");
+}
+
+#[test]
+fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
+    let (cluster, reference) = start();
+    let (jobs, work) = (Jobs(&cluster.home), cluster.home.work());
+    let data = cluster.home.path("data/set");
+    fs::write(work.join("train.sh"), "echo code\n").expect("a file can be written");
+    fs::write(&data, "input\n").expect("a file can be written");
+    cluster.yard(&["secret", "set", "key"]).input("secret").ok();
+    let fields = format!(
+        "image: '{reference}'\ncode: .\nsecrets: {{FILE: key, VALUE: {{secret: key, as: env}}}}\n\
+         inputs: {{set: {}}}\noutputs: [model]\nprepare: cp /name /prepared\n",
+        data.display()
+    );
+    let script = "sh train.sh; echo $(cat $FILE) $VALUE; cat $YARD_INPUT_SET /prepared; \
+                  touch $YARD_JOB_TEMP/a && cp /name $YARD_OUTPUT_MODEL/weights";
+    let job = jobs.submit(&fields, script);
+    assert_eq!(jobs.end(&job), "code\nsecret secret\ninput\ninside\n");
+    assert_eq!(
+        cluster.yard(&["files", "cat", &format!("{job}:model/weights")]).ok().out,
+        "inside\n"
+    );
+}
+
+#[test]
+fn volumes_are_where_the_job_wants_them_in_an_image() {
+    let (cluster, reference) = start();
+    let jobs = Jobs(&cluster.home);
+    let [disk, runs, sets] = ["disk", "runs", "sets"].map(|name| cluster.home.path(name));
+    [&disk, &runs, &sets].into_iter().for_each(|folder| private_folder(folder));
+    let source = disk.display().to_string();
+    cluster.yard(&["mount", "create", "runs", "local", &source]).ok();
+    cluster.yard(&["mount", "create", "sets", "local", &source, "--read-only"]).ok();
+    let fields = format!(
+        "image: '{reference}'\nenv: {{RUNS: {runs:?}, SETS: {sets:?}}}\n\
+         mounts: [{{name: runs, path: {runs:?}}}, {{name: sets, path: {sets:?}}}]"
+    );
+    let script = "cp /name $RUNS/a; cat $SETS/a; touch $SETS/b || echo closed";
+    assert_eq!(jobs.output(&fields, script), "inside\nclosed\n");
+    assert_eq!(entries(&disk), [disk.join("a")]);
+}
+
+#[test]
+fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
+    let (cluster, reference) = start();
+    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let saved = cluster.home.path("saved");
+    fs::create_dir(&saved).expect("a folder can be made");
+    let fields = format!(
+        "image: '{reference}'\nworkdir: {}\ncheckpoint: {{dir: {}, mode: published}}",
+        gate.folder().display(),
+        saved.display()
+    );
+    let script = "echo written >/new; cp /name $YARD_CHECKPOINT_DIR/a; \
+                  yard report --checkpoint a --step 7 --wait || exit 9";
+    let job = jobs.submit(&fields, &format!("{script}; {}", gate.script()));
+    gate.only_process(0);
+    assert_eq!(jobs.show(&job)["checkpoint"]["step"], 7);
+    let beside = format!("cat /name /new; {PRIVILEGES}; exit 3");
+    let ran = cluster.yard(&["exec", &job, "--", "sh", "-c", &beside]).exits(3);
+    assert_eq!(ran.out, format!("inside\nwritten\n{NONE}\n"));
+    // Without a command it is the shell that the image has.
+    assert_eq!(cluster.yard(&["exec", &job]).input("cat /name\n").ok().out, "inside\n");
+    gate.open(0);
+    jobs.end(&job);
+
+    let fields = format!("image: '{reference}'\nresources: {{disk: 4MiB}}");
+    let job = jobs.submit(&fields, "head -c 8000000 /dev/zero >/large; sleep 1000");
+    jobs.wait(&job);
+    assert_eq!(jobs.show(&job)["cause"]["kind"], "DiskFull");
+    await_true("what it wrote is gone", || {
+        entries(&cluster.dev("n1/shims")).iter().all(|shim| !shim.join("top").exists())
+    });
+}

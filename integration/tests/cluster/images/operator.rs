@@ -1,0 +1,103 @@
+//! What operators do about images: `yard image`, and those of a pool.
+
+use super::{Jobs, REFUSED, configure, entries, private, with_registry};
+use crate::world::gate::Gate;
+use crate::world::image::{Image, Layer};
+use crate::world::registry::once;
+use crate::world::{Cluster, await_true};
+use serde_json::Value;
+
+/// The images of the node.
+fn listed(cluster: &Cluster) -> Vec<Value> {
+    let list = cluster.json(&["image", "ls", "--node", "n1"]);
+    list["items"].as_array().cloned().unwrap_or_default()
+}
+
+fn references(cluster: &Cluster) -> Vec<String> {
+    let reference = |image: &Value| image["reference"].as_str().unwrap_or_default().to_string();
+    listed(cluster).iter().map(reference).collect()
+}
+
+#[test]
+fn operators_bring_images_to_a_node_and_take_them_away() {
+    let (cluster, mut registry) = with_registry();
+    let (jobs, image) = (Jobs(&cluster.home), Image::named("first"));
+    let (first, second) =
+        (registry.put("a:1", &image), registry.put("a:2", &Image::named("second")));
+    let on_node = |verb: &str, image: &str| cluster.yard(&["image", verb, image, "--node", "n1"]);
+    let refused = on_node("pull", &first).run();
+    assert_ne!(refused.says(&["login"]).code, 0, "{refused}");
+    cluster.yard(&["image", "login", &registry.host]).input("no user").exits(64);
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
+    registry.requests();
+    on_node("pull", &first).ok().says(&[&image.manifest().digest]);
+    assert_eq!(registry.asked(), once(&image, "1"));
+    on_node("pull", &second).ok();
+    assert_eq!(references(&cluster), [&*first, &second]);
+    let shown = &listed(&cluster)[0];
+    assert!(shown["layers"] == 2 && shown["size_bytes"].as_u64() > Some(1 << 20), "{shown}");
+
+    let gate = Gate::new(&cluster, "held");
+    let fields = format!("image: {first}\nworkdir: {}", gate.folder().display());
+    let job = jobs.submit(&fields, &gate.script());
+    gate.only_process(0);
+    assert_eq!(listed(&cluster)[0]["in_use"], true);
+    assert_ne!(on_node("rm", &first).run().says(&["runs in it"]).code, 0);
+    gate.open(0);
+    jobs.end(&job);
+    await_true("it can be removed", || on_node("rm", &first).run().code == 0);
+    assert_eq!(references(&cluster), [&*second]);
+    // The layer that both had has stayed.
+    let never = |reference: &str| format!("image: {{ref: '{reference}', pull: never}}");
+    assert_eq!(jobs.output(&never(&second), "cat /name"), "second\n");
+    jobs.fails(&jobs.submit(&never(&first), "true"), REFUSED, "yard image pull");
+
+    cluster.yard(&["image", "logout", &registry.host]).ok();
+    assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).ok().out, "");
+    jobs.fails(&jobs.submit(&format!("image: {second}"), "true"), REFUSED, "set image.login");
+}
+
+#[test]
+fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
+    let (cluster, mut registry) = with_registry();
+    let jobs = Jobs(&cluster.home);
+    let [usual, other] =
+        ["usual", "other"].map(|name| registry.put(&format!("{name}:1"), &Image::named(name)));
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
+    let both = format!("{usual},{other}");
+    cluster.yard(&["pool", "set", "default", "--image", &usual, "--preload", &both]).ok();
+    await_true("the node has both", || references(&cluster) == [&*other, &usual]);
+    assert!(listed(&cluster).iter().all(|image| image["preloaded"] == true));
+    registry.requests();
+    let script = "cat /name || echo none";
+    assert_eq!(jobs.output("", script), "usual\n");
+    assert_eq!(jobs.output(&format!("image: {other}"), script), "other\n");
+    assert_eq!(jobs.output("image: host", script), "none\n");
+    assert_eq!(registry.asked(), ["HEAD 1", "HEAD 1"]);
+    let remove = || cluster.yard(&["image", "rm", &other, "--node", "n1"]).run();
+    assert_ne!(remove().says(&["--preload"]).code, 0);
+
+    cluster.yard(&["pool", "set", "default", "--image", "", "--preload", ""]).ok();
+    assert_eq!(jobs.output("", script), "none\n");
+    await_true("it can be removed", || remove().code == 0);
+}
+
+#[test]
+fn images_that_nobody_uses_make_room_and_one_in_use_stays() {
+    let (cluster, registry) = with_registry();
+    configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
+    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let used = registry.put("used:1", &Image::named("used"));
+    let fields = format!("{}\nworkdir: {}", private(&used), gate.folder().display());
+    let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
+    gate.only_process(0);
+    let store = cluster.dev("n1/cache/images/0");
+    let large = Image::busybox().with(Layer::new().noise("large", 1 << 20));
+    jobs.output(&private(&registry.put("large:1", &large)), "test -s /large");
+    await_true("the layer that nobody uses is gone", || {
+        entries(&store).iter().all(|entry| !entry.join("root/large").exists())
+    });
+    assert_eq!(references(&cluster), [used]);
+    gate.open(0);
+    assert_eq!(jobs.end(&job), "used\n");
+}
