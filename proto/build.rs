@@ -24,8 +24,9 @@ const PUBLIC: [&str; 14] = [
     "yard/v1/volumes.proto",
 ];
 /// What agents and members say to each other.
-const INTERNAL: [&str; 3] = [
+const INTERNAL: [&str; 4] = [
     "yard/internal/v1/agent.proto",
+    "yard/internal/v1/images.proto",
     "yard/internal/v1/member.proto",
     "yard/internal/v1/peer.proto",
 ];

@@ -21,8 +21,8 @@
 //!   are the volumes of jobs (docs/adr/0038); [`code`] makes files of what was brought, and the
 //!   other way round, as the job's user. [`packages`] makes environments of Python packages,
 //!   [`inputs`] looks for what jobs read, and `cache` keeps both for the next jobs.
-//! - [`images`] fetches and mounts the root file systems of jobs (docs/adr/0050); [`helper`] is what
-//!   their processes ask of their shim, also from within one.
+//! - [`images`] fetches and mounts the root file systems of jobs (docs/adr/0050); [`helper`] is
+//!   what their processes ask of their shim, also from within one.
 //! - `file_server` serves directories of this node to the others (docs/adr/0043).
 //! - `peers` connects the shims of a gang with those on other machines (docs/adr/0035), [`gang`]
 //!   with those on this one; [`network_check`] looks whether they reach each other. What many nodes

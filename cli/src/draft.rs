@@ -68,6 +68,8 @@ pub(crate) struct Prepared {
     pub(crate) warnings: Vec<String>,
     /// The directory whose files travel with it; none: none do.
     pub(crate) code: Option<PathBuf>,
+    /// Variables that it has got here, and would not have with an image.
+    pub(crate) env_of_machine: Vec<String>,
     /// What it was made of.
     pub(crate) unchecked: Unchecked,
     /// Whether it says which isolation it wants.
@@ -234,6 +236,7 @@ impl Unchecked {
         spec: &JobSpec,
         code: Option<&Path>,
         inherited: &Inherited,
+        in_image: bool,
     ) -> Vec<(String, String)> {
         let own =
             |name: &str| spec.env.keys().chain(spec.secrets.keys()).any(|key| key.as_str() == name);
@@ -242,7 +245,7 @@ impl Unchecked {
             found.map(|(_, value)| value.as_str())
         };
         let mut variables = inherited.variables.clone();
-        if spec.container().is_some() {
+        if in_image {
             // They lead to programs of this machine, and would hide those of the image.
             let is_named = spec.inherit_env != InheritEnv::All;
             variables.retain(|(name, _)| is_named || !OF_MACHINE.contains(&name.as_str()));
@@ -301,7 +304,12 @@ impl Unchecked {
             );
             spec = self.validated(&draft, features)?;
         }
-        let variables = self.variables(&spec, code.as_deref(), &inherited);
+        let variables = |in_image| self.variables(&spec, code.as_deref(), &inherited, in_image);
+        // Its pool may have one.
+        let (in_image, variables) = (variables(true), variables(spec.container().is_some()));
+        let of_machine = variables.iter().map(|(name, _)| name.clone());
+        let env_of_machine =
+            of_machine.filter(|name| !in_image.iter().any(|it| it.0 == *name)).collect();
         let inherits = spec.inherit_env != InheritEnv::NONE;
         if inherits || !variables.is_empty() {
             for (name, value) in variables {
@@ -321,6 +329,7 @@ impl Unchecked {
             file_name: self.file_name.clone(),
             submit_dir: self.submit_dir.clone(),
             code,
+            env_of_machine,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
             names_isolation: draft.names_isolation(),

@@ -1,11 +1,11 @@
 //! Locality: which nodes have on their disks what a job would otherwise copy, install or fetch
 //! there.
 //!
-//! Copies of inputs, environments of packages, images and code stay on a node for the jobs to come. Each of
-//! these things has a short name, its *locality key*, which follows from the job alone: it is
-//! compiled with the job, told to the agents that run it, and told back by them for as long as they
-//! keep the thing. The leader holds what agents tell in memory, as a [`Locality`]. The scheduler
-//! prefers nodes by it (docs/adr/0044).
+//! Copies of inputs, environments of packages, images and code stay on a node for the jobs to come.
+//! Each of these things has a short name, its *locality key*, which follows from the job alone: it
+//! is compiled with the job, told to the agents that run it, and told back by them for as long as
+//! they keep the thing. The leader holds what agents tell in memory, as a [`Locality`]. The
+//! scheduler prefers nodes by it (docs/adr/0044).
 //!
 //! **Invariant:** it is a hint. A wrong or missing one costs time and nothing else: nothing of what
 //! nodes keep is stored, and apply does not ask for it.

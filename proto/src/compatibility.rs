@@ -12,13 +12,15 @@ use std::collections::BTreeSet;
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
 
 /// Calls that change something and carry no request id, and why that does no harm.
-const WITHOUT_REQUEST_ID: [&str; 10] = [
+const WITHOUT_REQUEST_ID: [&str; 12] = [
     // Within the submission.
     "/yard.v1.JobService/Replace",
     // Done twice, these are as done once.
     "/yard.v1.ClusterService/AddMember",
     "/yard.v1.ClusterService/RemoveMember",
     "/yard.v1.ClusterService/TransferLeader",
+    "/yard.v1.ImageService/Pull",
+    "/yard.v1.ImageService/Remove",
     // Files that are there already are not written again.
     "/yard.v1.CodeService/Upload",
     "/yard.v1.JobService/WriteFiles",

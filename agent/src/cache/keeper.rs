@@ -70,7 +70,8 @@ pub(crate) async fn tend(shared: Arc<Shared>, stop: CancellationToken) {
             _ = looks.tick() => {}
         }
         let (shared, stop) = (shared.clone(), stop.clone());
-        let tended = move || shared.cache.tend(&|| !stop.is_cancelled());
+        let tended =
+            move || shared.cache.tend(&|| shared.images.preloaded(), &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(tended).await {
             tracing::error!(%error, "the cache was not looked at");
         }
@@ -94,8 +95,8 @@ impl Keeper {
         state.look(path.into()).map_or(0, |found| found.bytes)
     }
 
-    /// Removes what is too much, as long as `goes_on`. Blocks.
-    fn tend(&self, goes_on: &dyn Fn() -> bool) {
+    /// Removes what is too much and not `spared`, as long as `goes_on`. Blocks.
+    fn tend(&self, spared: &dyn Fn() -> Vec<PathBuf>, goes_on: &dyn Fn() -> bool) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // It may be a disk of its own.
         let cache = self.paths.cache();
@@ -118,6 +119,10 @@ impl Keeper {
         }
         let share = || disk::share(&cache, CACHE_DISK_PERCENT);
         let bytes_max = self.bytes_max.unwrap_or_else(share);
+        let spared = spared();
+        let (stay, found): (Vec<_>, _) =
+            found.into_iter().partition(|it| spared.contains(&it.path));
+        let bytes_max = bytes_max.saturating_sub(stay.iter().map(|one| one.bytes).sum());
         self.shrink(found, &|bytes| bytes > bytes_max || is_short(), goes_on);
     }
 
@@ -219,7 +224,9 @@ impl State {
         let mark = (inode, if is_fixed { 0 } else { used_s });
         let known = self.sizes.get(&path).filter(|(of, _)| *of == mark && used_s > 0);
         let bytes = known.map_or_else(|| size(entry), |(_, bytes)| *bytes);
-        self.sizes.insert(path.clone(), (mark, bytes));
+        if used_s > 0 {
+            self.sizes.insert(path.clone(), (mark, bytes));
+        }
         Some(Found { used_s, path, bytes })
     }
 }
@@ -301,6 +308,27 @@ mod tests {
     }
 
     #[test]
+    fn an_entry_that_was_seen_while_it_grew_counts_whole_and_stays_if_it_is_spared() {
+        let place = tempfile::tempdir().unwrap();
+        let paths = Paths::new(place.path());
+        let account = paths.cache().join("packages/1000");
+        for directory in [&account, &paths.trash()] {
+            fs::create_dir_all(directory).unwrap();
+        }
+        let entry = Entry::take(&account, &key([&b"a"[..]]), || {}).unwrap();
+        let (path, keeper) = (entry.path().to_path_buf(), Keeper::new(&paths, Some(0)));
+        assert!(keeper.bytes_of(&path) < 100_000);
+        fs::write(path.join("file"), vec![1; 100_000]).unwrap();
+        entry.finish().unwrap();
+        drop(entry);
+        assert!(keeper.bytes_of(&path) >= 100_000);
+        keeper.tend(&|| vec![path.clone()], &|| true);
+        assert!(path.exists());
+        Keeper::new(&paths, Some(0)).tend(&Vec::new, &|| true);
+        assert!(!path.exists());
+    }
+
+    #[test]
     fn large_code_is_told_where_nothing_else_is_kept() {
         let place = tempfile::tempdir().unwrap();
         let paths = Paths::new(place.path());
@@ -310,7 +338,7 @@ mod tests {
             fs::File::create(boot.join(name)).unwrap().set_len(bytes).unwrap();
         }
         let keeper = Keeper::new(&paths, None);
-        keeper.tend(&|| true);
+        keeper.tend(&Vec::new, &|| true);
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(*keeper.kept().borrow(), [Kept { key, bytes: LOCALITY_BYTES_MIN }]);
     }

@@ -53,8 +53,8 @@ impl Refusal {
     pub const REFUSED: u8 = 1;
 }
 
-/// Stands in for `ssh`, with the arguments `HOST WORD...`, and ends as the program on the other node
-/// does.
+/// Stands in for `ssh`, with the arguments `HOST WORD...`, and ends as the program on the other
+/// node does.
 #[must_use]
 pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(host) = arguments.next() else {

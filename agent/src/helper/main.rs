@@ -38,7 +38,8 @@ fn report(mut words: impl Iterator<Item = String>) -> Result<(), Refusal> {
             "--checkpoint" => uri = Some(value()?),
             "--step" => {
                 let text = value()?;
-                step = Some(text.parse().map_err(|_| usage(format!("--step {text} is no number")))?);
+                let bad = |_| usage(format!("--step {text} is no number"));
+                step = Some(text.parse().map_err(bad)?);
             }
             "--progress" => progress = true,
             "--wait" => waits = true,

@@ -9,7 +9,7 @@
 //! stopped, and whoever wants the layer next goes on there.
 
 use super::manifest::Blob;
-use super::source::{Patience, Source};
+use super::source::{Part, Patience, Source};
 use super::store::Entry;
 use super::unpack::unpack;
 use super::{Blame, Failure, Images, blocking, lock};
@@ -37,17 +37,11 @@ const PIECE_BYTES: usize = 256 * 1024;
 const PIECES_AHEAD: usize = 16;
 
 /// The layers that somebody waits for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Slots {
     all: Mutex<BTreeMap<String, Weak<Slot>>>,
-    /// Places of those that are worked on.
-    places: Semaphore,
-}
-
-impl Default for Slots {
-    fn default() -> Slots {
-        Slots { all: Mutex::default(), places: Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX) }
-    }
+    /// Places of those that are worked on, by their source: one that trickles holds up no other.
+    places: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 /// One of them.
@@ -55,6 +49,8 @@ impl Default for Slots {
 pub(super) struct Slot {
     /// Whoever has it fetches; the others find it there.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// Of a file that is an image by itself: its digest, once somebody has read it all.
+    pub(super) digest: tokio::sync::OnceCell<Digest>,
     /// Bytes of the blob that are unpacked.
     done: AtomicU64,
     /// The blob while it comes in.
@@ -63,14 +59,19 @@ pub(super) struct Slot {
 
 impl Slots {
     pub(super) fn of(&self, key: &str) -> Arc<Slot> {
-        let mut all = lock(&self.all);
-        all.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let slot = Arc::default();
-            all.retain(|_, slot| slot.strong_count() > 0);
-            all.insert(key.into(), Arc::downgrade(&slot));
-            slot
-        })
+        shared(&self.all, key, Slot::default)
     }
+}
+
+/// What all have in common who want it at the same time.
+fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, make: fn() -> T) -> Arc<T> {
+    let mut all = lock(all);
+    all.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let new = Arc::new(make());
+        all.retain(|_, one| one.strong_count() > 0);
+        all.insert(key.into(), Arc::downgrade(&new));
+        new
+    })
 }
 
 /// How far the layers of an image are.
@@ -121,8 +122,9 @@ pub(super) async fn bring(
 ) -> Result<(), Failure> {
     let images = source.images();
     let _turn = slot.turn.lock().await;
-    let _place = images.slots.places.acquire().await;
-    let (store, key) = (images.store.clone(), source.key(blob.digest));
+    let places = || Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX);
+    let _place = shared(&images.slots.places, source.scope(), places).acquire_owned().await;
+    let (store, key) = (images.store.clone(), source.key(Part::Layer, blob.digest));
     let entry = Arc::new(blocking(move || Ok(store.take(&key)?)).await?);
     if entry.is_whole() {
         return Ok(());
@@ -145,7 +147,13 @@ pub(super) async fn bring(
             (failure, goes_on)
         }
     };
-    let clear = move || if keeps_blob { Ok(entry.clear(true)?) } else { Ok(entry.discard()) };
+    let clear = move || {
+        match keeps_blob {
+            true => entry.clear(true)?,
+            false => entry.discard(),
+        }
+        Ok(())
+    };
     blocking(clear).await.and(Err(failure))
 }
 
@@ -218,7 +226,7 @@ async fn download_once(
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
     let Progress { mut held, mut size } = *progress.borrow();
-    let mut stream = source.open(blob, false, held).await?;
+    let mut stream = source.open(blob, Part::Layer, held).await?;
     while let Some(data) = source.next(&mut stream).await? {
         if data.is_empty() {
             continue;

@@ -179,7 +179,7 @@ pub(super) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Fai
     match parse("manifest", bytes)? {
         Listed { manifests: Some(all), .. } => choose(&all, architecture).map(Document::Index),
         Listed { config: Some(config), layers, .. } => {
-            let layers = layers.iter().flatten().map(Descriptor::layer);
+            let layers = layers.iter().flatten().filter(|it| it.size > 0).map(Descriptor::layer);
             let layers = counted(layers.collect::<Result<_, _>>()?)?;
             Ok(Document::Manifest { config: config.blob()?, layers })
         }

@@ -14,7 +14,8 @@
 //!
 //! **Invariants:** no byte counts before its digest has been compared. A layer serves images of the
 //! registry that it came from, or files of the same account, and no others: to know a digest opens
-//! nothing. A job gets an image of a registry only after that has allowed it to the job's login.
+//! nothing. A job gets an image of a registry only after that has allowed all of it
+//! to the job's login.
 
 mod layer;
 mod login;
@@ -34,6 +35,7 @@ pub(crate) use login::{Login, of_cluster};
 pub(crate) use manifest::Config;
 pub(crate) use operator::{list, preload, pull_for_all, remove};
 pub(crate) use pull::{Pull, Pulled};
+pub(crate) use reader::OnVolume;
 pub use reader::main as reader_main;
 pub use root::main as root_main;
 pub use settings::Settings;

@@ -6,6 +6,7 @@ use crate::cache;
 use crate::session::Shared;
 use crate::staging::Waiting;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::{interval, sleep};
@@ -18,7 +19,7 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// Between two words of how far a pull is.
 const TELL: Duration = Duration::from_millis(250);
-/// Between two looks whether the tags of the pool have moved, which also keep their layers fresh.
+/// Between two looks whether the tags of the pool have moved.
 const AGAIN: Duration = Duration::from_secs(600);
 /// Digits of a digest by which people may name an image.
 const DIGITS_MIN: usize = 6;
@@ -36,7 +37,8 @@ pub(crate) async fn pull_for_all(
     let name = Pull::OF_ALL[usize::from(login.is_some())].to_string();
     let login = move || -> Waiting<'_, _> { Box::pin(std::future::ready(Ok(login.clone()))) };
     let (login, reference) = (Box::new(login), Reference::Registry(remote));
-    let asker = Asker { name, login, identity: None, pull: Policy::Always, parent: None };
+    let asker =
+        Asker { name, login, identity: None, volume: None, pull: Policy::Always, parent: None };
     let mut pull = Pull::new(shared, reference.clone(), asker);
     let (tally, mut ticks) = (Arc::clone(&pull.tally), interval(TELL));
     let mut pulled = std::pin::pin!(async {
@@ -90,6 +92,15 @@ impl Images {
         let mut all = self.records.all();
         all.retain(|record| record.image.keys().iter().all(|key| self.store.has(key)));
         all
+    }
+
+    /// The entries of what the pool wants: removed, they would be fetched again at once. Blocks.
+    pub(crate) fn preloaded(&self) -> Vec<PathBuf> {
+        if self.wanted.borrow().is_empty() {
+            return Vec::new();
+        }
+        let wanted = self.records.all().into_iter().filter(|record| self.is_preloaded(record));
+        wanted.flat_map(|record| record.image.keys()).map(|key| self.store.path(&key)).collect()
     }
 
     fn is_preloaded(&self, record: &Record) -> bool {

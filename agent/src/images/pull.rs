@@ -1,10 +1,10 @@
 //! An image on its way to the node: what its reference names, and then all that this is made of.
 
-use super::layer::{self, Tally};
+use super::layer::{self, Slot, Tally};
 use super::manifest::{self, Blob, Config, Document, architecture};
 use super::reader::Request;
 use super::records::Record;
-use super::source::{Asker, Patience, Source, as_user};
+use super::source::{Asker, Part, Patience, Source, as_user};
 use super::{Blame, Failure, Images, blocking, lock};
 use crate::disk;
 use crate::session::Shared;
@@ -62,6 +62,10 @@ pub(crate) struct Pull<'a> {
     pub(super) tally: Arc<Tally>,
     /// The size of its file, and what changes with that.
     stamp: String,
+    /// Keeps the digest of its file for others, until that is among the records.
+    hashed: Option<Arc<Slot>>,
+    /// Whether other nodes wait for its word of what the image is, and have nothing to give.
+    is_first: bool,
     /// What it is made of, as far as that is known.
     documents: Vec<String>,
     /// For people: why the registry has not said what it is.
@@ -91,6 +95,8 @@ impl<'a> Pull<'a> {
             claims: None,
             tally,
             stamp: String::new(),
+            hashed: None,
+            is_first: false,
             documents: Vec::new(),
             note: None,
         }
@@ -140,7 +146,7 @@ impl<'a> Pull<'a> {
             (Request::Digest(remote.repository.clone(), name), Patience::new());
         loop {
             let failure = match self.digest(&request).await {
-                Ok(digest) => return Ok(remote.digest.unwrap_or(digest)),
+                Ok(digest) => return self.prove(remote, remote.digest.unwrap_or(digest)).await,
                 Err(failure) => failure,
             };
             if failure.blame == Blame::Job && policy != Policy::Never {
@@ -155,6 +161,27 @@ impl<'a> Pull<'a> {
             }
             patience.after(failure).await?;
         }
+    }
+
+    /// Has the registry say that the repository has all that an image names, once for each login. A
+    /// registry may take a manifest unchecked, which could name the private layers that nodes have.
+    async fn prove(&mut self, remote: &Remote, digest: Digest) -> Result<Digest, Failure> {
+        if self.record().is_some_and(|record| record.image.digest == digest) {
+            return Ok(digest);
+        }
+        self.is_first = true;
+        let (below, config, layers) = self.manifest(digest).await?;
+        self.is_first = false;
+        let at = || remote.repository.clone();
+        let blobs = layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
+        let manifests = below.iter().map(|one| Request::Digest(at(), one.to_string()));
+        for request in manifests.chain([Request::Has(at(), digest.to_string(), blobs)]) {
+            let mut patience = Patience::new();
+            while let Err(failure) = self.text(&request).await {
+                patience.after(failure).await?;
+            }
+        }
+        Ok(digest)
     }
 
     /// What the registry has said last to this login, or to one that is everybody's.
@@ -186,7 +213,14 @@ impl<'a> Pull<'a> {
             return Ok(record.image.digest);
         }
         match file.format {
-            Format::Squashfs => self.digest(&Request::Hash(file.path.clone())).await,
+            Format::Squashfs => {
+                // The tasks of an array come at the same time, and it is read once.
+                let name = format!("{} {} {}", self.source.scope(), self.stamp, file.path);
+                let slot = self.source.images().slots.of(&name);
+                self.hashed = Some(Arc::clone(&slot));
+                let request = Request::Hash(file.path.clone());
+                slot.digest.get_or_try_init(|| self.digest(&request)).await.copied()
+            }
             Format::DockerArchive => Ok(self.saved(file).await?.config()?.digest),
             Format::Oci => {
                 let index = Request::File(file.path.clone(), Some("index.json".into()));
@@ -221,18 +255,19 @@ impl<'a> Pull<'a> {
     }
 
     async fn fetch_anew(&mut self, digest: Digest) -> Result<Pulled, Failure> {
+        self.documents.clear();
         let image = match self.source.reference.clone() {
             Reference::File(file) if file.format == Format::Squashfs => {
                 self.unsquash(&file, digest).await?
             }
             Reference::File(file) if file.format == Format::DockerArchive => {
                 let saved = self.saved(&file).await?;
-                let config = self.document(&saved.config()?, false).await?;
+                let config = self.document(&saved.config()?, Part::Config).await?;
                 self.layers(digest, &config, saved.layers(&config)?).await?
             }
             Reference::File(_) | Reference::Registry(_) => {
-                let (config, layers) = self.manifest(digest).await?;
-                let config = self.document(&config, false).await?;
+                let (_, config, layers) = self.manifest(digest).await?;
+                let config = self.document(&config, Part::Config).await?;
                 self.layers(digest, &config, layers).await?
             }
         };
@@ -243,14 +278,19 @@ impl<'a> Pull<'a> {
         Ok(image)
     }
 
-    /// The configuration and the layers of the image for this machine.
-    async fn manifest(&mut self, digest: Digest) -> Result<(Blob, Vec<Blob>), Failure> {
-        let mut next = Blob::of(digest);
+    /// The documents on the way to the image for this machine, its configuration and its layers.
+    async fn manifest(
+        &mut self,
+        digest: Digest,
+    ) -> Result<(Vec<Digest>, Blob, Vec<Blob>), Failure> {
+        let (mut next, mut below) = (Blob::of(digest), Vec::new());
         for _ in 0..=INDEXES_MAX {
-            match manifest::document(&self.document(&next, true).await?, architecture())? {
+            match manifest::document(&self.document(&next, Part::Manifest).await?, architecture())?
+            {
                 Document::Index(chosen) => next = chosen,
-                Document::Manifest { config, layers } => return Ok((config, layers)),
+                Document::Manifest { config, layers } => return Ok((below, config, layers)),
             }
+            below.push(next.digest);
         }
         Err(Failure::of_job(format!("it has more than {INDEXES_MAX} indexes within each other")))
     }
@@ -270,8 +310,8 @@ impl<'a> Pull<'a> {
     }
 
     /// A document, from the node's own if it is there.
-    async fn document(&mut self, blob: &Blob, is_manifest: bool) -> Result<Vec<u8>, Failure> {
-        let (images, key) = (self.source.images(), self.source.key(blob.digest));
+    async fn document(&mut self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
+        let (images, key) = (self.source.images(), self.source.key(part, blob.digest));
         self.documents.push(key.clone());
         let slot = images.slots.of(&key);
         let _turn = slot.turn.lock().await;
@@ -282,7 +322,7 @@ impl<'a> Pull<'a> {
         }
         let mut patience = Patience::new();
         let bytes = loop {
-            match self.fetch_document(blob, is_manifest).await {
+            match self.fetch_document(blob, part).await {
                 Ok(bytes) => break bytes,
                 Err(failure) => patience.after(failure).await?,
             }
@@ -297,8 +337,12 @@ impl<'a> Pull<'a> {
         .await
     }
 
-    async fn fetch_document(&self, blob: &Blob, is_manifest: bool) -> Result<Vec<u8>, Failure> {
-        let (mut stream, mut bytes) = (self.source.open(blob, is_manifest, 0).await?, Vec::new());
+    async fn fetch_document(&self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
+        let mut stream = match self.is_first {
+            true => self.source.open_alone(blob, part, 0).await?,
+            false => self.source.open(blob, part, 0).await?,
+        };
+        let mut bytes = Vec::new();
         while let Some(data) = self.source.next(&mut stream).await? {
             bytes.extend_from_slice(&data);
             if bytes.len() > IMAGE_DOCUMENT_BYTES_MAX {
@@ -331,16 +375,17 @@ impl<'a> Pull<'a> {
         blobs.reverse();
         blobs.retain(|blob| seen.insert(blob.digest));
         blobs.reverse();
-        let layers: Vec<String> = blobs.iter().map(|blob| source.key(blob.digest)).collect();
+        let key = |blob: &Blob| source.key(Part::Layer, blob.digest);
+        let layers: Vec<String> = blobs.iter().map(key).collect();
         let sized = blobs.iter().zip(&layers).rev().max_by_key(|(blob, _)| blob.size);
         let largest = sized.map(|(_, key)| key.clone()).unwrap_or_default();
         let missing = self.claim(layers.clone()).await?;
         let bytes = |all: &[Blob]| all.iter().filter_map(|it| it.size).fold(0, u64::saturating_add);
         let total = bytes(&blobs);
-        blobs.retain(|blob| missing.contains(&source.key(blob.digest)));
+        blobs.retain(|blob| missing.contains(&key(blob)));
         // The largest first: nothing is done before it is.
         blobs.sort_by_key(|blob| std::cmp::Reverse(blob.size));
-        let slot = |blob: &Blob| source.images().slots.of(&source.key(blob.digest));
+        let slot = |blob: &Blob| source.images().slots.of(&key(blob));
         let slots: Vec<_> = blobs.iter().map(slot).collect();
         // An archive does not say how long its layers are, and is hardly longer than they.
         let of_file = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
@@ -354,7 +399,7 @@ impl<'a> Pull<'a> {
 
     /// Has a squashfs unpacked, by its user: no kernel and no root reads what a user has made.
     async fn unsquash(&self, file: &Local, digest: Digest) -> Result<Pulled, Failure> {
-        let (images, key) = (self.source.images(), self.source.key(digest));
+        let (images, key) = (self.source.images(), self.source.key(Part::Layer, digest));
         let slot = images.slots.of(&key);
         let _turn = slot.turn.lock().await;
         if !self.claim(vec![key.clone()]).await?.is_empty() {

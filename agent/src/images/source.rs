@@ -1,7 +1,7 @@
 //! Where the bytes of an image come from: another node of the gang, a registry, a file.
 
 use super::manifest::Blob;
-use super::reader::{Access, Answer, Request, Setup};
+use super::reader::{Access, Answer, OnVolume, Request, Setup};
 use super::{Blame, Failure, Images, Login, blocking, store};
 use crate::peers;
 use crate::session::Shared;
@@ -37,6 +37,8 @@ pub(crate) struct Asker<'a> {
         Box<dyn Fn() -> Waiting<'a, Result<Option<Login>, Failure>> + Send + Sync + 'a>,
     /// As whom files are read; none: as the agent.
     pub(crate) identity: Option<Identity>,
+    /// Where its file lies, if not on the node.
+    pub(crate) volume: Option<OnVolume>,
     pub(crate) pull: Pull,
     /// The node that is asked before the registry.
     pub(crate) parent: Option<Parent>,
@@ -57,6 +59,15 @@ pub(super) struct Source<'a> {
     setup: OnceCell<Setup>,
     /// Whether the parent has failed, and is asked no more.
     is_alone: AtomicBool,
+}
+
+/// What some bytes are to an image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    /// Or an index.
+    Manifest,
+    Config,
+    Layer,
 }
 
 /// Bytes that come.
@@ -85,7 +96,8 @@ impl Patience {
 
 /// A reader of files as somebody.
 pub(super) fn as_user(identity: Option<&Identity>) -> Setup {
-    Setup { identity: identity.map(|it| (it.uid, it.gid, it.groups.clone())), registry: None }
+    let identity = identity.map(|it| (it.uid, it.gid, it.groups.clone()));
+    Setup { identity, registry: None, volume: None }
 }
 
 impl<'a> Source<'a> {
@@ -103,11 +115,20 @@ impl<'a> Source<'a> {
         is_remote(&self.reference)
     }
 
-    /// The entry for some bytes of it.
-    pub(super) fn key(&self, digest: Digest) -> String {
+    /// Where it comes from: the registry, or the account that reads it.
+    pub(super) fn scope(&self) -> &str {
         match &self.reference {
-            Reference::Registry(remote) => store::key(&remote.host, digest),
-            Reference::File(_) => store::key(&self.asker.name, digest),
+            Reference::Registry(remote) => &remote.host,
+            Reference::File(_) => &self.asker.name,
+        }
+    }
+
+    /// The entry for some bytes of it. An image that calls a layer its configuration must not leave
+    /// that layer whole for others, without its files.
+    pub(super) fn key(&self, part: Part, digest: Digest) -> String {
+        match part {
+            Part::Layer => store::key(self.scope(), digest),
+            Part::Manifest | Part::Config => store::key(&format!("{}\n", self.scope()), digest),
         }
     }
 
@@ -115,11 +136,12 @@ impl<'a> Source<'a> {
     pub(super) async fn setup(&self) -> Result<&Setup, Failure> {
         let make = async || {
             let Reference::Registry(remote) = &self.reference else {
-                return Ok(as_user(self.asker.identity.as_ref()));
+                let volume = self.asker.volume.clone();
+                return Ok(Setup { volume, ..as_user(self.asker.identity.as_ref()) });
             };
             if self.asker.pull == Pull::Never {
-                let why = "the node lacks it, and image.pull is never: yard image pull, or a pool's \
-                           --preload";
+                let why = "the node lacks it, and image.pull is never: yard image pull, or a \
+                           pool's --preload";
                 return Err(Failure::of_job(why));
             }
             let login = (self.asker.login)().await?;
@@ -131,7 +153,7 @@ impl<'a> Source<'a> {
                 Ok(Access { host, login, authorities, proxy, is_plain })
             };
             let identity = nix::unistd::geteuid().is_root().then(|| (NOBODY, NOBODY, Vec::new()));
-            Ok(Setup { identity, registry: Some(blocking(access).await?) })
+            Ok(Setup { identity, registry: Some(blocking(access).await?), volume: None })
         };
         self.setup.get_or_try_init(make).await
     }
@@ -145,21 +167,31 @@ impl<'a> Source<'a> {
     pub(super) async fn open(
         &self,
         blob: &Blob,
-        is_manifest: bool,
+        part: Part,
         offset: u64,
     ) -> Result<Stream, Failure> {
         if let Some(Parent { at, assignment }) = self.parent() {
             let (allocation_id, group) = (assignment.allocation.0, assignment.group.into());
-            let key = self.key(blob.digest);
+            let key = self.key(part, blob.digest);
             let request = FetchBlobRequest { allocation_id, group, key, offset };
             match peers::fetch_blob(&self.shared.tls, at, request).await {
                 Ok(pieces) => return Ok(Stream::Node(Box::new(pieces), None)),
                 Err(error) => self.go_alone(&error.to_string()),
             }
         }
+        self.open_alone(blob, part, offset).await
+    }
+
+    /// The same, from no other node.
+    pub(super) async fn open_alone(
+        &self,
+        blob: &Blob,
+        part: Part,
+        offset: u64,
+    ) -> Result<Stream, Failure> {
         let digest = blob.digest.to_string();
         let request = match &self.reference {
-            Reference::Registry(at) if is_manifest => {
+            Reference::Registry(at) if part == Part::Manifest => {
                 Request::Manifest(at.repository.clone(), digest)
             }
             Reference::Registry(at) => Request::Blob(at.repository.clone(), digest, offset),

@@ -37,14 +37,12 @@ impl Sandbox {
         let (name, home) =
             if image.root { ("root", "/root") } else { (&*self.account.name, &*self.account.home) };
         set("PATH", PATH);
-        set("HOME", home);
         set("SHELL", &root.made.shell);
         config.env.iter().chain(&root.made.env).for_each(|(name, value)| set(name, value));
         set("USER", name);
         set("LOGNAME", name);
-        if image.home {
-            set("HOME", &self.account.home);
-        }
+        // That of the image is its USER's, where nobody else writes.
+        set("HOME", if image.home { &self.account.home } else { home });
     }
 
     /// Puts the libraries first that the image has for an older driver.

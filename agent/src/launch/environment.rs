@@ -148,9 +148,10 @@ impl Sandbox {
         set(all, "AZ_BATCHAI_NUM_GPUS_PER_NODE", granted.len());
         if let (true, Some(local_rank)) = (self.launch.gpus.by_rank, local_rank) {
             let ranks = assignment.node().map_or(1, |node| node.ranks.max(1)) as usize;
-            let each = granted.len() / ranks;
-            let first = each * local_rank as usize;
-            granted = granted.get(first..first + each).unwrap_or_default();
+            // With more ranks than GPUs, neighbours share one.
+            let bound = |rank: u32| granted.len() * rank as usize / ranks;
+            let first = bound(local_rank);
+            granted = granted.get(first..bound(local_rank + 1).max(first + 1)).unwrap_or_default();
         }
         let names: Vec<String> = granted
             .iter()

@@ -1,5 +1,5 @@
-//! Contents that one node has and others need: the files and the images of jobs. An agent reads them
-//! from another one, and serves what it has itself, also while it still comes in.
+//! Contents that one node has and others need: the files and the images of jobs. An agent reads
+//! them from another one, and serves what it has itself, also while it still comes in.
 
 use super::link::at;
 use crate::session::link::told;

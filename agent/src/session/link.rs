@@ -117,8 +117,8 @@ pub(crate) fn client_by(
     }
 }
 
-/// Asks whichever member answers. While none does, it asks on: the cluster ends what is not prepared
-/// in time, and blames nobody for it. The error is a refusal that every member would give.
+/// Asks whichever member answers. While none does, it asks on: the cluster ends what is not
+/// prepared in time, and blames nobody for it. The error is a refusal that every member would give.
 pub(crate) async fn ask_any<T, F>(shared: &Shared, ask: impl Fn(Client) -> F) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,

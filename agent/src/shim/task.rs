@@ -437,7 +437,7 @@ fn say_why(sandbox: &Sandbox, process: &Process, error: StartError) {
             let words = start_words(error.errno).map_or_else(system, str::to_string);
             let fix = match error.errno {
                 libc::ENOENT if sandbox.container.is_some() && program.ends_with("bash") => {
-                    "; the image has no bash: set shell: [/bin/sh, -c], or write the command as a list"
+                    "; the image has no bash: set shell: [/bin/sh, -c], or make the command a list"
                 }
                 libc::ENOENT if sandbox.container.is_some() => " in the image",
                 _ => "",

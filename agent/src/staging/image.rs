@@ -1,6 +1,6 @@
 //! The image of a job: one digest for all nodes of an attempt, and its layers on this one.
 
-use super::{Stage, Staged, Waiting, secrets};
+use super::{Stage, Staged, Waiting, mounts, secrets};
 use crate::cache::Kind;
 use crate::driver::PreflightFailure;
 use crate::images::root::Brought;
@@ -63,7 +63,11 @@ async fn bring(staged: &Staged, image: &ImageSpec, account: &Account) -> Result<
         Box::pin(login(staged, image, account, host.unwrap_or_default()))
     };
     let (identity, parent) = (account.identity.clone(), parent(assignment, id.allocation));
-    let asker = Asker { name, login: Box::new(login), identity, pull: image.pull, parent };
+    let volume = match &reference {
+        Reference::File(file) => mounts::volume_of(staged, &file.path),
+        Reference::Registry(_) => None,
+    };
+    let asker = Asker { name, login: Box::new(login), identity, volume, pull: image.pull, parent };
     let claims = staged.home.join(Kind::Images.name());
     let mut pull = Pull::new(&staged.shared, reference, asker).of_assignment(id, claims);
     let digest = digest(staged, image, &mut pull, host.is_none()).await?;
@@ -150,8 +154,8 @@ async fn login(
     Login::read(&bytes, host).map(Some).map_err(refused)
 }
 
-/// The node that this one reads from. The nodes of a gang form a tree in the order of their numbers,
-/// and not of their ranks: so no two wait for each other, whatever gangs they share.
+/// The node that this one reads from. The nodes of a gang form a tree in the order of their
+/// numbers, and not of their ranks: so no two wait for each other, whatever gangs they share.
 fn parent(assignment: &Assignment, allocation: AllocationId) -> Option<Parent> {
     let own = assignment.node()?.node?;
     let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.port > 0).collect();

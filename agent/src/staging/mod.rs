@@ -33,9 +33,9 @@ use std::sync::Arc;
 use yard_core::launch::LaunchSpec;
 
 /// In the order in which they bring; they save and release in reverse. Volumes need secrets, and
-/// code and outputs may lie on volumes. Other nodes wait for the image of this one.
+/// the others may lie on volumes. Other nodes wait for the image of this one.
 pub(crate) static STAGES: &[&dyn Stage] =
-    &[&image::Image, &secrets::Secrets, &mounts::Mounts, &code::Code, &outputs::Outputs];
+    &[&secrets::Secrets, &mounts::Mounts, &image::Image, &code::Code, &outputs::Outputs];
 
 /// Those that have something to do for an assignment.
 fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dyn Stage> {

@@ -4,6 +4,7 @@
 use super::{Stage, Staged, Waiting, secrets};
 use crate::cgroup::GroupLimits;
 use crate::driver::PreflightFailure;
+use crate::images::OnVolume;
 use crate::launch::identity_of;
 use crate::mounts::{
     BINDS, Bind, Binds, Failure, Order, ROOT, Source, Task, Wanted, flush, kind_of, let_go,
@@ -188,6 +189,20 @@ pub(super) fn key(
     hash.update(&minicbor::to_vec((alike, alone)).expect("writing to memory does not fail"));
     hash.update(credentials.unwrap_or_default().as_bytes());
     hash.finish()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The volume on which the job finds a path; none: it is the node's own.
+pub(super) fn volume_of(staged: &Staged, path: &str) -> Option<OnVolume> {
+    let mut binds = read(&staged.home)?.all.into_iter();
+    let Bind { source, sub, target, .. } =
+        binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
+    let sub = sub.as_deref().unwrap_or(".");
+    let (mount, path) = match source {
+        Source::Volume(directory) => (Some(format!("{directory}/at")), sub.into()),
+        Source::Local(directory) => (None, format!("{directory}/{sub}")),
+        Source::Memory(_) => return None,
+    };
+    Some(OnVolume { target, mount, path })
 }
 
 fn read(home: &Path) -> Option<Binds> {

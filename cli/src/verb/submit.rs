@@ -203,6 +203,7 @@ fn request(prepared: &Prepared, dry_run: bool) -> v1::SubmitRequest {
         submit_dir: prepared.submit_dir.clone(),
         dry_run,
         file_name: prepared.file_name.clone(),
+        env_of_machine: prepared.env_of_machine.clone(),
         ..v1::SubmitRequest::default()
     }
 }

@@ -131,6 +131,7 @@ pub(crate) fn pools(pools: &[v1::Pool]) -> Listing {
         column("GPUS").right(),
         column("LEASE").right(),
         column("SETUP"),
+        column("IMAGE").wide(),
         column("DESCRIPTION"),
     ];
     let row = |pool: &v1::Pool| {
@@ -149,6 +150,7 @@ pub(crate) fn pools(pools: &[v1::Pool]) -> Listing {
                     text::duration(settings.lease_ms)
                 },
                 super::setup::cell(pool),
+                settings.image.clone().filter(|it| !it.is_empty()).unwrap_or(NONE.into()),
                 settings.description.clone(),
             ],
             value: json!({

@@ -8,7 +8,7 @@ pub const IMAGE_LAYERS_MAX: usize = 256;
 pub const IMAGE_DOCUMENT_BYTES_MAX: usize = 8 << 20;
 /// What a layer says of one file before its content: long names, and extended attributes.
 pub const IMAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
-/// Layers that a node fetches and unpacks at a time.
+/// Layers of one registry, or of one account's files, that a node fetches and unpacks at a time.
 pub const IMAGE_LAYERS_AT_ONCE_MAX: usize = 4;
 /// References of which a node remembers what they named, and for whom.
 pub const IMAGE_RECORDS_MAX: usize = 512;

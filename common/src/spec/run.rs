@@ -332,7 +332,8 @@ record! {
         home: bool = false,
         /// Whether the user is root inside, and owns what root owns in the image.
         root: bool = false,
-        /// Whether ranks start in its `WORKDIR`; none: if the job names neither `workdir` nor `code`.
+        /// Whether ranks start in its `WORKDIR`; none: if the job names neither `workdir` nor
+        /// `code`.
         use_workdir: Option<bool> = None,
     }
 }

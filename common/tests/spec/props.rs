@@ -52,7 +52,7 @@ const FIELDS: &[(&str, &[&str])] = &[
     ("secrets.S", &["hub", "{secret: hub, as: env}"]),
     ("umask", &["0077", "022"]),
     ("limits", &["{nofile: 1024, memlock: 1GiB, core: max, stack: max, pids: 100}"]),
-    ("image", &["nvcr.io/x/y:1@sha256:0", "{ref: a, login: s, shm_size: 1GiB, pull: never}"]),
+    ("image", &["nvcr.io#x/y:1", "{ref: a, login: s, shm_size: 1GiB, pull: never}"]),
     ("mounts", &["[{name: a, path: /a}, {nfs: '[::1]:/x', path: b, options: {nconnect: 4}}]"]),
     ("inputs", &["{a: /a, b: {path: b, cache: true, optional: true}}"]),
     ("outputs", &["[a]", "{a: out, b: {under: u, suffix: s}, c: {path: /p}, d: {}}"]),

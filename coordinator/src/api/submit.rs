@@ -47,6 +47,8 @@ struct Read {
     packages: Option<Hash>,
     /// Whether it says where its ranks start.
     names_workdir: bool,
+    /// Variables that are not for the image of a pool.
+    env_of_machine: Vec<String>,
 }
 
 impl Read {
@@ -94,7 +96,10 @@ impl Read {
         let canonical = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
         let code = code.map(code_ref).transpose()?;
-        Ok(Read { draft, spec, canonical, code, packages: None, names_workdir: is_named })
+        let is_listed = |name: &String| request.env_of_machine.contains(name);
+        let env_of_machine = spec.env.keys().map(ToString::to_string).filter(is_listed).collect();
+        let (packages, names_workdir) = (None, is_named);
+        Ok(Read { draft, spec, canonical, code, packages, names_workdir, env_of_machine })
     }
 }
 
@@ -223,8 +228,10 @@ impl Api {
             Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => *id,
             Some(Made::Other(..)) | None => return Err(refusal),
         };
-        let is_it =
-            |text: &str| *text == *read.canonical || submit_image::is_made_of(text, &read.spec);
+        let is_it = |text: &str| {
+            *text == *read.canonical
+                || submit_image::is_made_of(text, &read.spec, &read.env_of_machine)
+        };
         let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
         let Some(canonical_spec) = job.map(|job| job.spec.to_string()) else { return Err(refusal) };
         Ok(SubmitResponse {
@@ -338,7 +345,8 @@ impl Api {
             return Err(Refusal::invalid("spec", "it names something that does not exist"));
         };
         let of_pool = state.default_image(pool, queue);
-        let completed = submit_image::completed(spec, of_pool, read.names_workdir)?;
+        let completed =
+            submit_image::completed(spec, of_pool, read.names_workdir, &read.env_of_machine)?;
         let spec = completed.as_ref().unwrap_or(spec);
         super::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;

@@ -8,10 +8,12 @@ use yard_common::spec::{JobFields, JobSpec};
 
 /// The job with the image of its pool, if it names none, and with the place where its ranks start;
 /// none: it stays as it is. `names_workdir`: it has said where they start.
+/// `of_machine`: variables that its client has added, for it did not know of an image.
 pub(super) fn completed(
     spec: &JobSpec,
     of_pool: Option<&str>,
     names_workdir: bool,
+    of_machine: &[String],
 ) -> Result<Option<JobSpec>, Refusal> {
     let of_pool = of_pool.and_then(|reference| reference.parse().ok()).map(Image::new);
     let image = spec.container().cloned().or(of_pool.filter(|_| spec.image.is_none()));
@@ -23,14 +25,15 @@ pub(super) fn completed(
         return Err(Refusal::invalid("image", &problem));
     }
     image.use_workdir = image.use_workdir.or((!names_workdir).then_some(true));
-    let fields = JobFields { image: Some(image), ..(**spec).clone() };
+    let mut fields = JobFields { image: Some(image), ..(**spec).clone() };
+    fields.env.retain(|name, _| !of_machine.iter().any(|it| it == name.as_str()));
     JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
 }
 
 /// Whether a text that the state keeps can have been made of this job.
-pub(super) fn is_made_of(text: &str, spec: &JobSpec) -> bool {
+pub(super) fn is_made_of(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
     let Ok(kept) = JobSpec::from_json(text) else { return false };
     let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
-    let is_it = |names| matches!(completed(spec, of_pool, names), Ok(Some(made)) if made == kept);
+    let is_it = |names| matches!(completed(spec, of_pool, names, of_machine), Ok(Some(made)) if made == kept);
     is_it(false) || is_it(true)
 }

@@ -69,19 +69,23 @@ fn words(spec: &JobSpec) -> Vec<Word> {
     words
 }
 
+/// Open MPI takes the first that is there. Its daemons on other nodes get the path of the first
+/// node's, and crash unless they find one, though they never run it.
+const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
+
 /// What Open MPI reads of its settings.
 pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let mut all = vec![
         // It asks this of root alone.
         Variable::new("OMPI_ALLOW_RUN_AS_ROOT", "1"),
         Variable::new("OMPI_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
-        Variable::new("OMPI_MCA_plm_rsh_agent", "${YARD_RSH}"),
+        Variable::new("OMPI_MCA_plm_rsh_agent", REMOTE_SHELLS),
         Variable::new("OMPI_MCA_plm_rsh_no_tree_spawn", "1"),
         // The same, as its version 5 has them. Without a program for it, that looks for `ssh` even
         // where all ranks are on one node.
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT", "1"),
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
-        Variable::new("PRTE_MCA_plm_ssh_agent", "${YARD_RSH}"),
+        Variable::new("PRTE_MCA_plm_ssh_agent", REMOTE_SHELLS),
         Variable::new("PRTE_MCA_plm_ssh_no_tree_spawn", "1"),
     ];
     let mut set = |name: &str, value: &str| all.push(Variable::new(name, value));

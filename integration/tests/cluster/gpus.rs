@@ -178,7 +178,7 @@ fn a_job_sees_its_gpus_and_no_others() {
 }
 
 #[test]
-fn parts_of_a_gpu_that_is_split_are_shown() {
+fn parts_of_a_gpu_that_is_split_are_shown_and_granted() {
     let split = |gpus: &mut Vec<Gpu>| gpus[1].mig = vec!["1g.10gb".into(), "2g.20gb".into()];
     let lab = Lab::with(2, "", split);
     let told = |gpu: &Value| (text(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
@@ -189,6 +189,23 @@ fn parts_of_a_gpu_that_is_split_are_shown() {
     assert_eq!(facts[2]["parent_uuid"], uuid(1), "{facts}");
     // Whole GPUs are asked for, so none of the parts is given.
     assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
+    let seen = lab.run(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
+    assert_eq!(seen.trim_end(), text(&lab.gpus()[2]["uuid"]));
+}
+
+#[test]
+fn ranks_see_their_own_gpus_by_number_if_the_job_says_so() {
+    let lab = Lab::new(3, "");
+    let seen = |ranks: &str| {
+        let gpus = "resources.gpus={count: 3, visible: rank, ids: index}";
+        let flags = ["--set", gpus, "--ranks-per-node", ranks];
+        let out = lab.run(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
+        let mut lines: Vec<_> = out.lines().filter_map(|line| line.split('=').nth(1)).collect();
+        lines.sort_unstable();
+        lines.join(" ")
+    };
+    assert_eq!(seen("2"), "0:0 1:1,2");
+    assert_eq!(seen("4"), "0:0 1:0 2:1 3:2");
 }
 
 #[test]

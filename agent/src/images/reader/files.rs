@@ -1,13 +1,15 @@
 //! What a reader does with files that a job names. It is the job's user by then.
 
 use super::program::Out;
-use super::{PIECE_BYTES, Request};
+use super::{OnVolume, PIECE_BYTES, Request};
 use crate::images::Failure;
 use crate::images::layer::{decompressed, is_compressed};
 use crate::launch::paths;
 use nix::libc;
+use rustix::fs::{Mode, OFlags};
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -25,6 +27,36 @@ const ALIVE: Duration = Duration::from_millis(200);
 /// The program that unpacks a squashfs, if the machine has it.
 pub(crate) fn unsquashfs() -> Option<String> {
     paths("unsquashfs", PATH).into_iter().find(|path| Path::new(path).is_file())
+}
+
+/// A volume whose files are read.
+pub(super) struct Volume {
+    target: String,
+    /// What stands for that in paths.
+    path: String,
+    _mount: Option<OwnedFd>,
+}
+
+impl Volume {
+    /// Opens it, before the reader becomes the user. It stays open for `unsquashfs`.
+    pub(super) fn open(OnVolume { target, mount, path }: OnVolume) -> io::Result<Volume> {
+        let open = |at| rustix::fs::open(at, OFlags::PATH | OFlags::DIRECTORY, Mode::empty());
+        let mount = mount.map(open).transpose()?;
+        let above = mount.as_ref().map(|open| format!("/proc/self/fd/{}/", open.as_raw_fd()));
+        Ok(Volume { target, path: above.unwrap_or_default() + &path, _mount: mount })
+    }
+
+    pub(super) fn answer(&self, mut request: Request, out: &mut Out) -> Result<(), Failure> {
+        if let Request::File(path, _)
+        | Request::Stamp(path)
+        | Request::Hash(path)
+        | Request::Unsquash(path) = &mut request
+        {
+            *path = path.replacen(&self.target, &self.path, 1);
+        }
+        let told = |it: Failure| Failure { why: it.why.replace(&self.path, &self.target), ..it };
+        answer(&request, out).map_err(told)
+    }
 }
 
 pub(super) fn answer(request: &Request, out: &mut Out) -> Result<(), Failure> {
@@ -56,7 +88,7 @@ pub(super) fn answer(request: &Request, out: &mut Out) -> Result<(), Failure> {
             out.data(Digest(hash.finish()).to_string().as_bytes())
         }
         Request::Unsquash(path) => unsquash(path, out),
-        Request::Digest(..) | Request::Manifest(..) | Request::Blob(..) => {
+        Request::Digest(..) | Request::Manifest(..) | Request::Blob(..) | Request::Has(..) => {
             Err(Failure::of_node("a file is no registry"))
         }
     }
@@ -175,7 +207,7 @@ fn find<R: Read>(
         return each_piece(entry, path, |piece| out.data(piece)).map(|()| None);
     }
     Err(Failure::of_job(format!(
-        "{} has no {name:?}; write docker-archive: for what `docker save` writes, oci: for a layout",
+        "{} has no {name:?}; write docker-archive: for a file of `docker save`, oci: for a layout",
         path.display()
     )))
 }

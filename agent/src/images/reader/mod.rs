@@ -5,8 +5,8 @@
 //! dies, the agent goes on. One that has done its work is kept for a moment, with its connection
 //! and its token.
 //!
-//! The agent sends a [`Setup`], then one [`Request`] after the other. Each is answered with a stream
-//! of bytes.
+//! The agent sends a [`Setup`], then one [`Request`] after the other. Each is answered with a
+//! stream of bytes.
 
 mod files;
 mod program;
@@ -64,6 +64,24 @@ pub(super) struct Setup {
     /// None: it reads files.
     #[n(1)]
     pub(super) registry: Option<Access>,
+    /// None: its files are the node's own.
+    #[n(2)]
+    pub(super) volume: Option<OnVolume>,
+}
+
+/// A volume that a job finds its file on. The node has it elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct OnVolume {
+    /// Where the job finds it.
+    #[n(0)]
+    pub(crate) target: String,
+    /// Where it is mounted, which the user need have no way to; none: it is a directory of the
+    /// node.
+    #[n(1)]
+    pub(crate) mount: Option<String>,
+    /// What is at the target: below the mount, or on the node.
+    #[n(2)]
+    pub(crate) path: String,
 }
 
 /// The way to a registry.
@@ -108,6 +126,9 @@ pub(super) enum Request {
     /// Nothing: the files of a squashfs are made where the reader has started.
     #[n(6)]
     Unsquash(#[n(0)] String),
+    /// Nothing, if a repository has, for the image with this digest, all blobs with these.
+    #[n(7)]
+    Has(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
 }
 
 /// A part of an answer.
@@ -187,7 +208,8 @@ impl Readers {
             return Ok(Answer { reader: Some(reader), keeper: Some(self.clone()), size: None });
         }
         let answer = self.ask_in(Path::new("/"), setup, request).await?;
-        Ok(Answer { keeper: Some(self.clone()), ..answer })
+        // One that is kept would keep its volume mounted.
+        Ok(Answer { keeper: setup.volume.is_none().then(|| self.clone()), ..answer })
     }
 
     /// Asks a new reader, which starts in a directory that it need have no way to.

@@ -59,13 +59,14 @@ pub fn main(groups: impl Iterator<Item = String>) -> ExitCode {
 
 fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
     let mut out = Out(sys::take_stdin()?.into());
-    let Setup { identity, registry } = wire::read(&mut out.0, MESSAGE_BYTES_MAX)?;
+    let Setup { identity, registry, volume } = wire::read(&mut out.0, MESSAGE_BYTES_MAX)?;
     groups.try_for_each(|at| cgroup::enter(Path::new(&at))).map_err(io::Error::other)?;
     // The agent is the last to be killed for memory; this is not.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     if registry.is_some() {
         setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
     }
+    let volume = volume.map(files::Volume::open).transpose()?;
     if let Some((uid, gid, groups)) = identity {
         sys::become_user(&Identity { uid, gid, groups })?;
     }
@@ -77,7 +78,10 @@ fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
         let answered = match &mut registry {
             Some(Ok(registry)) => registry.answer(&request, &mut out),
             Some(Err(failure)) => Err(failure.clone()),
-            None => files::answer(&request, &mut out),
+            None => match &volume {
+                Some(volume) => volume.answer(request, &mut out),
+                None => files::answer(&request, &mut out),
+            },
         };
         if out.send(&answered.map_or_else(Reply::Failed, |()| Reply::End)).is_err() {
             return Ok(());

@@ -2,8 +2,8 @@
 
 use super::program::Out;
 use super::{Access, PIECE_BYTES, Request};
-use crate::images::Failure;
-use futures_util::StreamExt;
+use crate::images::{Blame, Failure};
+use futures_util::{StreamExt, stream};
 use oci_client::client::{BlobResponse, Certificate, CertificateEncoding};
 use oci_client::client::{ClientConfig, ClientProtocol};
 use oci_client::errors::{OciDistributionError as Error, OciErrorCode};
@@ -27,6 +27,8 @@ const MANIFESTS: [&str; 4] = [
     OCI_IMAGE_MEDIA_TYPE,
     OCI_IMAGE_INDEX_MEDIA_TYPE,
 ];
+/// Blobs that a registry is asked about at a time.
+const QUESTIONS_AT_ONCE: usize = 8;
 /// What rustls says of a server that answers in plain HTTP.
 const NO_TLS: &str = "InvalidContentType";
 
@@ -73,6 +75,7 @@ impl Registry {
     pub(super) fn answer(&mut self, request: &Request, out: &mut Out) -> Result<(), Failure> {
         let (Request::Digest(repository, name)
         | Request::Manifest(repository, name)
+        | Request::Has(repository, name, _)
         | Request::Blob(repository, name, _)) = request
         else {
             return Err(Failure::of_node("a registry has no files"));
@@ -83,20 +86,53 @@ impl Registry {
             false => Reference::with_tag(host, path, name.clone()),
         };
         Arc::clone(&self.runtime).block_on(async {
-            self.enter(&image).await?;
-            let (login, failed) = (self.login(), |error| failure(&self.access, &error));
-            match request {
-                Request::Blob(_, digest, offset) => self.blob(&image, digest, *offset, out).await,
-                Request::Manifest(..) => {
-                    let asked = self.client.pull_manifest_raw(&image, &login, &MANIFESTS).await;
-                    out.data(&asked.map_err(failed)?.0)
+            let is_token_old = self.entered.as_ref() == Some(repository);
+            match self.ask(&image, request, out).await {
+                // The library goes on as nobody if it gets no new one.
+                Err(Failure { blame: Blame::Job, .. }) if is_token_old => {
+                    self.entered = None;
+                    self.ask(&image, request, out).await
                 }
-                _ => {
-                    let asked = self.client.fetch_manifest_digest(&image, &login).await;
-                    out.data(asked.map_err(failed)?.as_bytes())
-                }
+                answered => answered,
             }
         })
+    }
+
+    async fn ask(
+        &mut self,
+        image: &Reference,
+        request: &Request,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        self.enter(image).await?;
+        let (login, failed) = (self.login(), |error| failure(&self.access, &error));
+        match request {
+            Request::Blob(_, digest, offset) => self.blob(image, digest, *offset, out).await,
+            Request::Has(_, _, digests) => {
+                let each = stream::iter(digests).map(|digest| self.has(image, digest));
+                let mut each = each.buffer_unordered(QUESTIONS_AT_ONCE);
+                while let Some(found) = each.next().await {
+                    found.map_err(failed).and_then(|()| out.alive())?;
+                }
+                Ok(())
+            }
+            Request::Manifest(..) => {
+                let asked = self.client.pull_manifest_raw(image, &login, &MANIFESTS).await;
+                out.data(&asked.map_err(failed)?.0)
+            }
+            _ => {
+                let asked = self.client.fetch_manifest_digest(image, &login).await;
+                out.data(asked.map_err(failed)?.as_bytes())
+            }
+        }
+    }
+
+    async fn has(&self, image: &Reference, digest: &str) -> Result<(), Error> {
+        if matches!(self.client.blob_exists(image, digest).await, Ok(true)) {
+            return Ok(());
+        }
+        // The storage behind a registry may take no HEAD; and this says why not.
+        self.client.pull_blob_stream_partial(image, digest, 0, Some(1)).await.map(drop)
     }
 
     fn login(&self) -> RegistryAuth {
@@ -173,6 +209,15 @@ fn cause(mut error: &dyn std::error::Error) -> String {
     error.to_string().chars().filter(|c| !c.is_control()).take(160).collect()
 }
 
+/// Whether this is a service of tokens that says no, and not one that is away. The library keeps
+/// no status.
+fn is_refusal(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    let has = |signs: &[&str]| signs.iter().any(|sign| text.contains(sign));
+    has(&["auth", "denied", "incorrect", "invalid", "forbidden", "unknown"])
+        && !has(&["unavailable", "gateway", "toomanyrequests", "too many", "internal server"])
+}
+
 /// What to tell of an error. Nothing that the server has written is part of it.
 fn failure(access: &Access, error: &Error) -> Failure {
     let host = &access.host;
@@ -189,14 +234,9 @@ fn failure(access: &Access, error: &Error) -> Failure {
         Error::ServerError { code: 404, .. } => missing(),
         Error::ServerError { code: 429, .. } => limited(),
         Error::ServerError { code, .. } => Failure::of_source(format!("{host} answers {code}")),
-        // The status is lost. Refusals are JSON or plain words; gateways write pages.
-        Error::AuthenticationFailure(text) => {
-            let text = text.to_ascii_lowercase();
-            let signs = ["<html", "unavailable", "gateway", "toomanyrequests", "internal server"];
-            match signs.iter().any(|sign| text.contains(sign)) {
-                true => Failure::of_source(format!("{host} gives no token just now")),
-                false => refused(),
-            }
+        Error::AuthenticationFailure(text) if is_refusal(text) => refused(),
+        Error::AuthenticationFailure(_) => {
+            Failure::of_source(format!("{host} gives no token just now"))
         }
         Error::RegistryError { envelope, .. } => {
             match envelope.errors.first().map(|error| &error.code) {
@@ -216,5 +256,24 @@ fn failure(access: &Access, error: &Error) -> Failure {
             why => Failure::of_source(format!("{host} does not answer: {why}")),
         },
         _ => Failure::of_source(format!("{host} does not answer as a registry does")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_of_tokens_that_is_away_refuses_nobody() {
+        for refusal in [
+            r#"{"details":"incorrect username or password"}"#,
+            r#"{"errors":[{"code":"DENIED","message":"denied"}]}"#,
+            "<html><head><title>401 Authorization Required</title></head></html>",
+        ] {
+            assert!(is_refusal(refusal), "{refusal}");
+        }
+        for outage in ["", "no healthy upstream", "Too Many Requests", "auth is unavailable"] {
+            assert!(!is_refusal(outage), "{outage}");
+        }
     }
 }

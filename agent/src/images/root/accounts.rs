@@ -18,11 +18,11 @@ pub(super) fn write(tree: &Tree, order: &Order, made: &mut Made) -> Result<(), F
     for path in NETWORK.map(Path::new) {
         std::fs::read(path).map_or(Ok(()), |bytes| tree.write(path, &bytes))?;
     }
-    let (name, home, (uid, gid), groups) = match &order.user {
-        _ if order.as_root => ("root", "/root", (0, 0), &[0][..]),
-        user => (&*user.name, &*user.home, user.ids, &*user.groups),
+    let (name, (uid, gid), groups) = match &order.user {
+        _ if order.as_root => ("root", (0, 0), &[0][..]),
+        user => (&*user.name, user.ids, &*user.groups),
     };
-    let line = format!("{name}:x:{uid}:{gid}::{home}:{}", made.shell);
+    let line = format!("{name}:x:{uid}:{gid}::{}:{}", home(order), made.shell);
     let users = with(&tree.read("/etc/passwd"), &[line]);
     tree.write(Path::new("/etc/passwd"), users.as_bytes())?;
     let named = |gid: &u32| {
@@ -35,9 +35,12 @@ pub(super) fn write(tree: &Tree, order: &Order, made: &mut Made) -> Result<(), F
     if order.is_squashed {
         made.env = variables(&tree.read("/etc/environment"));
     }
-    // Some accounts have a home that cannot be, such as `/dev/null`.
-    let _ = tree.make_directory(Path::new(home));
     Ok(())
+}
+
+/// Where the user is at home inside.
+pub(super) fn home(order: &Order) -> &str {
+    if order.as_root { "/root" } else { &order.user.home }
 }
 
 /// A list of users or groups with these lines, in place of those that have their names or numbers.

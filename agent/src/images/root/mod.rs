@@ -1,9 +1,9 @@
 //! The root file system of an attempt: `yard image-root ORDER` makes a mount namespace of the
-//! layers, hands it to the shim on its standard input, and ends. Whatever becomes a rank enters that
-//! namespace; the shim never does. It goes with its last process, and leaves no mount behind.
+//! layers, hands it to the shim on its standard input, and ends. Whatever becomes a rank enters
+//! that namespace; the shim never does. It goes with its last process, and leaves no mount behind.
 //!
-//! `tree` mounts, `accounts` writes what programs read in `/etc`, `gpus` and `cdi` bring devices and
-//! their drivers, `probe` finds out whether a machine can do all this.
+//! `tree` mounts, `accounts` writes what programs read in `/etc`, `gpus` and `cdi` bring devices
+//! and their drivers, `probe` finds out whether a machine can do all this.
 //!
 //! **Invariants.** What a job names is opened as its user, and mounted as it was opened. Paths of
 //! the image are looked up by descriptor, with the image as their root. All that is made there is
@@ -209,24 +209,31 @@ fn make(order: &Order) -> Result<Root, Failure> {
         setgroups(&groups).map_err(step("take the groups of the user"))?;
     }
     let (mounts, users) = namespaces::enter(order)?;
+    let is_swapped = users.is_some() && !is_rootless && !order.is_squashed;
+    let owners = is_swapped.then(|| namespaces::swapped(order.user.ids)).transpose();
+    let owners = owners.map_err(step("make a user namespace"))?;
     // Before anything is mounted: it would be within what is shown.
     let (of_job, has_workdir) = shown(order)?;
-    let tree = Tree::mount(order, users.as_ref(), is_rootless)?;
+    let tree = Tree::mount(order, owners.as_ref(), is_rootless)?;
     let mut made = Made::default();
     accounts::write(&tree, order, &mut made)?;
-    let mut of_system = tree.mount_own(order)?;
-    let mut hooks = Vec::new();
+    let of_system = tree.mount_own(order)?;
+    // Now, for it may be in `/tmp`. Some accounts have one that cannot be, such as `/dev/null`.
+    let _ = tree.make_home(Path::new(accounts::home(order)));
+    let (mut of_gpus, mut hooks) = (Vec::new(), Vec::new());
     if let Some(gpus) = &order.gpus {
         let edits = gpus.edits(&tree, &mut made)?;
-        of_system.extend(edits.binds()?);
+        of_gpus = edits.binds()?;
         made.env.extend(edits.env);
         hooks = edits.hooks;
     }
-    let of_job = tree.places(of_job)?;
+    let (of_system, of_job) = (tree.places(of_system)?, tree.places(of_job)?);
     made.directory = directory(&tree, order, has_workdir, &mut made.notes)?;
-    tree::attach(tree.places(of_system)?)?;
-    // They are root's, and read the image: nothing of the user's is there yet.
+    tree::attach(tree.places(of_gpus)?)?;
+    // They are root's, and follow links of the image: through `/proc`, these would lead to the
+    // node.
     hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.top), tree.path()))?;
+    tree::attach(of_system)?;
     tree::attach(of_job)?;
     Ok(Root { made, directory: tree.become_root()?, mounts, users })
 }

@@ -7,8 +7,8 @@ use crate::sys::{self, Disguise};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chownat, fstat, mkdirat, open,
-    openat, openat2, readlinkat, symlinkat, unlinkat,
+    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chmod, chownat, fstat, mkdirat,
+    open, openat, openat2, readlinkat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
@@ -129,7 +129,8 @@ fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, F
 impl Tree {
     /// Mounts the layers, with an empty one on top.
     ///
-    /// `is_rootless`: this process is within `users`, where there is nobody else.
+    /// `users`: as whom their files appear. `is_rootless`: this process is in a user namespace
+    /// where there is nobody else.
     pub(super) fn mount(
         order: &Order,
         users: Option<&OwnedFd>,
@@ -147,7 +148,7 @@ impl Tree {
             let (uid, gid) = owner.unzip();
             std::os::unix::fs::chown(top.join("upper"), uid, gid).map_err(step("give it away"))?;
         }
-        let layers = open_layers(order, users.filter(|_| !is_rootless && !order.is_squashed))?;
+        let layers = open_layers(order, users)?;
         let open = |name: &str| open(top.join(name), DIRECTORY, Mode::empty());
         let own = open("upper").and_then(|upper| Ok([upper, open("work")?]));
         let own = own.map_err(step("open the place for what ranks write"))?;
@@ -213,6 +214,29 @@ impl Tree {
         self.make_behind(path, LINKS_MAX).map_err(misfit(path))
     }
 
+    /// The same for the home. One that the image has for another number becomes the user's.
+    pub(super) fn make_home(&self, path: &Path) -> Result<(), Failure> {
+        let home = self.make_directory(path)?;
+        if path.parent() == Some(Path::new("/home")) {
+            self.give(&home, OsStr::new(".")).map_err(misfit(path))?;
+        }
+        self.open_way(path)
+    }
+
+    /// Lets the user pass the directories above a path: the home that Ubuntu brings is for one
+    /// number alone.
+    fn open_way(&self, path: &Path) -> Result<(), Failure> {
+        let Some((uid, _)) = self.owner else { return Ok(()) };
+        path.ancestors().skip(1).try_for_each(|above| {
+            let at = open_in(&self.root, above, DIRECTORY).map_err(misfit(above))?;
+            let found = fstat(&at).map_err(misfit(above))?;
+            if found.st_uid == uid || found.st_mode & 0o011 == 0o011 {
+                return Ok(());
+            }
+            chmod(path_of(&at), Mode::from_raw_mode(found.st_mode | 0o011)).map_err(misfit(above))
+        })
+    }
+
     fn make_behind(&self, path: &Path, links: u32) -> Result<OwnedFd, Errno> {
         let opened = open_in(&self.root, path, DIRECTORY);
         let (Err(Errno::NOENT), Some(above)) = (&opened, path.parent()) else { return opened };
@@ -234,13 +258,15 @@ impl Tree {
     pub(super) fn places(&self, binds: Vec<Bind>) -> Result<Vec<(Bind, OwnedFd)>, Failure> {
         let place = |bind: Bind| {
             let (path, found) = (&*bind.target, fstat(&bind.mount).map_err(step("look"))?);
-            if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
-                return self.make_directory(path).map(|place| (bind, place));
-            }
-            // Not where a link leads: that may be another version of the same library.
-            self.write(path, b"")?;
-            let place = open_in(&self.root, path, PLACE | OFlags::NOFOLLOW).map_err(misfit(path));
-            Ok((bind, place?))
+            let place = if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
+                self.make_directory(path)?
+            } else {
+                // Not where a link leads: that may be another version of the same library.
+                self.write(path, b"")?;
+                open_in(&self.root, path, PLACE | OFlags::NOFOLLOW).map_err(misfit(path))?
+            };
+            self.open_way(path)?;
+            Ok((bind, place))
         };
         binds.into_iter().map(place).collect()
     }

@@ -45,7 +45,7 @@ fn a_user_is_herself_in_an_image_and_by_choice_root_there_alone() {
     let with = |part: &str| format!("image: {{ref: '{reference}', {part}}}");
     let script = format!(
         "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRIVILEGES}; \
-         cat /root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
+         cat ~root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
     );
     let told = jobs.output(&with(""), &script);
     assert_eq!(told, format!("ann ann {ANN} {}\n{NONE}\nclosed\nclosed\n", home.display()));
@@ -97,4 +97,43 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     jobs.fails(&jobs.submit(&field, "true"), REFUSED, "may not read");
     chown(&config, Some(ANN), Some(ANN)).expect("the tests run as root");
     assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
+}
+
+#[test]
+fn a_closed_directory_of_another_user_of_the_image_is_not_in_the_way() {
+    let (hosts, _) = start("");
+    // As Ubuntu has it.
+    let layer = Layer::new().directory_of(1_000, "mnt/ubuntu", 0o750);
+    let image = Image::busybox().with(layer).configured(json!({"Env": ["HOME=/mnt/ubuntu"]}));
+    let reference = image.write_layout(&hosts.home.path("layout"));
+    hosts.yard(&["mount", "create", "fast", "tmpfs"]).ok();
+    for root in [false, true] {
+        let fields = format!(
+            "image: {{ref: '{reference}', root: {root}}}\n\
+             mounts: [{{name: fast, path: /mnt/ubuntu/data}}]"
+        );
+        Jobs(&hosts.home).output(&fields, "touch /mnt/ubuntu/data/new ~/new");
+    }
+}
+
+#[test]
+fn the_file_of_an_image_may_lie_on_a_volume() {
+    let folder = tempfile::tempdir().expect("a folder can be made");
+    let at = |name: &str| folder.path().join(name).display().to_string();
+    let program = "#!/bin/sh\nmount -t tmpfs -o nosuid,nodev tmpfs \"$1\" && \
+                   cp -r \"$YARD_VOLUME_SOURCE\" \"$1\"\n";
+    fs::write(at("copy"), program).expect("a file can be written");
+    set_mode(at("copy").as_ref(), 0o755);
+    Image::named("layout").write_layout(at("images/layout").as_ref());
+    let files = Layer::busybox().text("name", "squashed\n").tar();
+    tar::Archive::new(&*files).unpack(at("files")).expect("there is room");
+    tool("mksquashfs", &[&at("files"), &at("images/app.sqsh"), "-quiet", "-no-progress"]);
+    let (hosts, _) = start(&format!("volume_programs = [\"copy={}\"]\n", at("copy")));
+    hosts.yard(&["mount", "create", "all", "custom", &at("images"), "-O", "program=copy"]).ok();
+    let jobs = Jobs(&hosts.home);
+    let on =
+        |it: &str| format!("image: '{it}'\nmounts: [{{name: all, sub: images, path: /mnt/i}}]");
+    assert_eq!(jobs.output(&on("oci:/mnt/i/layout"), "cat /name"), "layout\n");
+    assert_eq!(jobs.output(&on("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
+    jobs.fails(&jobs.submit(&on("/mnt/i/no.sqsh"), "true"), REFUSED, "there is no /mnt/i/no.sqsh");
 }

@@ -46,11 +46,11 @@ fn variables_and_workdir_of_an_image_count_its_entrypoint_by_choice_and_its_user
         "User": "4711:4711",
         "Entrypoint": ["enter", "first"],
         "Cmd": ["echo", "never"],
-        "Env": ["PATH=/app/bin:/bin", "KEPT=a b=c", "CHANGED=image"],
+        "Env": ["PATH=/app/bin:/bin", "KEPT=a b=c", "CHANGED=image", "HOME=/home/ben"],
         "WorkingDir": "/app",
     }));
     let reference = registry.put("app:1", &image);
-    let script = "id -u; pwd; which enter; echo $KEPT $CHANGED";
+    let script = "id -u; pwd; which enter; echo $KEPT $CHANGED; test $HOME != /home/ben";
     let job = jobs.submit(&format!("{}\nenv: {{CHANGED: job}}", private(&reference)), script);
     assert_eq!(jobs.end(&job), "0\n/app\n/app/bin/enter\na b=c job\n");
     assert!(jobs.notes(&job).contains("USER 4711 is ignored"), "{}", jobs.notes(&job));

@@ -82,6 +82,11 @@ fn volumes_are_where_the_job_wants_them_in_an_image() {
     let script = "cp /name $RUNS/a; cat $SETS/a; touch $SETS/b || echo closed";
     assert_eq!(jobs.output(&fields, script), "inside\nclosed\n");
     assert_eq!(entries(&disk), [disk.join("a")]);
+
+    // The image itself may lie on one.
+    Image::named("shared").write_layout(&disk.join("layout"));
+    let fields = fields.replace(&reference, &format!("oci:{}/layout", sets.display()));
+    assert_eq!(jobs.output(&fields, "cat /name"), "shared\n");
 }
 
 #[test]

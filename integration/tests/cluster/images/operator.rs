@@ -74,6 +74,10 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
     assert_eq!(jobs.output(&format!("image: {other}"), script), "other\n");
     assert_eq!(jobs.output("image: host", script), "none\n");
     assert_eq!(registry.asked(), ["HEAD 1", "HEAD 1"]);
+    let words = ["run", "--set", "inherit_env=all", "--", "sh", "-c", "echo $OURS $PYTHONHOME"];
+    let inheriting =
+        cluster.yard(&words).env("OURS", "ours".as_ref()).env("PYTHONHOME", "/here".as_ref());
+    assert_eq!(inheriting.ok().out, "ours\n");
     let remove = || cluster.yard(&["image", "rm", &other, "--node", "n1"]).run();
     assert_ne!(remove().says(&["--preload"]).code, 0);
 

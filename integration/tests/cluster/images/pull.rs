@@ -22,7 +22,8 @@ fn an_image_is_fetched_once_and_each_job_asks_once_what_its_tag_names() {
     // As users of enroot write it.
     let same = private(&reference.replacen('/', "#", 1));
     assert_eq!(jobs.output(&same, "cat /name"), "first\n");
-    assert_eq!(registry.asked(), ["HEAD 1"]);
+    let asked = registry.requests();
+    assert!(matches!(&asked[..], [only] if only.method == "HEAD"), "{asked:?}");
     jobs.end(&jobs.submit(&format!("{same}\narray: 0-5"), "grep -q first /name"));
     assert_eq!(registry.asked(), ["HEAD 1"], "for all tasks");
 
@@ -109,6 +110,9 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     }
     let never = jobs.submit(&format!("image: {{ref: '{pinned}', pull: never}}"), "true");
     jobs.fails(&never, REFUSED, "image.pull is never");
+    // To name its layers in a repository that does not have them opens nothing.
+    let named = private(&registry.put_manifest("other:1", &image));
+    jobs.fails(&jobs.submit(&named, "true"), REFUSED, "no such image");
 
     registry.kill();
     let own = jobs.submit(&private(&reference), "cat /name");

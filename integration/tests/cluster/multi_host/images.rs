@@ -89,7 +89,7 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
     let image = Image::busybox().with_tar(Layer::new().noise("large", 6 << 20).tar());
     let (field, layer) = (private(&registry.put("app:1", &image)), &image.layers[1]);
     // As slow as needed to meet it in the middle.
-    hosts.network.limit(USER, 2);
+    hosts.network.limit(USER, 1);
     let job = jobs.submit(&field, "true");
     await_true("a part of the layer has come", || {
         let store = entries(&hosts.home.path("n1/agent/cache/images/0"));
@@ -107,7 +107,7 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
     registry.requests();
     assert_eq!(jobs.output(&field, "wc -c </large"), format!("{}\n", 6 << 20));
     let mut asked = registry.requests();
-    asked.retain(|request| request.name == layer.digest);
+    asked.retain(|request| request.method == "GET" && request.name == layer.digest);
     let [rest] = &asked[..] else { panic!("{asked:?}") };
     assert!(rest.status == 206 && rest.bytes < layer.bytes.len() - 100_000, "{rest:?}");
 }
@@ -125,8 +125,13 @@ fn ranks_of_torch_add_up_their_numbers_in_an_image_of_debian() {
         "{field}\nnodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nlaunch: torch\nretry: none\n\
          command: python3 /app/with_torch.py\n"
     );
-    let ran = hosts.run(&job).ok();
+    fs::write(hosts.home.work().join("job.yaml"), job).expect("a file can be written");
+    let job = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
+    // On a busy machine gigabytes take longer than one command of a test may.
+    let has_ended = |_| hosts.yard(&["wait", &job, "--timeout", "50s"]).run().code != 124;
+    assert!((0..4).any(has_ended), "{}", hosts.yard(&["why", &job]).run());
+    let out = Jobs(&hosts.home).end(&job);
     let expected = [0, 1].map(|rank| format!("[r{rank}] rank {rank} of 2: the sum is 3"));
-    assert_eq!(sorted(&ran.out), expected, "{ran}");
+    assert_eq!(sorted(&out), expected);
     assert_eq!(registry.asked(), once(&image, "1"));
 }

@@ -53,7 +53,7 @@ fn document(kind: &str, mut value: Value) -> Blob {
     Blob::new(kind, value.to_string().into_bytes())
 }
 
-/// The files of one layer, all of them root's. Paths have no slash in front.
+/// The files of one layer, root's unless it is said. Paths have no slash in front.
 pub(crate) struct Layer(Builder<Vec<u8>>);
 
 impl Layer {
@@ -90,8 +90,15 @@ impl Layer {
         self.file(path, 0o644, (0..len).map(|_| chance.next() as u8).collect::<Vec<_>>())
     }
 
-    pub(crate) fn directory(mut self, path: &str, mode: u32) -> Layer {
+    pub(crate) fn directory(self, path: &str, mode: u32) -> Layer {
+        self.directory_of(0, path, mode)
+    }
+
+    /// One whose user and group have another number.
+    pub(crate) fn directory_of(mut self, owner: u64, path: &str, mode: u32) -> Layer {
         let mut header = header(EntryType::Directory, mode, 0);
+        header.set_uid(owner);
+        header.set_gid(owner);
         self.0.append_data(&mut header, path, &[][..]).expect("the path is legal");
         self
     }

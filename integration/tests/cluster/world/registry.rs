@@ -28,6 +28,7 @@ pub(crate) struct Registry {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) method: String,
+    is_of_blob: bool,
     /// A tag or a digest.
     pub(crate) name: String,
     pub(crate) status: u16,
@@ -115,6 +116,11 @@ impl Registry {
         self.store(name, images, &Image::index(images))
     }
 
+    /// Gives a repository the manifest of an image, and nothing that this names.
+    pub(crate) fn put_manifest(&self, name: &str, image: &Image) -> String {
+        self.store(name, &[], &image.manifest())
+    }
+
     /// Writes to its storage: a push takes longer, and would be among its requests.
     fn store(&self, name: &str, images: &[&Image], tagged: &Blob) -> String {
         let (repository, tag) = name.split_once(':').expect("it has a tag");
@@ -148,10 +154,12 @@ impl Registry {
         lines.into_iter().filter_map(request).collect()
     }
 
-    /// The same in short, such as `HEAD latest`, and sorted.
+    /// The same in short, such as `HEAD latest`, and sorted; without the questions whether a
+    /// repository has a blob, which no registry counts.
     pub(crate) fn asked(&mut self) -> Vec<String> {
         let short = |request: Request| format!("{} {}", request.method, request.name);
-        let mut all: Vec<String> = self.requests().into_iter().map(short).collect();
+        let counts = |request: &Request| request.method != "HEAD" || !request.is_of_blob;
+        let mut all: Vec<String> = self.requests().into_iter().filter(counts).map(short).collect();
         all.sort();
         all
     }
@@ -178,6 +186,7 @@ fn request(line: &str) -> Option<Request> {
     let name = path.rsplit('/').next().filter(|name| !name.is_empty())?.to_string();
     Some(Request {
         method: method.into(),
+        is_of_blob: path.contains("/blobs/"),
         name,
         status: status.parse().ok()?,
         bytes: bytes.parse().ok()?,
