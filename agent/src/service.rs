@@ -222,6 +222,7 @@ impl Service {
             arbiter,
             certificate: start.certificates.subscribe(),
             leader_relay,
+            control: watch::Sender::new(None),
             unreached: unreached.subscribe(),
             fence: watch::Sender::new(start.driver.found_fence()),
             setup: watch::Sender::new(Heard { wanted: setup.wanted.clone(), is_confirmed: false }),

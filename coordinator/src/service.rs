@@ -647,7 +647,7 @@ mod tests {
     }
 
     /// What agents of 0.1 do, which report no capabilities.
-    const OF_FIRST_AGENTS: [Feature; 12] = [
+    const OF_FIRST_AGENTS: [Feature; 14] = [
         Feature::Arrays,
         Feature::Sweeps,
         Feature::Dependencies,
@@ -660,6 +660,8 @@ mod tests {
         Feature::LogDirs,
         Feature::Prepare,
         Feature::Stalls,
+        Feature::Mig,
+        Feature::GpuViews,
     ];
 
     /// A job that needs a feature of its nodes; none: they have no part in it.
@@ -687,6 +689,7 @@ mod tests {
             Feature::Checkpoints => Some("command: a\ncheckpoint: {dir: /a, every: 1h}".into()),
             Feature::Outputs => Some("command: a\noutputs: [a]".into()),
             Feature::Inputs => Some("command: a\ninputs: {a: /a}".into()),
+            Feature::Images => Some("command: a\nimage: a".into()),
             Feature::Packages => Some("command: a\ncode: .\npython: uv.lock".into()),
             other => panic!("write down a job with {}, or why nodes need nothing", other.name()),
         }

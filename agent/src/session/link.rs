@@ -145,6 +145,24 @@ where
     }
 }
 
+/// The same for a few bytes that a start waits for: the connection of the control stream is tried
+/// first, which saves a handshake.
+pub(crate) async fn ask_quickly<T, F>(
+    shared: &Shared,
+    ask: impl Fn(Client) -> F,
+) -> Result<T, String>
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let open = shared.control.borrow().clone();
+    if let Some(client) = open
+        && let Ok(Ok(answer)) = timeout(ANSWER, ask(client)).await
+    {
+        return Ok(answer.into_inner());
+    }
+    ask_any(shared, ask).await
+}
+
 /// Waits until the member behind a relay is reached directly; for ever if there is none.
 pub(crate) async fn reached(route: &Route, tls: &Arc<ClientTls>) {
     if route.through.is_none() {

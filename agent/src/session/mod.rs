@@ -101,6 +101,8 @@ pub(crate) struct Shared {
     pub(crate) arbiter: Arbiter,
     /// The way to the leader, while that is not reached directly.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
+    /// The connection of the control stream, while that is open.
+    pub(crate) control: watch::Sender<Option<link::Client>>,
     /// Where the members are that do not answer renewals.
     pub(crate) unreached: watch::Receiver<BTreeSet<String>>,
     /// Raised with each new certificate.

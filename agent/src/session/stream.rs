@@ -186,13 +186,15 @@ pub(super) async fn serve(
     };
     // From before the first word on: whatever changes later is told, or ends the stream.
     let mut news = News::of(shared);
-    match stream.open(queue).await {
+    let error = match stream.open(queue).await {
         Ok(mut inbound) => match stream.work(&mut inbound, &mut news, welcomed).await {
             Ok(never) => match never {},
             Err(error) => error,
         },
         Err(error) => error,
-    }
+    };
+    shared.control.send_replace(None);
+    error
 }
 
 /// What may change while a stream is open.
@@ -237,6 +239,7 @@ impl Stream<'_> {
         self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
         let opened = timeout(patience, client.control(ReceiverStream::new(queue))).await;
         let opened = opened.map_err(|_| StreamError::Silent)?;
+        self.shared.control.send_replace(opened.is_ok().then_some(client));
         opened.map(tonic::Response::into_inner).map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
                 self.serve_nobody();

@@ -116,7 +116,7 @@ async fn pin(staged: &Staged, found: Option<Digest>) -> Result<Option<Digest>, F
         let request = request.clone();
         async move { client.pin_image(request).await }
     };
-    let answer = link::ask_any(&staged.shared, ask).await.map_err(Failure::of_node)?;
+    let answer = link::ask_quickly(&staged.shared, ask).await.map_err(Failure::of_node)?;
     Ok(<[u8; 32]>::try_from(&*answer.digest).ok().map(Digest))
 }
 

@@ -241,8 +241,8 @@ mod tests {
             verbs.join(" "),
             "run submit ls show why logs files top exec forward checkpoint report cancel hold \
              release suspend resume requeue set wait retry results rm node pool queue workspace \
-             mount fileserver secret user login cluster dev coordinator agent doctor init schema \
-             explain config events completion"
+             mount fileserver secret image user login cluster dev coordinator agent doctor init \
+             schema explain config events completion"
         );
         for verb in verbs {
             let line = help.lines().find(|line| line.trim().starts_with(&format!("{verb} ")));

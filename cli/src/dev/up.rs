@@ -24,6 +24,8 @@ const NODES: u16 = 2;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// A node that was silent for longer is not up yet, in milliseconds.
 const HEARD_MS: u64 = 1_000;
+/// How long nodes that are up may take to say what they can do; early levels keep none of it.
+const TELLS: Duration = Duration::from_secs(2);
 /// The node that gets the GPUs of the machine.
 const FIRST: &str = "n1";
 /// Between two looks.
@@ -246,14 +248,16 @@ async fn lead(layout: &Layout, client: &Client) -> Result<(), Failure> {
 
 /// Waits until the nodes are up.
 async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
+    let (end, mut first_up) = (Instant::now() + PATIENCE, None);
     for node in nodes {
         loop {
             let request = v1::GetNodeRequest { node: node.clone() };
             let found = client.node(request).await?.node.unwrap_or_default();
             check(layout, node, end)?;
             let heard = found.silent_ms.is_some_and(|silent_ms| silent_ms < HEARD_MS);
-            if found.state() == v1::NodeState::Up && heard {
+            let is_up = found.state() == v1::NodeState::Up && heard;
+            let is_late = is_up && first_up.get_or_insert_with(Instant::now).elapsed() > TELLS;
+            if is_up && (is_late || !found.capabilities.is_empty()) {
                 let gpus = match found.gpus.first() {
                     None => String::new(),
                     Some(gpu) => format!(", {} GPUs ({})", found.gpus.len(), gpu.model),

@@ -34,6 +34,7 @@ pub(super) fn completed(
 pub(super) fn is_made_of(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
     let Ok(kept) = JobSpec::from_json(text) else { return false };
     let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
-    let is_it = |names| matches!(completed(spec, of_pool, names, of_machine), Ok(Some(made)) if made == kept);
+    let made = |names| completed(spec, of_pool, names, of_machine).ok().flatten();
+    let is_it = |names| made(names).is_some_and(|made| made == kept);
     is_it(false) || is_it(true)
 }

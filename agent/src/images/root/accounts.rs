@@ -76,7 +76,10 @@ mod tests {
     fn the_user_takes_the_place_of_whoever_has_the_name_or_the_number() {
         let list = "root:x:0:0::/root:/bin/sh\nubuntu:x:1000:1000::/:/bin/sh\nann:x:5:5::/:/bin/sh";
         let own = "ann:x:1000:7::/home/ann:/bin/sh".to_string();
-        assert_eq!(with(list, &[own.clone()]), format!("root:x:0:0::/root:/bin/sh\n{own}\n"));
+        assert_eq!(
+            with(list, std::slice::from_ref(&own)),
+            format!("root:x:0:0::/root:/bin/sh\n{own}\n")
+        );
     }
 
     #[test]

@@ -88,12 +88,15 @@ fn images_come_in_the_files_that_other_tools_write() {
     let copy = |to: &str| tool("skopeo", &["--insecure-policy", "copy", "--quiet", &layout, to]);
     copy(&format!("{saved}:app:1"));
     copy(&packed);
+    let zstd = format!("oci:{}", at("zstd"));
+    tool("skopeo", &["--insecure-policy", "copy", "--dest-compress-format=zstd", &saved, &zstd]);
     // As enroot writes it.
     let files = Layer::busybox().text("name", "first\n").text("etc/environment", "FROM=image\n");
     tar::Archive::new(&*files.tar()).unpack(at("files")).expect("there is room");
     tool("mksquashfs", &[&at("files"), &at("app.sqsh"), "-quiet", "-no-progress"]);
     let script = "cat /name; echo $FROM";
-    for reference in [&layout, &saved, &format!("{saved}:app:1"), &packed, &at("app.sqsh")] {
+    let named = format!("{saved}:app:1");
+    for reference in [&layout, &saved, &named, &packed, &zstd, &at("app.sqsh")] {
         let told = jobs.output(&format!("image: '{reference}'"), script);
         assert_eq!(told, "first\nimage\n", "{reference}");
     }

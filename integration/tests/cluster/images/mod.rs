@@ -7,6 +7,7 @@ mod inside;
 mod nodes;
 mod operator;
 mod pull;
+mod tokens;
 
 use crate::world::registry::Registry;
 use crate::world::yard::{Ran, Yard};

@@ -1,0 +1,81 @@
+//! A registry that wants tokens, as the large ones do, behind a proxy. A few lines stand in for
+//! both: they send whoever has the token on to a real registry, as those do to their storage.
+
+use super::{Jobs, REFUSED, configure, private};
+use crate::world::Cluster;
+use crate::world::image::Image;
+use crate::world::registry::Registry;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Known to the proxy alone.
+const HOST: &str = "registry.invalid";
+/// `ann:secret`, as HTTP has it.
+const LOGIN: &str = "authorization: Basic YW5uOnNlY3JldA==";
+
+/// The status, a header and the body for the lines of a request.
+fn answer(lines: &[String], behind: &str, is_away: bool) -> (u16, String, &'static str) {
+    let path = lines[0].split(' ').nth(1).and_then(|url| url.split_once(HOST));
+    let (_, path) = path.expect("it is asked as a proxy");
+    let has = |header: &str| lines.iter().any(|line| line == header);
+    let plain = "content-type: text/plain".to_string();
+    match path.starts_with("/token") {
+        true if is_away => (503, plain, "no healthy upstream"),
+        true if has(LOGIN) => (200, plain, r#"{"token": "good"}"#),
+        true => (401, plain, r#"{"details": "incorrect username or password"}"#),
+        false if has("authorization: Bearer good") => {
+            (307, format!("location: http://{behind}{path}"), "")
+        }
+        false => (401, format!("www-authenticate: Bearer realm=\"http://{HOST}/token\""), ""),
+    }
+}
+
+/// Starts it, for as long as the test runs. Returns its address.
+fn start(behind: String, is_away: Arc<AtomicBool>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("there is a port");
+    let address = listener.local_addr().expect("it listens").to_string();
+    std::thread::spawn(move || {
+        for mut caller in listener.incoming().flatten() {
+            let lines = BufReader::new(&caller).lines().map_while(Result::ok);
+            let lines: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            if lines.is_empty() {
+                continue;
+            }
+            let (status, header, body) = answer(&lines, &behind, is_away.load(Ordering::Relaxed));
+            let end = format!("connection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            // The caller may have given up.
+            let _ = write!(caller, "HTTP/1.1 {status} So\r\n{header}\r\n{end}");
+        }
+    });
+    address
+}
+
+#[test]
+fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_away() {
+    let (cluster, mut registry) = (Cluster::start_patient(1), Registry::open_at("127.0.0.1"));
+    registry.start();
+    registry.put("app:1", &Image::named("ours"));
+    let is_away = Arc::new(AtomicBool::new(false));
+    let proxy = start(registry.host.clone(), Arc::clone(&is_away));
+    configure(&cluster, |settings| {
+        format!(
+            "{settings}\n[images]\nproxy = 'http://{proxy}'\nno_proxy = '127.0.0.1'\n\
+             plain_http = ['{HOST}']\n"
+        )
+    });
+    let (jobs, field) = (Jobs(&cluster.home), private(&format!("{HOST}/app:1")));
+    let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).ok());
+    log_in("ann:guess");
+    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "refuses the login");
+    log_in("ann:secret");
+    assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
+
+    is_away.store(true, Ordering::Relaxed);
+    // A new agent has no token.
+    configure(&cluster, |settings| settings);
+    let job = jobs.submit(&field, "cat /name");
+    assert_eq!(jobs.end(&job), "ours\n");
+    assert!(jobs.notes(&job).contains("gives no token just now"), "{}", jobs.notes(&job));
+}
