@@ -177,6 +177,13 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     if let Some(rest) = text.strip_prefix("docker pull ") {
         return bad("this is a command", format!("write {}", rest.trim()));
     }
+    if text == "none" {
+        return bad("this would be an image of Docker Hub", format!("for no image, write {HOST}"));
+    }
+    if text.starts_with("sha256:") || text.starts_with("docker-daemon:") {
+        let fix = "push it, or name the file of: docker save IMAGE -o FILE.tar";
+        return bad("nodes cannot ask the Docker of this machine", fix);
+    }
     let (name, digest) = match text.split_once('@') {
         None => (text, None),
         Some((name, digest)) => match Digest::parse(digest) {
@@ -299,6 +306,8 @@ mod tests {
             ("/images/torch.sif", "apptainer sif dump"),
             ("/images/torch", "oci:DIR"),
             ("oci:", "oci:/path"),
+            ("none", "write host"),
+            ("docker-daemon:app:1", "docker save"),
         ] {
             let bad = written.parse::<Reference>().unwrap_err();
             assert!(bad.fix.contains(fix), "{written}: {bad}");

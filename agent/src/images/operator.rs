@@ -153,7 +153,8 @@ pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Fa
         let in_use = cache::in_use(&shared.paths)?;
         let refusal = match () {
             () if named.is_empty() => {
-                Some(format!("not on {node}; see yard image ls --node {node}"))
+                let why = format!("not on {node}; see yard image ls --node {node}");
+                return Err(Failure::of_job(why));
             }
             () if named.iter().any(|one| in_use.contains(&one.image.keys()[0])) => {
                 Some(format!("a job on {node} runs in it; wait for its end"))
@@ -163,7 +164,7 @@ pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Fa
             }
             () => None,
         };
-        refusal.map_or(Ok(()), |why| Err(Failure::of_job(why)))?;
+        refusal.map_or(Ok(()), |why| Err(Failure::of_node(why)))?;
         let keys = |all: &[Record]| -> BTreeSet<String> {
             all.iter().flat_map(|record| record.image.keys()).collect()
         };

@@ -1,5 +1,6 @@
 //! What is other for processes that run in an image.
 
+use super::Process;
 use super::environment::Variables;
 use super::sandbox::Sandbox;
 use crate::images::Config;
@@ -52,6 +53,18 @@ impl Sandbox {
         let others = all.get("LD_LIBRARY_PATH").filter(|others| !others.is_empty());
         let path = others.map_or(first.clone(), |others| format!("{first}:{others}"));
         all.insert("LD_LIBRARY_PATH".into(), path);
+    }
+
+    /// What to add to the reason for which a process has not started.
+    pub(crate) fn start_fix(&self, process: &Process, errno: i32) -> &'static str {
+        let is_bash = process.words.first().is_some_and(|it| it.as_bytes().ends_with(b"bash"));
+        match self.container.is_some() && errno == nix::libc::ENOENT {
+            true if is_bash => {
+                "; the image has no bash: set shell: [/bin/sh, -c], or make the command a list"
+            }
+            true => " in the image",
+            false => "",
+        }
     }
 
     /// The words of a rank with these variables.

@@ -448,9 +448,14 @@ impl TaskPlan {
         if let Some(term) = term {
             variables.insert("TERM".into(), term.into());
         }
-        let shell = [sandbox.shell()];
-        let words = if words.is_empty() { &shell } else { words };
-        process(Some(local_rank), words, &variables, Default::default())
+        // A line comes as words of bash, which an image may lack.
+        let is_line = sandbox.container.is_some()
+            && matches!(words, [shell, flag, _] if shell == "/bin/bash" && flag == "-c");
+        let mut words = words.to_vec();
+        if words.is_empty() || is_line {
+            words = [sandbox.shell()].into_iter().chain(words.into_iter().skip(1)).collect();
+        }
+        process(Some(local_rank), &words, &variables, Default::default())
     }
 }
 

@@ -221,7 +221,8 @@ impl Shim {
                     cause => cause,
                 };
                 let system = std::io::Error::from_raw_os_error(error.errno);
-                preparation.note(&format!("{} did not start: {system}", program.name));
+                let fix = sandbox.start_fix(&program.process, error.errno);
+                preparation.note(&format!("{} did not start: {system}{fix}", program.name));
                 self.preparation_failed(cause)
             }
         }

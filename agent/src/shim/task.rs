@@ -435,13 +435,7 @@ fn say_why(sandbox: &Sandbox, process: &Process, error: StartError) {
             let program = process.words.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let words = start_words(error.errno).map_or_else(system, str::to_string);
-            let fix = match error.errno {
-                libc::ENOENT if sandbox.container.is_some() && program.ends_with("bash") => {
-                    "; the image has no bash: set shell: [/bin/sh, -c], or make the command a list"
-                }
-                libc::ENOENT if sandbox.container.is_some() => " in the image",
-                _ => "",
-            };
+            let fix = sandbox.start_fix(process, error.errno);
             (errors.clone(), format!("yard: {program} did not start: {words}{fix}"))
         }
     };

@@ -29,9 +29,12 @@ impl Stage for Image {
         Box::pin(async move {
             let Some(image) = &staged.launch.image else { return Ok(()) };
             let account = account(staged).await?;
+            // In full: whoever has left out a host or a tag sees what was asked for.
+            let full = image.reference.parse::<Reference>().map(|it| it.to_string());
+            let name = full.unwrap_or_else(|_| image.reference.to_string());
             bring(staged, image, &account).await.map_err(|failure| PreflightFailure {
                 step: failure.step(),
-                why: format!("image {}: {}", image.reference, failure.why),
+                why: format!("image {name}: {}", failure.why),
             })
         })
     }

@@ -2,7 +2,7 @@
 
 use super::secrets::typed;
 use crate::args::ImageVerb;
-use crate::failure::Failure;
+use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::{Session, now_wall_ms};
 use crate::{text, view};
@@ -51,7 +51,15 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
         ImageVerb::Logout { registry } => {
             let host = registry.clone();
             let request = v1::SetRegistryLoginRequest { host, ..Default::default() };
-            session.client.set_registry_login(request).await?;
+            session.client.set_registry_login(request).await.map_err(
+                |error| match Failure::from(error) {
+                    Failure { exit: exit::NOT_FOUND, .. } => {
+                        let message = format!("{registry} has no login");
+                        Failure::new(exit::NOT_FOUND, message, "`yard image logins` lists them")
+                    }
+                    other => other,
+                },
+            )?;
             say(&format!("{registry} is asked without a login now, unless a job names one"));
         }
         ImageVerb::Logins => {

@@ -85,6 +85,7 @@ nodes: 1
 resources: { cpus: 1, memory: 512MiB }     # of each node; gpus: h100:8 adds GPUs
 command: echo \"hello from rank $YARD_RANK of $YARD_WORLD_SIZE on $YARD_NODE_NAME\"
 time_limit: 10m
+# image: python:3.12                       # a container image as its file system
 ";
 
 /// Writes a job file to start from.

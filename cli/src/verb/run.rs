@@ -154,6 +154,8 @@ struct Running<'a> {
     ranks: Vec<u32>,
     /// Whether all of that output came.
     complete: bool,
+    /// Whether it had the notes on its image, which stand in for errors where a rank writes none.
+    has_notes: bool,
     /// Whether it was told that no coordinator answers.
     is_lost: bool,
     /// Where its ranks start.
@@ -166,6 +168,15 @@ struct Running<'a> {
     end_due: Option<Instant>,
     printer: Printer,
     interrupts: Signal,
+}
+
+/// The lines in which a node speaks of an image.
+fn notes(chunk: &v1::LogChunk) -> Vec<String> {
+    if chunk.stream() != v1::LogStream::Stderr {
+        return Vec::new();
+    }
+    let lines = chunk.data.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"image: "));
+    lines.map(|line| text::harmless(&String::from_utf8_lossy(line))).collect()
 }
 
 /// What came first.
@@ -201,6 +212,7 @@ impl<'a> Running<'a> {
             opened: 0,
             ranks: Vec::new(),
             complete: false,
+            has_notes: false,
             is_lost: false,
             directory: String::new(),
             start_due: Some(Instant::now() + START_PATIENCE),
@@ -490,6 +502,7 @@ impl<'a> Running<'a> {
     }
 
     fn output(&mut self, item: &LogItem) {
+        self.has_notes |= matches!(item, LogItem::Chunk(chunk) if !notes(chunk).is_empty());
         self.printer.print(item);
         if self.printer.is_closed(Pipe::Out) {
             // Nobody reads any more; the exit code still counts.
@@ -513,7 +526,26 @@ impl<'a> Running<'a> {
                 self.drain().await?;
             }
         }
+        if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_notes {
+            // The end of the job is told in any case.
+            let _ = timeout(READER_PATIENCE, self.tell_of_image()).await;
+        }
         Ok(())
+    }
+
+    /// Says what is other in its image, such as where ranks start: that explains most failures.
+    async fn tell_of_image(&mut self) {
+        let (job_id, attempt) = (self.job, self.opened);
+        let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
+        let mut logs = self.session.client.logs(request);
+        while let Ok(Some(item)) = logs.next().await {
+            let LogItem::Chunk(chunk) = item else { continue };
+            let notes = notes(&chunk);
+            notes.iter().for_each(|note| self.printer.say(note));
+            if !notes.is_empty() {
+                return;
+            }
+        }
     }
 
     /// Prints what is open to its end.

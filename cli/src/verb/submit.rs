@@ -13,6 +13,7 @@ use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 use yard_client::{ClientError, new_request_id};
+use yard_common::spec::JobSpec;
 use yard_common::spec::{Feature, Features, nearest};
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
@@ -78,6 +79,14 @@ pub(crate) async fn dry_run(global: &Global, source: &JobSource) -> Result<u8, F
     let warnings = match asked.await {
         Ok(answer) => {
             tell_isolation(&answer);
+            let there =
+                JobSpec::from_json(&answer.canonical_spec).ok().and_then(|it| it.image.clone());
+            if let Some(image) = there.filter(|_| prepared.spec.image.is_none()) {
+                let image = image.reference;
+                say(&format!(
+                    "note: it gets the image of its pool, {image}; for none: image: host"
+                ));
+            }
             answer.warnings
         }
         Err(Failure { exit: exit::UNREACHABLE, message, .. }) => {

@@ -264,7 +264,8 @@ impl<'n> Rules<'_, '_, 'n> {
             };
             self.walk.within(&field, |walk| walk.report(at, value, issue));
         }
-        if job.shell != default_shell() && job.command.as_ref().is_some_and(replaces) {
+        let is_list = job.command.as_ref().is_some_and(replaces);
+        if job.shell != default_shell() && is_list && job.prepare.as_ref().is_none_or(replaces) {
             let message = "a command that is a list runs without a shell";
             self.conflict("shell", message, "leave shell out, or write the command as a line");
         }

@@ -108,7 +108,7 @@ impl FailedAttempt<'_> {
                 return format!("look at all that was written: {}", self.logs(" --prepare"));
             }
             (ExitCause::StartFailed(2 | 20), _) if self.job.plan.has_image() => {
-                "name a program that the image has; where it has no bash, set shell: [/bin/sh, -c]"
+                "name a program or a shell that the image has; for one of here, say --workdir ."
             }
             (ExitCause::StartFailed(2 | 20), _) if self.starter().is_some() => {
                 "install Open MPI on the nodes, or name the directory of its mpirun in env.PATH"

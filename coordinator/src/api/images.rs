@@ -139,7 +139,7 @@ impl Api {
     ) -> Result<Answers<v1::PullImageResponse>, Refusal> {
         let problem = match request.reference.parse() {
             Ok(Reference::Registry(_)) => None,
-            Ok(Reference::File(_)) => Some("files are read by jobs, as their users".to_string()),
+            Ok(Reference::File(_)) => Some("a file cannot be pulled; run a job in it".to_string()),
             Err(bad) => Some(bad.to_string()),
         };
         problem.map_or(Ok(()), |problem| Err(Refusal::invalid("reference", &problem)))?;

@@ -214,8 +214,8 @@ fn cause(mut error: &dyn std::error::Error) -> String {
 fn is_refusal(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let has = |signs: &[&str]| signs.iter().any(|sign| text.contains(sign));
-    has(&["auth", "denied", "incorrect", "invalid", "forbidden", "unknown"])
-        && !has(&["unavailable", "gateway", "toomanyrequests", "too many", "internal server"])
+    has(&["authoriz", "authenticat", "auth failed", "denied", "incorrect", "invalid", "forbidden"])
+        && !has(&["unavailable", "gateway", "toomanyrequests", "too many", "internal", "timeout"])
 }
 
 /// What to tell of an error. Nothing that the server has written is part of it.
@@ -272,7 +272,7 @@ mod tests {
         ] {
             assert!(is_refusal(refusal), "{refusal}");
         }
-        for outage in ["", "no healthy upstream", "Too Many Requests", "auth is unavailable"] {
+        for outage in ["", "no healthy upstream", "Too Many Requests", "auth backend timeout"] {
             assert!(!is_refusal(outage), "{outage}");
         }
     }

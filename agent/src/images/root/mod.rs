@@ -229,11 +229,15 @@ fn make(order: &Order) -> Result<Root, Failure> {
     }
     let (of_system, of_job) = (tree.places(of_system)?, tree.places(of_job)?);
     made.directory = directory(&tree, order, has_workdir, &mut made.notes)?;
-    tree::attach(tree.places(of_gpus)?)?;
+    let of_gpus = tree.places(of_gpus)?;
+    let (processes, of_system) =
+        of_system.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
+    tree::attach(of_system)?;
+    tree::attach(of_gpus)?;
     // They are root's, and follow links of the image: through `/proc`, these would lead to the
     // node.
     hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.top), tree.path()))?;
-    tree::attach(of_system)?;
+    tree::attach(processes)?;
     tree::attach(of_job)?;
     Ok(Root { made, directory: tree.become_root()?, mounts, users })
 }
@@ -291,7 +295,14 @@ fn directory(
             Ok(own.clone())
         }
         _ if has_workdir => Ok(workdir.clone()),
-        Some(Unnamed(None)) => Ok("/".into()),
+        Some(Unnamed(None)) => {
+            if workdir != "/" {
+                notes.push(format!(
+                    "image: ranks start in /, as {workdir} of the node is not shown"
+                ));
+            }
+            Ok("/".into())
+        }
         None if tree.has(workdir) => Ok(workdir.clone()),
         None => Err(Failure::of_job(format!(
             "the working directory {workdir} is neither on the node nor in the image; set workdir"

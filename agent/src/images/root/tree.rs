@@ -7,8 +7,8 @@ use crate::sys::{self, Disguise};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chmod, chownat, fstat, mkdirat,
-    open, openat, openat2, readlinkat, symlinkat, unlinkat,
+    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chmod, chmodat, chownat, fstat,
+    makedev, mkdirat, mknodat, open, openat, openat2, readlinkat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
@@ -25,16 +25,16 @@ const DIRECTORY: OFlags = PLACE.union(OFlags::DIRECTORY);
 /// The devices that all programs count on.
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 /// Links in `/dev`, and where they lead.
-const LINKS: [(&str, &str); 5] = [
+const LINKS: [(&str, &str); 4] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
-    ("ptmx", "pts/ptmx"),
 ];
 /// What root could change in `/proc` without any capability.
 const SETTINGS: [&str; 5] =
     ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"];
+const PTS: &str = "/dev/pts";
 const RDMA: &str = "/dev/infiniband";
 /// Links on the way to a directory that is to be made.
 const LINKS_MAX: u32 = 8;
@@ -277,7 +277,6 @@ impl Tree {
         let (plain, without_devices) = (MsFlags::MS_NOSUID, MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
         for (path, kind, flags, options) in [
             ("/dev", "tmpfs", plain, "mode=755,size=1m"),
-            ("/dev/pts", "devpts", plain, "newinstance,ptmxmode=0666,mode=0620"),
             ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm}")),
         ] {
             let at = self.make_directory(Path::new(path))?;
@@ -285,21 +284,36 @@ impl Tree {
             mounted.map_err(step(&format!("mount {path}")))?;
         }
         let dev = self.make_directory(Path::new("/dev"))?;
-        LINKS
-            .iter()
-            .try_for_each(|(name, to)| symlinkat(*to, &dev, *name))
-            .map_err(step("link"))?;
+        let link = |(name, to): &(&str, &str)| symlinkat(*to, &dev, *name);
+        LINKS.iter().try_for_each(link).map_err(step("link"))?;
+        let terminals = self.terminals(&dev)?;
         let failed = step("show its devices and its kernel");
         let own = |path: &str| Bind::of(Path::new(&order.tmp), Path::new(path), false);
         let tmp = ["/var/tmp", "/tmp"].into_iter().map(own).collect::<io::Result<_>>();
         attach(self.places(tmp.map_err(&failed)?)?)?;
         let mut paths: Vec<PathBuf> = DEVICES.iter().map(|it| Path::new("/dev").join(it)).collect();
-        paths.extend(
-            ["/proc", "/sys"].into_iter().chain(order.rdma.then_some(RDMA)).map(Into::into),
-        );
+        let others = ["/proc", "/sys"].into_iter().chain(order.rdma.then_some(RDMA));
+        paths.extend(others.chain(terminals).map(Into::into));
         paths.retain(|path| path.exists());
         let same = |path: PathBuf| Bind::of(&path, &path, path == Path::new("/sys"));
         paths.into_iter().map(same).collect::<io::Result<_>>().map_err(failed)
+    }
+
+    /// Lets programs open terminals. Returns the directory of the node's, if those are to be shown:
+    /// that of `yard exec` has its name there.
+    fn terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, Failure> {
+        let (mode, failed) = (Mode::from_raw_mode(0o666), step("give it terminals"));
+        if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(5, 2)).is_ok() {
+            return chmodat(dev, "ptmx", mode, AtFlags::empty())
+                .map(|()| Some(PTS))
+                .map_err(failed);
+        }
+        // Who is not root makes no device, and the node's own does not work at another place.
+        symlinkat("pts/ptmx", dev, "ptmx").map_err(failed)?;
+        let at = self.make_directory(Path::new(PTS))?;
+        let (kind, options) = (Some("devpts"), Some("newinstance,ptmxmode=0666,mode=0620"));
+        let mounted = mount(kind, &*path_of(&at), kind, MsFlags::MS_NOSUID, options);
+        mounted.map(|()| None).map_err(step("give it terminals"))
     }
 
     /// Makes it the root of the namespace, in which nothing else is left. Returns it.

@@ -15,7 +15,7 @@ pub(super) async fn answer(
     answers: &Answers,
 ) -> Result<(), Cut> {
     let failed = |name: &str, Failure { blame, why }| {
-        let error = if blame == Blame::Job { DataError::not_allowed } else { DataError::io };
+        let error = if blame == Blame::Job { DataError::not_found } else { DataError::io };
         error(format!("{name}: {why}"))
     };
     let said = match want.what {

@@ -121,3 +121,27 @@ fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
         entries(&cluster.dev("n1/shims")).iter().all(|shim| !shim.join("top").exists())
     });
 }
+
+#[test]
+fn what_people_stumble_over_in_an_image_is_explained_or_works() {
+    let cluster = Cluster::start_patient(1);
+    let image = Image::busybox().configured(serde_json::json!({"WorkingDir": "/app"}));
+    let reference = image.write_layout(&cluster.home.path("layout"));
+    let yard =
+        |verb, words: &[&str]| cluster.yard(&[&[verb, "--image", &reference], words].concat());
+    for failing in [&["--", "sh", "train.sh"][..], &["--", "false"]] {
+        let ran = yard("run", failing).run();
+        assert_eq!(ran.err.matches("ranks start in /app").count(), 1, "{ran}");
+    }
+    let prepared = ["--set", "prepare=echo a", "--", "true"];
+    yard("run", &prepared).exits(125).says(&["the image has no bash"]);
+    yard("run", &[&["--set", "shell=[/bin/sh, -c]"], &prepared[..]].concat()).ok();
+
+    let job = yard("submit", &["--", "sleep", "1000"]).ok().out.trim().to_string();
+    let exec = |words: &[&str]| cluster.yard(&[&["exec", &job], words].concat()).run();
+    await_true("it runs", || exec(&["--", "true"]).code == 0);
+    assert_eq!(exec(&["--", "echo a | cat"]).out, "a\n");
+    let ran = exec(&["--pty", "--", "tty && : <>/dev/ptmx"]);
+    assert!(ran.code == 0 && ran.out.starts_with("/dev/pts/"), "{ran}");
+    cluster.yard(&["cancel", &job]).ok();
+}
