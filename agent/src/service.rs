@@ -194,9 +194,8 @@ impl Service {
         let (leader_relay, unreached) = (watch::Sender::new(None), watch::Sender::default());
         let links = (leader_relay.subscribe(), unreached.clone());
         let (held, new_leases, arbiter) = start.renew(&rosters, links)?;
-        let asked = watch::Sender::new(start.node_files.asked()?);
+        let (asked, news) = (watch::Sender::new(start.node_files.asked()?), News::default());
         let setup = SetupFile::load(&start.node_files)?;
-        let news = News::default();
         let heeded = heed(&news, &asked);
         let (observer, told) = start.look(&options, &cgroups, wanted, heeded, &setup).await?;
         let (delays, late, looked, volumes, served) = news;
