@@ -202,12 +202,16 @@ impl Shim {
     /// Sleeps until something happens or is due. What ranks write meanwhile is written down, what
     /// they ask their server is answered, and neither needs a look at anything else.
     fn wait(&mut self) -> Result<(), ShimError> {
-        let due_ms = self.due_ms();
+        let mut due_ms = self.due_ms();
         while self.is_only_written_to(due_ms)? {
             self.pump_output();
             if self.answer_ranks() {
                 break;
             }
+            // A rank that has come to a barrier meanwhile would wait there until something else
+            // happens. Never later than before: ranks that write all the time would put it off.
+            let of_ranks = self.rank_server.as_ref().and_then(RankServer::due_ms);
+            due_ms = due_ms.into_iter().chain(of_ranks).min();
         }
         self.pump_output();
         Ok(())

@@ -224,6 +224,26 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
     }
 }
 
+/// As one of an old MPICH at its end, for which the others wait before they come.
+#[tokio::test]
+async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() {
+    let (meeting, mut nodes) = nodes(2).await;
+    // By the end of the sleep, what is due after a start has passed.
+    let yaml = format!(
+        "nodes: 2\nranks_per_node: 2\nlaunch: mpi\nlaunch_options: {{mpi: mpich}}\ncommand: |\n  \
+         if [ $YARD_RANK = 0 ]; then\n    \
+         sleep 1; echo cmd=barrier_in >&$PMI_FD; head -n 1 <&$PMI_FD; touch {gate}\n  \
+         fi\n  while [ ! -e {gate} ]; do sleep 0.02; done\n",
+        gate = meeting.path().join("gate").display()
+    );
+    start(&mut nodes, &yaml, 2).await;
+    for node in &mut nodes {
+        node.until(|heard| heard.is_reaped(id(1))).await;
+        assert_eq!(node.heard.causes(id(1)), [ExitCause::Exited(0)]);
+    }
+    assert_eq!(nodes[0].output(0, Writer::Rank(0), Kind::Out), "cmd=barrier_out rc=0\n");
+}
+
 #[tokio::test]
 async fn mpi_between_machines_ends_with_a_cause_that_no_machine_pays_for() {
     let mut node = Node::start().await;
