@@ -144,6 +144,11 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
     ];
     for (transport, format) in transports {
         let Some(rest) = text.strip_prefix(transport) else { continue };
+        // KServe and Helm mean a registry by this.
+        let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
+        if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
+            return bad("oci: names a directory", format!("for a registry, write {url}"));
+        }
         // Apptainer has two slashes there, as in a URL.
         let rest = rest.strip_prefix("//").unwrap_or(rest);
         let (path, name) = rest.split_once(':').map_or((rest, None), |(p, n)| (p, Some(n.into())));
@@ -167,6 +172,12 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         () => return Ok(None),
     };
     Ok(Some(Local { format, path: text.into(), name: None }))
+}
+
+/// Whether a word is the name of a well-known kind of host, rather than of an image or a folder.
+fn is_domain(word: &str) -> bool {
+    let name = word.split(':').next().unwrap_or_default();
+    [".io", ".com", ".org", ".net", ".dev", ".aws"].iter().any(|end| name.ends_with(end))
 }
 
 fn remote(text: &str) -> Result<Remote, BadReference> {
@@ -197,6 +208,9 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     // As Docker tells a host from the first part of a path; enroot has a sign for it.
     let is_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
     let named = name.split_once('#').or(name.split_once('/').filter(|(first, _)| is_host(first)));
+    if named.is_none() && is_domain(name) {
+        return bad("this is a registry, and no image of it", format!("write {name}/TEAM/IMAGE"));
+    }
     let (host, path) = named.unwrap_or((DOCKER_HUB, name));
     let host = registry_host(host)?;
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
@@ -284,6 +298,7 @@ mod tests {
             ("/x/a.tar.gz", "docker-archive:/x/a.tar.gz"),
             ("oci-archive:/x/a.tar", "oci:/x/a.tar"),
             ("oci:layout:v1", "oci:layout:v1"),
+            ("oci://layout.v2:v1", "oci:layout.v2:v1"),
             ("nvidia+pytorch+25.01.sqsh", "nvidia+pytorch+25.01.sqsh"),
         ] {
             let reference: Reference = written.parse().unwrap();
@@ -306,6 +321,8 @@ mod tests {
             ("/images/torch.sif", "apptainer sif dump"),
             ("/images/torch", "oci:DIR"),
             ("oci:", "oci:/path"),
+            ("oci://ghcr.io/team/app:1", "write ghcr.io/team/app:1"),
+            ("ghcr.io", "write ghcr.io/TEAM/IMAGE"),
             ("none", "write host"),
             ("docker-daemon:app:1", "docker save"),
         ] {

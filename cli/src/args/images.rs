@@ -1,15 +1,16 @@
 //! The command line of `yard image`.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageVerb {
-    /// List the images that nodes have
+    /// List the images that nodes have; by itself, all nodes that are up
     Ls {
         #[command(flatten)]
         nodes: ImageNodes,
     },
     /// Bring an image of a registry to nodes
+    #[command(group = ImageNodes::are_named())]
     Pull {
         /// Its reference
         image: String,
@@ -17,6 +18,7 @@ pub(crate) enum ImageVerb {
         nodes: ImageNodes,
     },
     /// Take an image from nodes, with the layers that no other one has
+    #[command(group = ImageNodes::are_named())]
     Rm {
         /// Its reference, or the beginning of its digest
         image: String,
@@ -40,6 +42,16 @@ pub(crate) enum ImageVerb {
 #[derive(Debug, Args)]
 pub(crate) struct ImageNodes {
     /// The nodes
-    #[arg(long, value_name = "NODE,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "pool")]
     pub(crate) node: Vec<String>,
+    /// All nodes of this pool that are up
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
+}
+
+impl ImageNodes {
+    /// For verbs that change something: a forgotten flag must not mean the whole cluster.
+    fn are_named() -> ArgGroup {
+        ArgGroup::new("nodes").args(["node", "pool"]).required(true)
+    }
 }

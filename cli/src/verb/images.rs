@@ -1,7 +1,7 @@
 //! Images on nodes, and the cluster's logins of registries.
 
 use super::secrets::typed;
-use crate::args::ImageVerb;
+use crate::args::{ImageNodes, ImageVerb};
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::{Session, now_wall_ms};
@@ -27,17 +27,18 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
             let keep = |node: &str, images: Vec<_>| {
                 all.extend(images.into_iter().map(|image| (node.to_string(), image)));
             };
-            let asked = on_each(&nodes.node, list, keep).await;
+            let asked = on_each(&chosen(session, nodes).await?, list, keep).await;
             if asked.is_ok() || !all.is_empty() {
                 session.list(&view::images::list(&all, now_wall_ms()))?;
             }
             asked?;
         }
         ImageVerb::Pull { image, nodes } => {
-            let draws = nodes.node.len() == 1 && io::stderr().is_terminal();
+            let nodes = chosen(session, nodes).await?;
+            let draws = nodes.len() == 1 && io::stderr().is_terminal();
             let pull = async |node: &str| pull(session, node, image, draws).await;
             let tell = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
-            on_each(&nodes.node, pull, tell).await?;
+            on_each(&nodes, pull, tell).await?;
         }
         ImageVerb::Rm { image, nodes } => {
             let remove = async |node: &str| {
@@ -45,7 +46,7 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
                 Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
             };
             let tell = |node: &str, freed| say(&format!("{node}: removed, and {freed} are free"));
-            on_each(&nodes.node, remove, tell).await?;
+            on_each(&chosen(session, nodes).await?, remove, tell).await?;
         }
         ImageVerb::Login { registry } => login(session, registry).await?,
         ImageVerb::Logout { registry } => {
@@ -68,6 +69,25 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
         }
     }
     Ok(0)
+}
+
+/// The nodes that are named; else those of a pool, or of all, that are up.
+async fn chosen(session: &Session, nodes: &ImageNodes) -> Result<Vec<String>, Failure> {
+    if !nodes.node.is_empty() {
+        return Ok(nodes.node.clone());
+    }
+    let pool = nodes.pool.as_deref().unwrap_or_default();
+    let all = super::nodes::all(&session.client, pool).await?;
+    let (asked, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|node| node.state() == v1::NodeState::Up);
+    if asked.is_empty() && nodes.pool.is_some() {
+        let message = format!("no node of {pool} is up");
+        return Err(Failure::new(exit::NOT_FOUND, message, "`yard node ls` shows the nodes"));
+    }
+    if !others.is_empty() {
+        say(&format!("note: nodes that are not up, and are left out: {}", others.len()));
+    }
+    Ok(asked.into_iter().map(|node| node.name).collect())
 }
 
 /// Asks several nodes. One that fails keeps no other from its answer.

@@ -31,8 +31,12 @@ fn operators_bring_images_to_a_node_and_take_them_away() {
     cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
     registry.requests();
     on_node("pull", &first).ok().says(&[&image.manifest().digest]);
+    registry.await_sent(&image);
     assert_eq!(registry.asked(), once(&image, "1"));
-    on_node("pull", &second).ok();
+    cluster.yard(&["image", "pull", &second]).exits(64).says(&["--node", "--pool"]);
+    cluster.yard(&["image", "pull", &second, "--pool", "absent"]).exits(66);
+    cluster.yard(&["image", "pull", &second, "--pool", "default"]).ok().says(&["n1 has"]);
+    assert_eq!(cluster.json(&["image", "ls"])["items"].as_array().map(Vec::len), Some(2));
     assert_eq!(references(&cluster), [&*first, &second]);
     let shown = &listed(&cluster)[0];
     assert!(shown["layers"] == 2 && shown["size_bytes"].as_u64() > Some(1 << 20), "{shown}");
@@ -61,13 +65,14 @@ fn operators_bring_images_to_a_node_and_take_them_away() {
 fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
     let (cluster, mut registry) = with_registry();
     let jobs = Jobs(&cluster.home);
-    let [usual, other] =
-        ["usual", "other"].map(|name| registry.put(&format!("{name}:1"), &Image::named(name)));
+    let images = ["usual", "other"].map(Image::named);
+    let (usual, other) = (registry.put("usual:1", &images[0]), registry.put("other:1", &images[1]));
     cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
     let both = format!("{usual},{other}");
     cluster.yard(&["pool", "set", "default", "--image", &usual, "--preload", &both]).ok();
     await_true("the node has both", || references(&cluster) == [&*other, &usual]);
     assert!(listed(&cluster).iter().all(|image| image["preloaded"] == true));
+    images.iter().for_each(|image| registry.await_sent(image));
     registry.requests();
     let script = "cat /name || echo none";
     assert_eq!(jobs.output("", script), "usual\n");

@@ -154,7 +154,18 @@ impl Registry {
         lines.into_iter().filter_map(request).collect()
     }
 
-    /// The same in short, such as `HEAD latest`, and sorted; without the questions whether a
+    /// Waits until it has written down that it sent the layers of an image, which it does only
+    /// after their last byte.
+    pub(crate) fn await_sent(&self, image: &Image) {
+        await_true("the registry has noted all layers", || {
+            let log = fs::read_to_string(self.home.path("log")).expect("it was started");
+            let all: Vec<Request> = log.lines().skip(self.told).filter_map(request).collect();
+            let is_sent = |name: &str| all.iter().any(|it| it.method == "GET" && it.name == name);
+            image.layers.iter().all(|layer| is_sent(&layer.digest))
+        });
+    }
+
+    /// [`Registry::requests`] in short, such as `HEAD latest`, and sorted; without the questions whether a
     /// repository has a blob, which no registry counts.
     pub(crate) fn asked(&mut self) -> Vec<String> {
         let short = |request: Request| format!("{} {}", request.method, request.name);
