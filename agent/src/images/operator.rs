@@ -169,7 +169,7 @@ pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Fa
             all.iter().flat_map(|record| record.image.keys()).collect()
         };
         named.iter().for_each(|one| images.records.remove(&one.reference, &one.allowed));
-        let mut freed = 0;
+        let (mut freed, _marking) = (0, images.store.marking());
         for key in keys(&named).difference(&keys(&others)) {
             let path = images.store.path(key);
             let bytes = shared.cache.bytes_of(&path);

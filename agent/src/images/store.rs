@@ -20,6 +20,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 use yard_common::image::Digest;
 use yard_runtime::digest::{Sha256, hex};
@@ -35,6 +36,7 @@ const FLUSHED: &str = "flushed";
 pub(super) struct Store {
     directory: PathBuf,
     boot: String,
+    marking: Arc<Mutex<()>>,
 }
 
 /// An entry that nobody else fills or removes while this lives.
@@ -62,7 +64,7 @@ impl Store {
     pub(super) fn new(paths: &Paths) -> Store {
         // An agent that cannot read it does not start.
         let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
-        Store { directory: directory(paths), boot }
+        Store { directory: directory(paths), boot, marking: Arc::default() }
     }
 
     pub(super) fn path(&self, key: &str) -> PathBuf {
@@ -180,6 +182,11 @@ impl Entry {
 }
 
 impl Store {
+    /// Keeps a flush from marking entries: one that it marks looks used, and would not be removed.
+    pub(super) fn marking(&self) -> MutexGuard<'_, ()> {
+        self.marking.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Makes entries outlast a loss of power. Takes as long as the disk does.
     pub(super) fn flush(&self, keys: &[String]) -> io::Result<()> {
         let is_due = |key: &&String| {
@@ -189,6 +196,7 @@ impl Store {
         let due: Vec<(&String, File)> = due.collect::<io::Result<_>>()?;
         let Some((_, first)) = due.first() else { return Ok(()) };
         nix::unistd::syncfs(first)?;
+        let _marking = self.marking();
         for (key, entry) in due {
             // One that was removed and made anew meanwhile is another one.
             let (path, own) = (self.path(key), entry.metadata()?.ino());

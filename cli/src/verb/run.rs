@@ -43,6 +43,8 @@ const STEP_AGAIN: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long a reader of the output may take that is asked something else.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
+/// How long the notes of an image may take to come from a node that is busy.
+const NOTES_PATIENCE: Duration = Duration::from_secs(8);
 /// Tasks of an array whose table is shown at the end.
 const ROWS_MAX: u32 = 200;
 
@@ -528,7 +530,7 @@ impl<'a> Running<'a> {
         }
         if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_notes {
             // The end of the job is told in any case.
-            let _ = timeout(READER_PATIENCE, self.tell_of_image()).await;
+            let _ = timeout(NOTES_PATIENCE, self.tell_of_image()).await;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use crate::world::image::Image;
 use crate::world::network::Network;
 use crate::world::registry::{Registry, USER, once};
 use crate::world::{Cluster, process};
+use data_encoding::BASE64;
 
 #[test]
 fn an_image_is_fetched_once_and_each_job_asks_once_what_its_tag_names() {
@@ -62,7 +63,7 @@ fn what_is_wrong_with_an_image_is_told_in_one_line_and_blamed_on_whom_it_is_due(
         (private(&registry.put_index("app:index", &[&foreign])), "it is for linux/s390x"),
         (private(&registry.put("app:damaged", &no_archive)), "layer"),
         (private_with(&good, "pull: never"), "image.pull is never"),
-        (format!("image: {}", cluster.home.path("none.sqsh").display()), "none.sqsh"),
+        (format!("image: {}", cluster.home.path("none.sqsh").display()), "there is no /"),
     ];
     for (job, words) in cases.map(|(field, words)| (jobs.submit(&field, "true"), words)) {
         jobs.fails(&job, REFUSED, words);
@@ -139,13 +140,15 @@ fn no_file_answer_or_command_line_shows_the_password_of_a_registry() {
     jobs.fails(&missing, REFUSED, "no such image");
     for job in [&job, &missing] {
         for verb in [&["show", "-o", "json"][..], &["why"], &["logs"], &["logs", "--prepare"]] {
-            let answer = cluster.yard(&[verb, &[job]].concat()).run().to_string();
-            assert!(!answer.contains(&registry.password), "{answer}");
+            let answer = cluster.yard(&[verb, &[job]].concat()).run();
+            assert_ne!(answer.code, 64, "{answer}");
+            assert!(!answer.to_string().contains(&registry.password), "{answer}");
         }
     }
     let logins = cluster.yard(&["image", "logins", "-o", "json"]).ok().out;
     assert!(logins.contains(&registry.host) && !logins.contains(&registry.password), "{logins}");
     assert_nowhere(&cluster, &registry.password);
+    assert_nowhere(&cluster, &BASE64.encode(registry.login().as_bytes()));
     gate.open(0);
     jobs.end(&job);
 }

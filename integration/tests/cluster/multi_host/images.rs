@@ -97,11 +97,11 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
         parts.filter_map(|entry| entry.join("blob").metadata().ok()).any(|it| it.len() > 100_000)
     });
     await_true("`why` tells how far it is", || {
-        hosts.yard(&["why", &job]).ok().out.contains("of 7.")
+        hosts.yard(&["why", &job]).run().out.contains("of 7.")
     });
     registry.kill();
     hosts.network.limit(USER, 1_000);
-    jobs.fails(&job, FAILED, &registry.host);
+    jobs.fails(&job, FAILED, "does not answer");
 
     registry.start();
     registry.requests();

@@ -45,7 +45,8 @@ impl Yard {
         command.args(words);
         // The settings of whoever runs the tests are not the test's.
         for (name, _) in std::env::vars_os() {
-            if name.as_encoded_bytes().starts_with(b"YARD_") {
+            let is_proxy = name.to_ascii_uppercase().as_encoded_bytes().ends_with(b"_PROXY");
+            if is_proxy || name.as_encoded_bytes().starts_with(b"YARD_") {
                 command.env_remove(name);
             }
         }
