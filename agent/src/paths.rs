@@ -12,7 +12,7 @@
 //!   trees/         files that travel with jobs, as they were fetched
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      by which names the leader knows what is in it
-//!   images/        what references have named, see `images`
+//!   images/        what references have named, and those of the pool, see `images`
 //!   setup/         what runs of the pool's setup wrote
 //!   volumes/       what clients of volumes have not handed on yet
 //!   file-server/   settings and log of what this node serves to others, and who has locks there

@@ -71,7 +71,7 @@ pub(crate) async fn tend(shared: Arc<Shared>, stop: CancellationToken) {
         }
         let (shared, stop) = (shared.clone(), stop.clone());
         let tended =
-            move || shared.cache.tend(&|| shared.images.preloaded(), &|| !stop.is_cancelled());
+            move || shared.cache.tend(&|| shared.images.spared(), &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(tended).await {
             tracing::error!(%error, "the cache was not looked at");
         }

@@ -10,7 +10,7 @@
 //!   reference has named, and for whom.
 //! - `reader` is a process without rights that speaks to a registry, or reads a user's file.
 //! - `root` is the process that makes the mount namespace of an attempt of those layers.
-//! - `operator` lists, pulls and removes for `yard image`, and keeps what the pool wants.
+//! - `operator` lists, pulls and removes for `yard image`, and keeps what is `wanted` by the pool.
 //!
 //! **Invariants:** no byte counts before its digest has been compared. A layer serves images of the
 //! registry that it came from, or files of the same account, and no others: to know a digest opens
@@ -29,6 +29,7 @@ mod settings;
 mod source;
 mod store;
 mod unpack;
+mod wanted;
 
 pub use login::check_login;
 pub(crate) use login::{Login, of_cluster};
@@ -52,7 +53,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use store::Store;
-use tokio::sync::watch;
+use wanted::Wanted;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::AssignmentId;
 use yard_runtime::reserved_space::is_full;
@@ -72,8 +73,9 @@ pub(crate) struct Images {
     slots: Slots,
     /// How far the images of assignments are.
     tallies: Mutex<BTreeMap<AssignmentId, Weak<Tally>>>,
-    /// What the pool wants the node to have.
-    wanted: watch::Sender<Vec<String>>,
+    /// The entries that pulls of no assignment use.
+    held: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
+    wanted: Wanted,
 }
 
 impl Images {
@@ -84,20 +86,24 @@ impl Images {
         settings: Settings,
         cgroups: Support,
     ) -> Arc<Images> {
+        let store = Store::new(paths);
+        // The agent before this one may have had no time.
+        store.flush_apart(store.keys());
         Arc::new(Images {
             settings,
-            store: Store::new(paths),
+            store,
             records: Records::new(paths),
             readers: Readers::new(program, cgroups),
             slots: Slots::default(),
             tallies: Mutex::default(),
-            wanted: watch::Sender::default(),
+            held: Mutex::default(),
+            wanted: Wanted::new(paths),
         })
     }
 
     /// The pool wants the node to have these, and no others.
     pub(crate) fn want(&self, references: Vec<String>) {
-        self.wanted.send_if_modified(|known| std::mem::replace(known, references) != *known);
+        self.wanted.hear(references);
     }
 
     /// Bytes of the image of an assignment that are there, and all; none: it waits for none.

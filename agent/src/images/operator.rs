@@ -1,13 +1,13 @@
 //! What operators want of the images of a node: `yard image`, and those that the pool has it keep.
 
 use super::records::Record;
-use super::{Asker, Failure, Images, Pull, blocking, of_cluster};
+use super::{Asker, Failure, Images, Pull, blocking, lock, of_cluster};
 use crate::cache;
 use crate::session::Shared;
 use crate::staging::Waiting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::{interval, sleep};
 use yard_common::image::{Digest, Reference};
@@ -39,7 +39,7 @@ pub(crate) async fn pull_for_all(
     let (login, reference) = (Box::new(login), Reference::Registry(remote));
     let asker =
         Asker { name, login, identity: None, volume: None, pull: Policy::Always, parent: None };
-    let mut pull = Pull::new(shared, reference.clone(), asker);
+    let mut pull = Pull::new(shared, reference.clone(), asker).of_node();
     let (tally, mut ticks) = (Arc::clone(&pull.tally), interval(TELL));
     let mut pulled = std::pin::pin!(async {
         let digest = pull.resolve().await?;
@@ -61,10 +61,10 @@ pub(crate) async fn pull_for_all(
 
 /// Keeps the images of the pool on the node, until it is stopped.
 pub(crate) async fn preload(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut wanted = shared.images.wanted.subscribe();
+    let mut wanted = shared.images.wanted.watch();
     let mut pause = Backoff::new(5_000, AGAIN.as_secs() * 1_000);
     loop {
-        let references = wanted.borrow_and_update().clone();
+        let references = wanted.borrow_and_update().clone().unwrap_or_default();
         let round = async {
             let mut is_well = true;
             for image in &references {
@@ -94,19 +94,23 @@ impl Images {
         all
     }
 
-    /// The entries of what the pool wants: removed, they would be fetched again at once. Blocks.
-    pub(crate) fn preloaded(&self) -> Vec<PathBuf> {
-        if self.wanted.borrow().is_empty() {
-            return Vec::new();
+    /// The entries of what the pool wants, and of what is on its way for no job: removed, they
+    /// would be fetched again at once. Blocks.
+    pub(crate) fn spared(&self) -> Vec<PathBuf> {
+        // These first: a pull that ends meanwhile has left its record.
+        let held: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
+        let mut keys: Vec<String> = held.iter().flat_map(|keys| lock(keys).clone()).collect();
+        let wanted = self.wanted.references();
+        if !wanted.is_empty() {
+            let records = self.records.all().into_iter();
+            let records = records.filter(|record| wanted.contains(&record.reference));
+            keys.extend(records.flat_map(|record| record.image.keys()));
         }
-        let wanted = self.records.all().into_iter().filter(|record| self.is_preloaded(record));
-        wanted.flat_map(|record| record.image.keys()).map(|key| self.store.path(&key)).collect()
+        keys.iter().map(|key| self.store.path(key)).collect()
     }
 
     fn is_preloaded(&self, record: &Record) -> bool {
-        let wanted = self.wanted.borrow();
-        let mut wanted = wanted.iter().filter_map(|text| text.parse::<Reference>().ok());
-        wanted.any(|one| one.to_string() == record.reference)
+        self.wanted.references().contains(&record.reference)
     }
 }
 

@@ -16,7 +16,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use yard_common::image::{Digest, Format, Local, Reference, Remote};
 use yard_common::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use yard_core::agent::AssignmentId;
@@ -59,6 +59,8 @@ pub(crate) struct Pull<'a> {
     source: Source<'a>,
     /// Where the entries are named that it uses, so that they stay; none: nowhere.
     claims: Option<PathBuf>,
+    /// The same in memory, for one that is no assignment.
+    held: Arc<Mutex<Vec<String>>>,
     pub(super) tally: Arc<Tally>,
     /// The size of its file, and what changes with that.
     stamp: String,
@@ -93,6 +95,7 @@ impl<'a> Pull<'a> {
         Pull {
             source,
             claims: None,
+            held: Arc::default(),
             tally,
             stamp: String::new(),
             hashed: None,
@@ -109,6 +112,24 @@ impl<'a> Pull<'a> {
         tallies.insert(id, Arc::downgrade(&self.tally));
         drop(tallies);
         Pull { claims: Some(claims), ..self }
+    }
+
+    /// For an operator or a pool: its first layers stay while the last ones come.
+    pub(super) fn of_node(self) -> Pull<'a> {
+        let mut all = lock(&self.source.images().held);
+        all.retain(|held| held.strong_count() > 0);
+        all.push(Arc::downgrade(&self.held));
+        drop(all);
+        self
+    }
+
+    /// It runs what the reference has named a while ago, which must not take the place of what the
+    /// node has heard since.
+    pub(crate) fn keep_to(&mut self, digest: Digest) {
+        let has_moved = self.record().is_some_and(|record| record.image.digest != digest);
+        if let (true, Reference::Registry(remote)) = (has_moved, &mut self.source.reference) {
+            remote.digest = Some(digest);
+        }
     }
 
     fn record(&self) -> Option<Record> {
@@ -146,21 +167,34 @@ impl<'a> Pull<'a> {
             (Request::Digest(remote.repository.clone(), name), Patience::new());
         loop {
             let failure = match self.digest(&request).await {
-                Ok(digest) => return self.prove(remote, remote.digest.unwrap_or(digest)).await,
+                Ok(digest) => {
+                    return match self.prove(remote, remote.digest.unwrap_or(digest)).await {
+                        // Beyond its limit, Docker Hub still says what a tag names.
+                        Err(failure) => self.copy(remote, &failure).await?.ok_or(failure),
+                        proved => proved,
+                    };
+                }
                 Err(failure) => failure,
             };
             if failure.blame == Blame::Job && policy != Policy::Never {
                 // What was taken away stays so while the registry is down.
                 let Source { reference, asker, .. } = &self.source;
                 self.source.images().records.remove(&reference.to_string(), &asker.name);
-            } else if (failure.blame, policy) == (Blame::Source, Policy::Missing)
-                && let Some(digest) = self.allowed_before(remote).await?
-            {
-                self.note = Some(format!("{}; it runs the node's copy", failure.why));
+            } else if let Some(digest) = self.copy(remote, &failure).await? {
                 return Ok(digest);
             }
             patience.after(failure).await?;
         }
+    }
+
+    /// The node's copy, if there is one that will do after this failure.
+    async fn copy(&mut self, remote: &Remote, after: &Failure) -> Result<Option<Digest>, Failure> {
+        if (after.blame, self.source.asker.pull) != (Blame::Source, Policy::Missing) {
+            return Ok(None);
+        }
+        let found = self.allowed_before(remote).await?;
+        self.note = found.map(|_| format!("{}; it runs the node's copy", after.why));
+        Ok(found)
     }
 
     /// Has the registry say that the repository has all that an image names, once for each login. A
@@ -271,10 +305,7 @@ impl<'a> Pull<'a> {
                 self.layers(digest, &config, layers).await?
             }
         };
-        let (store, keys) = (self.source.images().store.clone(), image.keys());
-        // On a thread that nobody waits for, not even the end of the agent. If it fails, the image
-        // is fetched again after a boot.
-        let _ = std::thread::Builder::new().spawn(move || store.flush(&keys));
+        self.source.images().store.flush_apart(image.keys());
         Ok(image)
     }
 
@@ -298,6 +329,7 @@ impl<'a> Pull<'a> {
     /// Says that these entries are used. Returns those that are not there.
     async fn claim(&self, keys: Vec<String>) -> Result<BTreeSet<String>, Failure> {
         let (store, claims) = (self.source.images().store.clone(), self.claims.clone());
+        lock(&self.held).extend(keys.iter().cloned());
         blocking(move || {
             if let Some(path) = claims {
                 let mut file =
@@ -402,16 +434,20 @@ impl<'a> Pull<'a> {
         let (images, key) = (self.source.images(), self.source.key(Part::Layer, digest));
         let slot = images.slots.of(&key);
         let _turn = slot.turn.lock().await;
-        if !self.claim(vec![key.clone()]).await?.is_empty() {
-            let (store, name) = (images.store.clone(), key.clone());
-            let owner = self.source.asker.identity.as_ref().map(|it| (it.uid, it.gid)).unzip();
-            let begin = move || {
-                let entry = store.take(&name)?;
-                let part = entry.clear(false).and_then(|()| entry.part())?;
-                std::os::unix::fs::chown(&part, owner.0, owner.1)?;
-                Ok((entry, part))
-            };
-            let (entry, part) = blocking(begin).await?;
+        self.claim(vec![key.clone()]).await?;
+        let (store, name) = (images.store.clone(), key.clone());
+        let owner = self.source.asker.identity.as_ref().map(|it| (it.uid, it.gid)).unzip();
+        let begin = move || {
+            // Only under its lock is an entry known to be missing: others may run in it.
+            let entry = store.take(&name)?;
+            if entry.is_whole() {
+                return Ok(None);
+            }
+            let part = entry.clear(false).and_then(|()| entry.part())?;
+            std::os::unix::fs::chown(&part, owner.0, owner.1)?;
+            Ok(Some((entry, part)))
+        };
+        if let Some((entry, part)) = blocking(begin).await? {
             let unpacked = self.unsquash_into(file, &part).await;
             let end = move || match unpacked {
                 Ok(()) => Ok(entry.finish(Some(&part), false)?),

@@ -187,8 +187,21 @@ impl Store {
         self.marking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Flushes on a thread that nobody waits for, not even the end of the agent. What fails is
+    /// fetched again after a boot.
+    pub(super) fn flush_apart(&self, keys: Vec<String>) {
+        let store = self.clone();
+        let _ = std::thread::Builder::new().spawn(move || store.flush(&keys));
+    }
+
+    /// The names of all entries.
+    pub(super) fn keys(&self) -> Vec<String> {
+        let all = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        all.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    }
+
     /// Makes entries outlast a loss of power. Takes as long as the disk does.
-    pub(super) fn flush(&self, keys: &[String]) -> io::Result<()> {
+    fn flush(&self, keys: &[String]) -> io::Result<()> {
         let is_due = |key: &&String| {
             fs::read_to_string(self.path(key).join(WHOLE)).is_ok_and(|text| text == self.boot)
         };
@@ -226,5 +239,7 @@ mod tests {
         store.flush(&keys[..1]).unwrap();
         assert!(store.use_now(&keys[0]) && store.use_now(&keys[1]));
         assert!(later.use_now(&keys[0]) && !later.use_now(&keys[1]));
+        store.flush(&store.keys()).unwrap();
+        assert!(later.use_now(&keys[1]));
     }
 }

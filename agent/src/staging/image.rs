@@ -14,6 +14,9 @@ use yard_core::agent::AssignmentId;
 use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
+/// How often a node lets a coordinator wait for the one that asks the registry. Then it asks too.
+const PIN_WAITS: u32 = 6;
+
 pub(super) struct Image;
 
 impl Stage for Image {
@@ -95,6 +98,7 @@ async fn digest(
         known => known,
     };
     if let Some(digest) = known.filter(|_| !is_file) {
+        image.digest.into_iter().for_each(|earlier| pull.keep_to(earlier));
         return Ok(digest);
     }
     let own = pull.resolve().await?;
@@ -119,8 +123,13 @@ async fn pin(staged: &Staged, found: Option<Digest>) -> Result<Option<Digest>, F
         let request = request.clone();
         async move { client.pin_image(request).await }
     };
-    let answer = link::ask_quickly(&staged.shared, ask).await.map_err(Failure::of_node)?;
-    Ok(<[u8; 32]>::try_from(&*answer.digest).ok().map(Digest))
+    for _ in 0..PIN_WAITS {
+        let answer = link::ask_quickly(&staged.shared, &ask).await.map_err(Failure::of_node)?;
+        if !answer.is_awaited {
+            return Ok(<[u8; 32]>::try_from(&*answer.digest).ok().map(Digest));
+        }
+    }
+    Ok(None)
 }
 
 /// What a login is called among the records of the node. It stays when its password is renewed.

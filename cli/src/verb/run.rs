@@ -298,6 +298,9 @@ impl<'a> Running<'a> {
             // Its table tells of each task of an array.
             Some(What::AttemptEnded(ended)) if !self.is_array => {
                 self.end_due = None;
+                if ended.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::Cancelled) {
+                    self.pass_if_unstarted(ended.attempt).await?;
+                }
                 // A short one may have ended before it was seen to run. Its output comes first.
                 self.open(ended.attempt).await?;
                 if let Ok(drained) = timeout(OUTPUT_PATIENCE, self.drain()).await {
@@ -460,22 +463,36 @@ impl<'a> Running<'a> {
         self.end_output(false);
         self.opened = attempt;
         let job_id = self.job;
-        if attempt > self.placed {
-            // A submit that was tried twice is answered after its job may have been placed.
-            let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-            let request = v1::AttemptsRequest { job_id, page, ..Default::default() };
-            let ask = async |at: &Session| Ok(at.client.attempts(request.clone()).await?.attempts);
-            let attempts = self.ask_on(ask).await?;
-            if let Some(last) = attempts.first().filter(|last| last.attempt == attempt) {
-                let nodes: Vec<String> = last.shares.iter().map(|s| s.node.clone()).collect();
-                self.place(attempt, &nodes);
-            }
+        // A submit that was tried twice is answered after its job may have been placed.
+        if attempt > self.placed
+            && let Some(last) = self.last_attempt(attempt).await?
+        {
+            let nodes: Vec<String> = last.shares.iter().map(|s| s.node.clone()).collect();
+            self.place(attempt, &nodes);
         }
         let relevant = self.ask_on(async |at| relevant_ranks(at, job_id, None).await).await?;
         relevant.note.iter().for_each(|note| self.printer.say(note));
         self.ranks = relevant.ranks;
         self.follow_ranks(self.ranks.clone());
         Ok(())
+    }
+
+    /// Wants no output of an attempt whose ranks never started: its node may know nothing of it.
+    async fn pass_if_unstarted(&mut self, attempt: u32) -> Result<(), Stop> {
+        // Whoever remembers the grant would remember a start.
+        let is_unstarted = |it: v1::Attempt| it.granted.is_some() && it.started.is_none();
+        if attempt > self.opened && self.last_attempt(attempt).await?.is_some_and(is_unstarted) {
+            self.opened = attempt;
+        }
+        Ok(())
+    }
+
+    /// The last attempt, if it has this number.
+    async fn last_attempt(&mut self, number: u32) -> Result<Option<v1::Attempt>, Stop> {
+        let page = Some(v1::Page { size: 1, ..v1::Page::default() });
+        let request = v1::AttemptsRequest { job_id: self.job, page, ..Default::default() };
+        let ask = async |at: &Session| Ok(at.client.attempts(request.clone()).await?.attempts);
+        Ok(self.ask_on(ask).await?.into_iter().next().filter(|last| last.attempt == number))
     }
 
     /// Tells where an attempt is, once.

@@ -21,7 +21,7 @@ use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{convert, internal, v1};
 
-/// How long a node waits for the one that asks the registry, before it asks by itself.
+/// How long one call of a node waits for the node that asks the registry.
 const RESOLVER: Duration = Duration::from_secs(5);
 /// Between two looks whether that one has answered: at first, and at most.
 const LOOK: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
@@ -51,7 +51,7 @@ impl Api {
             return Err(Refusal::no_such("assignment", id));
         }
         let found = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
-        let mut pinned = state.image_of(id);
+        let (mut pinned, mut is_awaited) = (state.image_of(id), false);
         if let (None, Some(digest)) = (pinned, found) {
             let pin = Command::Node(NodeCommand::PinImage { node, allocation: id, digest });
             self.write(Actor::Node(node), &self.any_request_id(), pin).await?;
@@ -59,9 +59,10 @@ impl Api {
         } else if pinned.is_none() && state.image_resolver(id) != Some((id, node)) {
             drop(state);
             pinned = self.await_pin(id).await;
+            is_awaited = pinned.is_none();
         }
         let digest = pinned.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
-        Ok(internal::PinImageResponse { digest })
+        Ok(internal::PinImageResponse { digest, is_awaited })
     }
 
     async fn await_pin(&self, id: AllocationId) -> Option<Digest> {

@@ -4,6 +4,7 @@ use super::program::Out;
 use super::{OnVolume, PIECE_BYTES, Request};
 use crate::images::Failure;
 use crate::images::layer::{decompressed, is_compressed};
+use crate::images::unpack::within;
 use crate::launch::paths;
 use nix::libc;
 use rustix::fs::{Mode, OFlags};
@@ -11,7 +12,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use yard_common::image::Digest;
@@ -63,7 +64,7 @@ pub(super) fn answer(request: &Request, out: &mut Out) -> Result<(), Failure> {
     match request {
         Request::File(path, None) => send_file(Path::new(path), out),
         Request::File(path, Some(name)) if Path::new(path).is_dir() => {
-            send_file(&Path::new(path).join(plain(Path::new(name))), out)
+            send_file(&Path::new(path).join(within(Path::new(name))), out)
         }
         Request::File(path, Some(name)) => send_member(Path::new(path), Path::new(name), out),
         Request::Stamp(path) => {
@@ -139,21 +140,9 @@ fn send_file(path: &Path, out: &mut Out) -> Result<(), Failure> {
     each_piece(file, path, |piece| out.data(piece))
 }
 
-/// A name without parts that say nothing, or take back the one before.
-fn plain(name: &Path) -> PathBuf {
-    name.components().fold(PathBuf::new(), |mut so_far, part| {
-        match part {
-            Component::Normal(part) => so_far.push(part),
-            Component::ParentDir => drop(so_far.pop()),
-            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-        so_far
-    })
-}
-
 /// Sends a file of an archive. One that is compressed as a whole is read up to there.
 fn send_member(path: &Path, name: &Path, out: &mut Out) -> Result<(), Failure> {
-    let mut name = plain(name);
+    let mut name = within(name);
     for _ in 0..LINKS_MAX {
         let mut file = BufReader::new(open(path)?);
         let link = match is_compressed(file.fill_buf().map_err(unread(path))?) {
@@ -166,7 +155,7 @@ fn send_member(path: &Path, name: &Path, out: &mut Out) -> Result<(), Failure> {
             false => find(tar::Archive::new(file).entries_with_seek(), (path, &name), out)?,
         };
         let Some(target) = link else { return Ok(()) };
-        name = plain(&target);
+        name = within(&target);
     }
     Err(unread(path)(io::ErrorKind::InvalidData.into()))
 }
@@ -196,7 +185,7 @@ fn find<R: Read>(
 ) -> Result<Option<PathBuf>, Failure> {
     for entry in entries.map_err(unread(path))? {
         let entry = entry.map_err(unread(path))?;
-        if plain(&entry.path().map_err(unread(path))?) != name {
+        if within(&entry.path().map_err(unread(path))?) != name {
             continue;
         }
         if let Some(target) = entry.link_name().map_err(unread(path))? {

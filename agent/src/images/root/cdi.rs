@@ -14,8 +14,10 @@ use std::process::{Command, Stdio};
 const KIND: &str = "nvidia.com/gpu";
 /// The hooks that run while the root of a container is still below that of the node.
 const BEFORE_PIVOT: [&str; 3] = ["prestart", "createRuntime", "createContainer"];
-/// A hook that does not ask whether the model of a GPU can do it; `gpus` decides that.
-const COMPAT_HOOK: &str = "enable-cuda-compat";
+/// Hooks that are not run. The first does not ask whether the model of a GPU can do it; `gpus`
+/// decides that. The second fails without `/proc`, which hooks do not get, and keeps the driver's
+/// libraries from making devices, which ranks cannot.
+const LEFT_OUT: [&str; 2] = ["enable-cuda-compat", "disable-device-node-modification"];
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -172,7 +174,8 @@ impl Edits {
         let env = listed.env.iter().filter_map(|one| one.split_once('='));
         self.env.extend(env.map(|(name, value)| (name.into(), value.into())));
         let runs = |hook: &&Hook| {
-            BEFORE_PIVOT.contains(&&*hook.name) && hook.args.iter().all(|word| word != COMPAT_HOOK)
+            BEFORE_PIVOT.contains(&&*hook.name)
+                && hook.args.iter().all(|word| !LEFT_OUT.contains(&&**word))
         };
         self.hooks.extend(listed.hooks.iter().filter(runs).cloned());
     }
@@ -233,6 +236,7 @@ containerEdits:
   hooks:
   - {hookName: createContainer, path: /bin/hook, args: [hook, update-ldcache], env: null}
   - {hookName: createContainer, path: /bin/hook, args: [hook, enable-cuda-compat]}
+  - {hookName: createContainer, path: /bin/hook, args: [hook, disable-device-node-modification]}
 devices:
 - name: all
   containerEdits: {deviceNodes: [{path: /dev/nvidia1}, {path: /dev/nvidia2}]}

@@ -113,7 +113,9 @@ fn by_names(minors: &[u32], tree: &Tree) -> Edits {
     for path in OTHERS.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices) {
         files.push((path.clone(), path.clone(), !path.starts_with("/dev")));
     }
-    Edits { files, ..Edits::default() }
+    // Triton, and so `torch.compile`, looks in the loader's cache, which no hook has renewed.
+    let env = vec![("TRITON_LIBCUDA_PATH".into(), at.into())];
+    Edits { files, env, ..Edits::default() }
 }
 
 /// The driver's libraries in what `ldconfig -p` lists: each name, and where the node has it.

@@ -294,7 +294,15 @@ fn directory(
             }
             Ok(own.clone())
         }
-        _ if has_workdir => Ok(workdir.clone()),
+        _ if has_workdir => {
+            let home = accounts::home(order);
+            if Path::new(home).starts_with(workdir) && order.shown.iter().all(|it| it != home) {
+                let note = "image: ranks start in your home, so they see it: packages in ~/.local \
+                            come before those of the image";
+                notes.push(note.into());
+            }
+            Ok(workdir.clone())
+        }
         Some(Unnamed(None)) => {
             if workdir != "/" {
                 notes.push(format!(

@@ -100,7 +100,7 @@ pub(super) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
     for entry in archive.entries().map_err(damaged)? {
         let mut entry = entry.map_err(damaged)?;
         left.set(u64::MAX);
-        let path = within(&entry.path_bytes());
+        let path = within(OsStr::from_bytes(&entry.path_bytes()).as_ref());
         layer.add(&path, &mut entry).map_err(|fault| match fault {
             Fault::Read(error) => damaged(error),
             Fault::Write(error) => failure(&path, error),
@@ -125,9 +125,9 @@ fn failure(path: &Path, error: io::Error) -> Failure {
 }
 
 /// A name of an archive, below its root.
-fn within(name: &[u8]) -> PathBuf {
+pub(super) fn within(name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
-    for part in Path::new(OsStr::from_bytes(name)).components() {
+    for part in name.components() {
         match part {
             Component::Normal(part) => path.push(part),
             Component::ParentDir => drop(path.pop()),
@@ -192,7 +192,7 @@ impl Layer<'_> {
             _ if name.as_bytes().starts_with(WHITEOUT) => self.remove(&at, above, name)?,
             _ if is_directory => self.make_directory(&at, path, &attributes)?,
             EntryType::Link => {
-                let target = within(&target);
+                let target = within(OsStr::from_bytes(&target).as_ref());
                 let from = open_in(&self.root, target.parent().unwrap_or(&target), DIRECTORY)?;
                 let old = target.file_name().unwrap_or_default();
                 anew(&at, name, || linkat(&from, old, &at, name, AtFlags::empty()))?;

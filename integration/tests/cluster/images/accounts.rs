@@ -65,6 +65,9 @@ fn a_user_is_herself_in_an_image_and_by_choice_root_there_alone() {
     assert!(!home.join("new").exists());
     assert_eq!(jobs.output(&with("home: true"), script), "new\nnotes\n");
     assert!(home.join("new").exists());
+    let job = jobs.submit(&format!("image: '{reference}'\nworkdir: {}", home.display()), "ls");
+    assert_eq!(jobs.end(&job), "new\nnotes\n");
+    assert!(jobs.notes(&job).contains("your home"), "{}", jobs.notes(&job));
 }
 
 #[test]

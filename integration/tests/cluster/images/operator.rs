@@ -113,3 +113,17 @@ fn images_that_nobody_uses_make_room_and_one_in_use_stays() {
     gate.open(0);
     assert_eq!(jobs.end(&job), "used\n");
 }
+
+#[test]
+fn a_preloaded_image_stays_in_a_cache_that_is_too_small_also_for_a_new_agent() {
+    let (cluster, mut registry) = with_registry();
+    configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
+    let (jobs, reference) = (Jobs(&cluster.home), registry.put("app:1", &Image::named("kept")));
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
+    cluster.yard(&["pool", "set", "default", "--preload", &reference]).ok();
+    await_true("the node has it", || references(&cluster) == [&*reference]);
+    registry.kill();
+    configure(&cluster, |settings| settings);
+    let never = format!("image: {{ref: '{reference}', pull: never}}");
+    assert_eq!(jobs.output(&never, "cat /name"), "kept\n");
+}

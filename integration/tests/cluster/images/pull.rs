@@ -7,8 +7,9 @@ use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::network::Network;
 use crate::world::registry::{Registry, USER, once};
-use crate::world::{Cluster, process};
+use crate::world::{Cluster, await_some, process};
 use data_encoding::BASE64;
+use std::net::TcpListener;
 
 #[test]
 fn an_image_is_fetched_once_and_each_job_asks_once_what_its_tag_names() {
@@ -91,6 +92,39 @@ fn a_registry_without_tls_is_asked_on_the_same_machine_or_if_an_operator_allows_
         assert_eq!(jobs.output(&field(registry), "cat /name"), "open\n");
     }
     jobs.fails(&jobs.submit(&field(&other), "true"), FAILED, "images.plain_http");
+}
+
+#[test]
+fn late_tasks_of_an_array_do_not_take_a_tag_back_to_their_older_image() {
+    let (cluster, registry) = with_registry();
+    let (jobs, gate) = (Jobs(&cluster.home), Gate::new(&cluster, "held"));
+    let reference = registry.put("app:1", &Image::named("old"));
+    let folder = gate.folder().display();
+    let fields = format!("{}\nworkdir: {folder}\narray: 0-1%1", private(&reference));
+    let script = format!(
+        "grep -q old /name || exit 1; [ $YARD_TASK_INDEX = 1 ] || {{ {}; }}",
+        gate.script()
+    );
+    let array = jobs.submit(&fields, &script);
+    gate.only_process(0);
+    registry.put("app:1", &Image::named("new"));
+    assert_eq!(jobs.output(&private(&reference), "cat /name"), "new\n");
+    gate.open(0);
+    jobs.end(&array);
+    assert_eq!(jobs.output(&private_with(&reference, "pull: never"), "cat /name"), "new\n");
+}
+
+#[test]
+fn a_job_that_is_cancelled_while_its_image_comes_misses_no_output() {
+    let cluster = Cluster::start_patient(1);
+    let silent = TcpListener::bind("127.0.0.1:0").expect("there is a port");
+    let field = format!("image: {}/app", silent.local_addr().expect("it listens"));
+    let running = Jobs(&cluster.home).yard("run", &field, "true").spawn();
+    silent.set_nonblocking(true).expect("it is a socket");
+    let _asked = await_some("the node asks", || silent.accept().ok());
+    cluster.yard(&["cancel", "last"]).ok();
+    let ran = running.end();
+    assert!(ran.err.contains("is Cancelled") && !ran.err.contains("output"), "{ran}");
 }
 
 #[test]

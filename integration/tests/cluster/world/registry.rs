@@ -165,8 +165,8 @@ impl Registry {
         });
     }
 
-    /// [`Registry::requests`] in short, such as `HEAD latest`, and sorted; without the questions whether a
-    /// repository has a blob, which no registry counts.
+    /// [`Registry::requests`] in short, such as `HEAD latest`, and sorted; without the questions
+    /// whether a repository has a blob, which no registry counts.
     pub(crate) fn asked(&mut self) -> Vec<String> {
         let short = |request: Request| format!("{} {}", request.method, request.name);
         let counts = |request: &Request| request.method != "HEAD" || !request.is_of_blob;

@@ -1,0 +1,54 @@
+//! The images that the pool wants the node to have. They are written down, since the keeper of the
+//! cache begins before a new agent has heard of them.
+
+use crate::paths::Paths;
+use std::fs;
+use std::path::PathBuf;
+use tokio::sync::watch;
+use yard_common::image::Reference;
+
+/// Their references.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    file: PathBuf,
+    /// What the agent before this one has heard.
+    before: Vec<String>,
+    /// None: this one has heard nothing yet.
+    heard: watch::Sender<Option<Vec<String>>>,
+}
+
+impl Wanted {
+    pub(super) fn new(paths: &Paths) -> Wanted {
+        let file = paths.images().join("wanted");
+        let text = fs::read_to_string(&file).unwrap_or_default();
+        let before = text.lines().map(String::from).collect();
+        Wanted { file, before, heard: watch::Sender::default() }
+    }
+
+    /// These, and no others.
+    pub(super) fn hear(&self, references: Vec<String>) {
+        if self.now() != references {
+            let made = self.file.parent().map_or(Ok(()), fs::create_dir_all);
+            if let Err(error) = made.and_then(|()| fs::write(&self.file, references.join("\n"))) {
+                tracing::warn!(%error, "the next agent may remove images of the pool");
+            }
+        }
+        let references = Some(references);
+        self.heard.send_if_modified(|known| std::mem::replace(known, references) != *known);
+    }
+
+    /// Follows what is heard.
+    pub(super) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
+        self.heard.subscribe()
+    }
+
+    fn now(&self) -> Vec<String> {
+        self.heard.borrow().as_ref().unwrap_or(&self.before).clone()
+    }
+
+    /// In full, as records have them.
+    pub(super) fn references(&self) -> Vec<String> {
+        let full = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
+        self.now().into_iter().filter_map(full).collect()
+    }
+}
