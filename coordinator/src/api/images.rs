@@ -58,20 +58,23 @@ impl Api {
             pinned = self.raft.state().1.image_of(id);
         } else if pinned.is_none() && state.image_resolver(id) != Some((id, node)) {
             drop(state);
-            pinned = self.await_pin(id).await;
+            pinned = self.await_pin(id, node).await;
             is_awaited = pinned.is_none();
         }
         let digest = pinned.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
         Ok(internal::PinImageResponse { digest, is_awaited })
     }
 
-    async fn await_pin(&self, id: AllocationId) -> Option<Digest> {
+    /// None: it takes long, or the one that was to ask has ended and it is this node's turn.
+    async fn await_pin(&self, id: AllocationId, node: NodeId) -> Option<Digest> {
         let (until, mut pause) = (Instant::now() + RESOLVER, LOOK.0);
         while Instant::now() < until {
             sleep(pause).await;
             pause = (pause * 2).min(LOOK.1);
-            if let Some(digest) = self.raft.state().1.image_of(id) {
-                return Some(digest);
+            let (_, state) = self.raft.state();
+            let pinned = state.image_of(id);
+            if pinned.is_some() || state.image_resolver(id) == Some((id, node)) {
+                return pinned;
             }
         }
         None
