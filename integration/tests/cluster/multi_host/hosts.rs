@@ -79,7 +79,12 @@ impl Hosts {
             hosts.join(number, settings);
         }
         for number in hosts.numbers() {
-            await_true(&format!("n{number} is up"), || hosts.is_up(number));
+            // A node is up from its join, which tells the boot of the test's machine and no
+            // capabilities. What is placed before its agent tells another boot is lost.
+            await_true(&format!("the agent of n{number} is heard"), || {
+                let node = hosts.node(number);
+                node["state"] == "Up" && node["capabilities"].get(0).is_some()
+            });
         }
         hosts
     }
@@ -214,8 +219,13 @@ impl Hosts {
 
     /// Whether the coordinator hears a host.
     pub(crate) fn is_up(&self, number: u8) -> bool {
+        self.node(number)["state"] == "Up"
+    }
+
+    /// What the coordinator knows of a host; null: it does not say.
+    fn node(&self, number: u8) -> Value {
         let shown = self.yard(&["node", "show", &format!("n{number}"), "-o", "json"]).run();
-        shown.code == 0 && shown.json()["state"] == "Up"
+        if shown.code == 0 { shown.json() } else { Value::Null }
     }
 
     /// The agent of a host.
