@@ -21,12 +21,24 @@ static void fail(const char *way)
         _exit(0);
 }
 
+/* A rank that connects to a dead one aborts, and may be heard of first. So one is killed only when
+ * all are connected, and the others are out of MPI. */
+static void settle(int is_killed)
+{
+    MPI_Barrier(MPI_COMM_WORLD);
+    while (!is_killed)
+        pause();
+    usleep(500 * 1000);
+}
+
 int main(int argc, char **argv)
 {
     int rank, size, sum = 0, all = 0;
     MPI_Init(&argc, &argv);
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     MPI_Comm_size(MPI_COMM_WORLD, &size);
+    if (argc > 2 && strcmp(argv[2], "kill") == 0)
+        settle(atoi(argv[1]) == rank);
     if (argc > 2 && atoi(argv[1]) == rank)
         fail(argv[2]);
     if (rank > 0)

@@ -47,12 +47,9 @@ fn ranks_of_both_libraries_find_each_other() {
 fn a_rank_that_is_killed_ends_the_gang_and_is_named() {
     let hosts = Hosts::start(4);
     for (job, library) in [(0, "mpich"), (1, "openmpi")] {
-        let ran = hosts.run(&format!("{JOB}{} 5 kill", ring(&hosts, library).display())).run();
+        hosts.run(&format!("{JOB}{} 5 kill", ring(&hosts, library).display())).exits(137);
         let why = hosts.yard(&["why", &job.to_string()]).ok();
-        let is_named = ran.code == 137 && why.out.contains("first at rank 5");
-        // UCX may abort a rank that connects to the dead one, and that node may be heard first.
-        let is_overtaken = library == "mpich" && ran.code == 134 && ran.err.contains("Assertion");
-        assert!(is_named || is_overtaken, "{library}: {ran}\n{why}");
+        assert!(why.out.contains("first at rank 5"), "{library}: {why}");
         // Open MPI may leave the file of a rank that had no time to remove it.
         for host in (1..=4).filter(|_| library == "mpich") {
             let what = format!("nothing is left in the memory of n{host}");
