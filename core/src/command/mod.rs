@@ -26,7 +26,9 @@ pub use path_check::{Lack, PathCheck, PathResult, check_needs, check_path_result
 pub use plan::{MoreNodes, Placement, Plan, Promise, ShareChoice, Stop};
 pub use reply::{Object, Rejection, Reply};
 pub(crate) use rules::Need;
-pub use rules::{FEATURE_LEVEL_MAX, IMAGES_SINCE, RECOVERY_SINCE, Rule, requires, rule};
+pub use rules::{
+    FEATURE_LEVEL_MAX, IMAGES_SINCE, RECOVERY_SINCE, RESULTS_SINCE, Rule, requires, rule,
+};
 pub use setup::{Setup, SetupId, SetupReport, SetupStage};
 
 use crate::agent::Report;

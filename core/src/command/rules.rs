@@ -16,7 +16,7 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
 /// The highest feature level that this version understands.
-pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(9);
+pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(10);
 /// What all versions understand.
 const FIRST: FeatureLevel = FeatureLevel(0);
 /// What came with level 1.
@@ -37,6 +37,8 @@ pub(super) const EIGHTH: FeatureLevel = FeatureLevel(7);
 pub const RECOVERY_SINCE: FeatureLevel = FeatureLevel(8);
 /// What came with level 9: images.
 pub const IMAGES_SINCE: FeatureLevel = FeatureLevel(9);
+/// Level 10: stricter rules for success, and the job fields that protect outputs and checkpoints.
+pub const RESULTS_SINCE: FeatureLevel = FeatureLevel(10);
 /// Since when nodes tell what they found of paths, and since when what their agents can do.
 pub(super) const LOOKED_SINCE: FeatureLevel = THIRD;
 pub(super) const CAPABILITIES_SINCE: FeatureLevel = FIFTH;
