@@ -1,12 +1,12 @@
-//! The process that shows volumes and directories of the node to a job: `yard bind-volumes`, in the
-//! mount namespace of the job, with what it shows on standard input.
+//! `yard bind-volumes`: bind-mounts volumes and directories of the node into the mount namespace of
+//! a job. It reads the list of mounts from standard input.
 //!
 //! **Invariants:** it is root's, and nothing of the job has run yet. What a job names is opened as
 //! its user, so that a directory in a private place stays private, and is bound as it was opened,
 //! never by its path. No link leads to the place where something appears.
 
 use super::table;
-use crate::sys::Disguise;
+use crate::sys::{Disguise, JobMounts};
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
@@ -99,7 +99,7 @@ impl Failure {
 pub fn main() -> ExitCode {
     // The job's own holds for what its ranks make, and not for the way to its volumes.
     umask(Mode::from_bits_truncate(0o022));
-    match read().map_err(Failure::from).and_then(|binds| binds.show()) {
+    match read().map_err(Failure::from).and_then(|binds| binds.show_in_job()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { why, is_of_job }) => {
             eprintln!("{why}");
@@ -115,9 +115,14 @@ fn read() -> Result<Binds, String> {
 }
 
 impl Binds {
-    fn show(&self) -> Result<(), Failure> {
+    fn show_in_job(&self) -> Result<(), Failure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(|errno| format!("no groups of the user: {errno}"))?;
+        let shown = JobMounts::take().and_then(|mounts| mounts.within(|| self.show()));
+        shown.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
+    }
+
+    fn show(&self) -> Result<(), Failure> {
         // Before anything is mounted: the way there may be covered later, by what is a user's.
         let scratch = open_place(&self.scratch)?;
         self.all.iter().try_for_each(|bind| {

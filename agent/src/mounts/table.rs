@@ -31,7 +31,8 @@ impl Mounted {
 /// What is mounted there, the uppermost of it. The path has nothing that the kernel would write in
 /// another way.
 pub(super) fn find(at: &Path) -> io::Result<Option<Mounted>> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    // This thread may be in a job's mount namespace while the process is not.
+    let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     Ok(table.lines().filter_map(|line| read(line, at)).next_back())
 }
 

@@ -112,6 +112,7 @@ fn order(sandbox: &Sandbox, image: &ImageSpec, brought: Brought) -> Result<Order
         tmp: text(&scratch::tmp(&sandbox.scratch)),
         shm_bytes: image.shm_bytes.or(memory),
         shown: shown(sandbox, image)?.iter().map(|path| text(path)).collect(),
+        has_job_mounts: sandbox.mounts.is_some(),
         workdir: sandbox.directory.to_string_lossy().into(),
         unnamed: image.use_workdir.then(|| Unnamed(brought.image.config.workdir.clone())),
         rdma: !uuids.is_empty() || assignment.nodes.len() > 1,

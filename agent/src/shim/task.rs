@@ -494,6 +494,9 @@ pub(super) fn start_on(
     let is_outside = sandbox.launch.image.is_some() && root.is_none();
     let directory = if is_outside { c"/" } else { &sandbox.directory };
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
+    let mounts = root.map(|root| &root.mounts).or(sandbox.mounts.as_ref()).map(AsFd::as_fd);
+    // Root's helpers start outside of the job's mounts: see `sys::JobMounts`.
+    let (mounts, keeps) = if process.is_privileged { (None, mounts) } else { (mounts, keeps) };
     sys::start(&Program {
         paths: &process.paths,
         words: &process.words,
@@ -504,7 +507,7 @@ pub(super) fn start_on(
         cpus: process.cpus.as_ref(),
         session_kind,
         cgroup: sandbox.entrance.as_ref(),
-        mounts: root.map(|root| &root.mounts).or(sandbox.mounts.as_ref()).map(AsFd::as_fd),
+        mounts,
         users: root.and_then(|root| root.users.as_ref()).map(AsFd::as_fd),
         limits: &sandbox.limits,
         umask: sandbox.umask(),

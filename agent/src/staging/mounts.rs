@@ -33,8 +33,13 @@ impl Stage for Mounts {
     fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
         Box::pin(async move {
             let root = staged.shared.paths.root();
-            let covers =
-                |spec: &&MountSpec| spec.target.starts_with('/') && root.starts_with(&*spec.target);
+            // Mount points have no symlinks, but the configured directory may.
+            let real = root.canonicalize().unwrap_or_else(|_| root.into());
+            let covers = |spec: &&MountSpec| {
+                let target = Path::new(&*spec.target);
+                let overlaps = |own: &Path| own.starts_with(target) || target.starts_with(own);
+                target.is_absolute() && (overlaps(root) || overlaps(&real))
+            };
             if let Some(spec) = staged.launch.mounts.iter().find(covers) {
                 let why = format!(
                     "mounts: {}: the agent of this node has its files there; mount it elsewhere",

@@ -5,9 +5,11 @@
 //! `tree` mounts, `accounts` writes what programs read in `/etc`, `gpus` and `cdi` bring devices
 //! and their drivers, `probe` finds out whether a machine can do all this.
 //!
-//! **Invariants.** What a job names is opened as its user, and mounted as it was opened. Paths of
-//! the image are looked up by descriptor, with the image as their root. All that is made there is
-//! made before anything of the node is mounted there, so no link of an image leads a write outside.
+//! **Invariants.** Files of the node (the order, layers, accounts, CDI files and hooks) are opened
+//! in the node's mount namespace. Paths that a job names are opened as its user in the job's
+//! namespace, and mounted as they were opened. Paths of the image are looked up by descriptor, with
+//! the image as their root. All that is made there is made before anything of the node is mounted
+//! there, so no link of an image leads a write outside.
 
 mod accounts;
 mod cdi;
@@ -23,7 +25,7 @@ use super::store::{self, ROOT};
 use super::{Blame, Failure, Pulled};
 use crate::mounts::MISTAKE;
 use crate::paths::Paths;
-use crate::sys;
+use crate::sys::{self, JobMounts};
 use minicbor::{Decode, Encode};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::sys::stat::{Mode, umask};
@@ -96,6 +98,9 @@ pub(crate) struct Order {
     /// Whether it gets the devices of InfiniBand.
     #[n(12)]
     pub(crate) rdma: bool,
+    /// Whether the job has a mount namespace, in which `shown` and `workdir` are resolved.
+    #[n(13)]
+    pub(crate) has_job_mounts: bool,
 }
 
 /// The `WORKDIR` of the image, for a job that names no directory.
@@ -208,12 +213,19 @@ fn make(order: &Order) -> Result<Root, Failure> {
         let groups: Vec<Gid> = order.user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(step("take the groups of the user"))?;
     }
+    let of_job = order.has_job_mounts.then(JobMounts::take).transpose();
+    let of_job = of_job.map_err(step("open the mounts of the job"))?;
     let (mounts, users) = namespaces::enter(order)?;
     let is_swapped = users.is_some() && !is_rootless && !order.is_squashed;
     let owners = is_swapped.then(|| namespaces::swapped(order.user.ids)).transpose();
     let owners = owners.map_err(step("make a user namespace"))?;
     // Before anything is mounted: it would be within what is shown.
-    let (of_job, has_workdir) = shown(order)?;
+    let (of_job, has_workdir) = match of_job {
+        Some(of_job) => {
+            of_job.within(|| shown(order)).map_err(step("enter the job's mounts"))??
+        }
+        None => shown(order)?,
+    };
     let tree = Tree::mount(order, owners.as_ref(), is_rootless)?;
     let mut made = Made::default();
     accounts::write(&tree, order, &mut made)?;

@@ -288,7 +288,10 @@ impl Tree {
         LINKS.iter().try_for_each(link).map_err(step("link"))?;
         let terminals = self.terminals(&dev)?;
         let failed = step("show its devices and its kernel");
-        let own = |path: &str| Bind::of(Path::new(&order.tmp), Path::new(path), false);
+        // The directory above it is the user's, who could have replaced it with a symlink.
+        let tmp = open(&order.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        let tmp = tmp.map_err(step("open the job's /tmp"))?;
+        let own = |path: &str| Ok(Bind { mount: clone(&tmp)?, target: path.into() });
         let tmp = ["/var/tmp", "/tmp"].into_iter().map(own).collect::<io::Result<_>>();
         attach(self.places(tmp.map_err(&failed)?)?)?;
         let mut paths: Vec<PathBuf> = DEVICES.iter().map(|it| Path::new("/dev").join(it)).collect();

@@ -129,10 +129,10 @@ fn describe_gpus(folder: &Path) {
     fs::write(folder.join("nvidia.json"), spec.to_string()).expect("a file can be written");
 }
 
-#[test]
-fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
+/// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.
+fn with_gpus() -> (Cluster, String) {
     let cluster = Cluster::start_patient(1);
-    let (jobs, cdi) = (Jobs(&cluster.home), cluster.home.path("cdi"));
+    let cdi = cluster.home.path("cdi");
     describe_gpus(&cdi);
     configure(&cluster, |old| {
         let kept: Vec<&str> = old.lines().filter(|line| !line.starts_with("gpus")).collect();
@@ -140,6 +140,13 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
     });
     let image = Image::busybox().configured(json!({"Env": ["OF_IMAGE=yes"]}));
     let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
+    (cluster, image)
+}
+
+#[test]
+fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
+    let (cluster, image) = with_gpus();
+    let (jobs, cdi) = (Jobs(&cluster.home), cluster.home.path("cdi"));
     let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $OF_CDI; \
                   cat /usr/lib/libcuda.so.1 /hooked; head -c 3 /dev/nvidiactl | wc -c; \
                   test -w /usr/lib/libcuda.so.1 && echo >>/usr/lib/libcuda.so.1; true";
@@ -155,4 +162,21 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
     assert_eq!(fs::read_to_string(cdi.join("driver")).expect("it is there"), "driver\n");
     let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$OF_CDI]\"";
     assert_eq!(jobs.output(&image, script), "[]\n", "it has no GPU");
+}
+
+#[test]
+fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
+    let (cluster, image) = with_gpus();
+    let (jobs, empty) = (Jobs(&cluster.home), cluster.home.path("empty"));
+    fs::create_dir(&empty).expect("a directory can be created");
+    cluster.yard(&["mount", "create", "empty", "local", &empty.to_string_lossy()]).ok();
+    let over = |path: &Path| {
+        format!("{image}\nresources: {{gpus: 1}}\nmounts: [{{name: empty, path: {path:?}}}]")
+    };
+    // The volume hides the CDI file, the driver and the hook from the job, but not from root.
+    let script = "cat /usr/lib/libcuda.so.1 /hooked";
+    assert_eq!(jobs.output(&over(&cluster.home.path("cdi")), script), "driver\nran\n");
+    let job = jobs.submit(&over(&cluster.dev("n1").join("shims")), "true");
+    jobs.wait(&job);
+    assert!(jobs.notes(&job).contains("the agent of this node has its files there"));
 }
