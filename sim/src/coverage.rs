@@ -23,6 +23,7 @@ pub const POINTS: &[&str] = &[
     "flush of a member failed",
     "fewer tasks at a time than ran",
     "flush of an agent failed",
+    "gang followed a stopped peer",
     "gang grew",
     "gang repaired",
     "gang stopped by one failure",

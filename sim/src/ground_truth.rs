@@ -74,6 +74,8 @@ pub struct GroundTruth {
     pub grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
     /// Allocations of which something was killed at a deadline that had passed when it was made.
     pub made_late: BTreeSet<AllocationId>,
+    /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
+    pub cut_short: BTreeSet<AllocationId>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
     /// Machines on which nothing can be prepared.
@@ -109,6 +111,7 @@ impl GroundTruth {
             processes: BTreeSet::new(),
             grants: BTreeMap::new(),
             made_late: BTreeSet::new(),
+            cut_short: BTreeSet::new(),
             jobs: BTreeMap::new(),
             bad: BTreeSet::new(),
             older: BTreeSet::new(),

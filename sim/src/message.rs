@@ -81,6 +81,8 @@ pub enum ShimWork {
     Finished,
     /// The ranks obey the stop signal.
     Obeyed,
+    /// The ranks save and exit with 0, because a peer that was stopped asked them to.
+    Followed,
     /// The present task may have run for as long as it may.
     TimeUp,
     /// The kill has reached the last process.

@@ -101,6 +101,7 @@ pub const MUTANTS: &[Mutant] = &[
         "less_is_no_loss",
     ),
     mutant("shrunk_is_broken", "what is held is held against what a machine has now", "no_panic"),
+    mutant("stopped_is_success", "a gang that saves and exits is done", "stopped_is_no_success"),
     mutant(
         "survivors_blamed",
         "ranks that miss a lost peer failed by themselves",

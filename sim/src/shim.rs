@@ -2,10 +2,12 @@
 //! before they do it, and kill at the deadline of the lease.
 
 use crate::clock::{MS, Us};
+use crate::ground_truth::Run;
 use crate::machine_faults::Kind;
 use crate::message::{Event, ShimWork};
 use crate::world::World;
 use yard_common::ExitCause;
+use yard_common::cause::Fault;
 use yard_common::id::JobId;
 use yard_core::agent::{
     AssignmentId, Chain, DesiredAssignment, Ending, Found, Isolation, Lease, ShimEvent,
@@ -244,6 +246,26 @@ impl World {
         if first && running {
             let wait_us = self.rng.magnitude(5, 6_000) * MS;
             self.later_shim(at, id, wait_us, ShimWork::Obeyed);
+            self.notify_peers(at, id);
+        }
+    }
+
+    /// In every other job, ranks that the cluster stops ask their peers to save and exit. They are
+    /// faster than the coordinator.
+    fn notify_peers(&mut self, at: usize, id: AssignmentId) {
+        let Some(host) = &self.machines[at].agent else { return };
+        let Some(record) = host.agent.kept().records.get(&id) else { return };
+        let is_imposed = record.stop.is_some_and(|stop| {
+            stop.cause.fault() == Fault::Reclaim
+                || matches!(stop.cause, ExitCause::TimedOut | ExitCause::NodeLost)
+        });
+        if !is_imposed || record.assignment.job.0 % 2 == 1 {
+            return;
+        }
+        let is_peer = |run: &&Run| run.assignment.allocation == id.allocation && run.machine != at;
+        let peers = self.truth.running().filter(is_peer).map(|run| (run.machine, run.assignment));
+        for (machine, peer) in peers.collect::<Vec<_>>() {
+            self.later_shim(machine, peer, 1, ShimWork::Followed);
         }
     }
 
@@ -304,7 +326,7 @@ impl World {
                     self.start_next(at, id);
                 }
             }
-            ShimWork::Finished | ShimWork::Obeyed
+            ShimWork::Finished | ShimWork::Obeyed | ShimWork::Followed
                 if shim.running && !shim.dead && shim.nth == nth =>
             {
                 let stopped = shim.signalled;
@@ -315,6 +337,11 @@ impl World {
                 let status = match what {
                     ShimWork::Obeyed if shim.timed_out => ExitCause::TimedOut,
                     ShimWork::Obeyed => ExitCause::Signaled(15),
+                    ShimWork::Followed => {
+                        self.truth.cut_short.insert(id.allocation);
+                        self.reached("gang followed a stopped peer");
+                        ExitCause::Exited(0)
+                    }
                     _ => self.truth.fate(at, job, id.group, task).1,
                 };
                 self.finish_ranks(at, id, Ending { status, stopped, rank: None });
@@ -340,6 +367,7 @@ impl World {
             ShimWork::Prepared
             | ShimWork::Finished
             | ShimWork::Obeyed
+            | ShimWork::Followed
             | ShimWork::TimeUp
             | ShimWork::Killed
             | ShimWork::Reaped => {}

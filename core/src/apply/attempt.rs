@@ -2,6 +2,7 @@
 
 use super::Context;
 use super::reclaim::Unstarted;
+use crate::command::RESULTS_SINCE;
 use crate::event::Event;
 use crate::fit::model_of;
 use crate::mutant;
@@ -9,7 +10,7 @@ use crate::retry::{TaskEnd, Tries, Verdict, decide, go_elsewhere, renewed};
 use crate::state::{
     Allocation, Held, Holding, Leftover, Node, Phase, Share, State, TaskStatus, Timer, UsageKey,
 };
-use yard_common::cause::{Fault, LostReason};
+use yard_common::cause::Fault;
 use yard_common::id::{
     AllocationId, AttemptNumber, FeatureLevel, Generation, JobId, NodeId, TaskIndex, TaskRange,
 };
@@ -213,7 +214,7 @@ impl State {
         let ended = allocation.shares.iter().any(|share| share.exit.is_some());
         let began = stopped || ended && self.feature_level > FeatureLevel(0);
         let known = if began { known.max(1) } else { known };
-        let final_cause = allocation.final_cause();
+        let final_cause = allocation.final_cause(self.feature_level);
         let tail = left.slice(known.min(left.len()), left.len());
         for (index, attempt) in left.slice(0, known).tasks() {
             let cause = self.allocations[id].cause_of(index, final_cause);
@@ -288,7 +289,7 @@ impl State {
     /// Rolls up what shares of an allocation used until now.
     fn bill(&mut self, context: &Context, allocation: &Allocation, shares: &[Share]) {
         let job = &self.jobs[allocation.job];
-        let lost = allocation.final_cause().fault() == Fault::Infra;
+        let lost = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
         // A gang has GPUs of one model; shares without any come on top.
         let mut by_model: Vec<(&str, Amounts, u64)> = Vec::new();
         for share in shares {
@@ -361,7 +362,12 @@ impl State {
         node: NodeId,
         state: AssignmentState,
     ) {
-        self.blame_machine(context, id, node, ExitCause::NodeLost);
+        let saves = self.saves(&self.allocations[id]);
+        let is_needed =
+            self.feature_level < RESULTS_SINCE || !self.allocations[id].is_done_with(node, saves);
+        if is_needed {
+            self.blame_machine(context, id, node, ExitCause::NodeLost);
+        }
         if state == AssignmentState::Reaped {
             // What is taken out of the books below is billed until now.
             let allocation = self.allocations[id].clone();
@@ -369,7 +375,6 @@ impl State {
             let here: Vec<_> = here.copied().collect();
             self.bill(context, &allocation, &here);
         }
-        let saves = self.saves(&self.allocations[id]);
         let (mut freed, shares) = (Vec::new(), &mut self.allocations[id].shares);
         let is_unsaved =
             |share: &Share| share.node == node && share.state != AssignmentState::Reaped;
@@ -394,8 +399,10 @@ impl State {
             let gpu_parts = gpus.total_parts();
             self.holdings.take_off(&payers, &Holding { amounts, gpu_parts, ..Holding::default() });
         }
-        context.events.push(Event::ShareLost { allocation: id, node });
-        self.begin_stop(context, id, ExitCause::NodeLost);
+        if is_needed {
+            context.events.push(Event::ShareLost { allocation: id, node });
+            self.begin_stop(context, id, ExitCause::NodeLost);
+        }
         self.end_if_over(context, id);
     }
 
@@ -421,29 +428,6 @@ impl Context {
 }
 
 impl Allocation {
-    /// Why the attempt as a whole ends, as far as is known.
-    pub(crate) fn final_cause(&self) -> ExitCause {
-        let success = |share: &Share| share.exit.is_some_and(ExitCause::is_success);
-        let all_succeeded = match self.first_rank_decides {
-            true => self.shares.first().is_some_and(success),
-            false => self.shares.iter().all(success),
-        };
-        match self.cause {
-            // It was done before the stop reached it.
-            Some(cause) if all_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
-            // Of the rank that decides: its node was lost before all was saved.
-            Some(cause) if cause.is_success() => ExitCause::NodeLost,
-            Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
-            Some(cause) => cause,
-            None if all_succeeded => ExitCause::Exited(0),
-            None => {
-                let failed = self.shares.iter().filter_map(|share| share.exit);
-                let mut failed = failed.filter(|exit| !exit.is_success());
-                failed.next().unwrap_or(ExitCause::Lost(LostReason::Unknown))
-            }
-        }
-    }
-
     /// Why the attempt of one task of the chain ends.
     pub(crate) fn cause_of(&self, index: u32, cause: ExitCause) -> ExitCause {
         let cancelled = self.cancelled.iter().any(|range| range.contains(index));

@@ -19,6 +19,7 @@ mod missing_path;
 mod node;
 mod node_failures;
 mod notice;
+mod outcome;
 mod plan;
 mod reclaim;
 mod repair;

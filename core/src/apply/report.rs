@@ -248,7 +248,7 @@ impl State {
         let allocation = &mut self.allocations[id];
         allocation.shares[0].exit = Some(exit.cause);
         let stopped = allocation.cause.is_some();
-        let cause = if stopped { allocation.final_cause() } else { exit.cause };
+        let cause = if stopped { allocation.final_cause(self.feature_level) } else { exit.cause };
         if allocation.cancelled.is_empty() {
             self.finish_part(context, id, job, exit.link.tasks, exit, cause);
         } else {

@@ -13,7 +13,8 @@
 //!   limits are kept to: [`gang_all_or_nothing`], [`gpu_one_holder`], [`less_is_no_loss`],
 //!   [`limits_kept`], [`waits_respected`], [`queue_order`], [`first_not_overtaken`],
 //!   [`pending_reason_matches`], [`usage_adds_up`]
-//! - **P4**: an exit status is what the kernel gave, and never invented: [`exit_status_true`]
+//! - **P4**: an exit status is what the kernel gave, and never invented: [`exit_status_true`],
+//!   [`stopped_is_no_success`]
 //! - **P5**: output has no gap and no duplicate; the simulator has no output, so tests of real
 //!   processes keep this
 //! - **P6**: any minority of the coordinators may die, and nothing that was answered is undone:
@@ -56,6 +57,7 @@ pub mod requests_idempotent;
 pub mod retries_within_budget;
 pub mod start_once;
 pub mod state_check;
+pub mod stopped_is_no_success;
 pub mod time_limits_kept;
 pub mod time_never_falls;
 pub mod time_not_lost;
@@ -202,6 +204,7 @@ pub fn all() -> Checks {
         Box::<retries_within_budget::RetriesWithinBudget>::default(),
         Box::<start_once::StartOnce>::default(),
         Box::<state_check::StateCheck>::default(),
+        Box::<stopped_is_no_success::StoppedIsNoSuccess>::default(),
         Box::<time_limits_kept::TimeLimitsKept>::default(),
         Box::<time_never_falls::TimeNeverFalls>::default(),
         Box::<time_not_lost::TimeNotLost>::default(),

@@ -10,6 +10,7 @@ planted! {
     "attempts_rise": an_attempt_number_that_comes_twice,
     "checkpoints_fenced": a_checkpoint_of_an_attempt_that_was_replaced,
     "exit_status_true": a_success_that_nobody_saw,
+    "stopped_is_no_success": a_success_of_ranks_that_followed_a_stopped_peer,
     "retries_within_budget": a_retry_beyond_the_budget,
     "retries_within_budget": a_failure_within_the_budget,
     "losses_explained": a_loss_that_no_fault_explains,
@@ -64,9 +65,19 @@ fn a_success_that_nobody_saw() -> Found {
     Shown::begun().facts(events, &State::default())
 }
 
+fn a_success_of_ranks_that_followed_a_stopped_peer() -> Found {
+    let mut shown = Shown::begun();
+    shown.truth.cut_short.insert(AllocationId(1));
+    exit_with_0(shown)
+}
+
 #[test]
 fn a_success_that_was_seen_is_one() {
-    let mut shown = Shown::begun();
+    assert_eq!(exit_with_0(Shown::begun()), None);
+}
+
+/// The deciding rank exits with 0, and the attempt succeeds.
+fn exit_with_0(mut shown: Shown) -> Found {
     if let Some(known) = shown.truth.jobs.get_mut(&JobId(1)) {
         known.plan.decides = yard_core::job::Decides::FirstRank;
     }
@@ -74,7 +85,7 @@ fn a_success_that_was_seen_is_one() {
     let ending = Ending { status: ExitCause::Exited(0), stopped: false, rank: None };
     shown.truth.end(0, run(0, 1, 1).assignment, Some(ending));
     let events = vec![granted(1), ended(1, ExitCause::Exited(0))];
-    assert_eq!(shown.facts(events, &State::default()), None);
+    shown.facts(events, &State::default())
 }
 
 fn a_gang_that_is_blamed_for_a_lost_machine() -> Found {

@@ -1,0 +1,94 @@
+//! The outcome of an attempt, decided from the exits of its shares (docs/adr/0051).
+
+use crate::command::RESULTS_SINCE;
+use crate::mutant;
+use crate::state::{Allocation, Share};
+use yard_common::ExitCause;
+use yard_common::cause::{Fault, LostReason};
+use yard_common::id::{FeatureLevel, NodeId};
+use yard_common::state::AssignmentState;
+
+impl Allocation {
+    /// Why the attempt as a whole ends, as far as is known.
+    pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
+        let all_succeeded = match self.first_rank_decides {
+            true => self.shares.first().is_some_and(Share::has_succeeded),
+            false => self.shares.iter().all(Share::has_succeeded),
+        };
+        if all_succeeded
+            && level >= RESULTS_SINCE
+            && !mutant!("stopped_is_success")
+            && let Some(interruption) = self.interruption()
+        {
+            return self.cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
+        }
+        match self.cause {
+            // It was done before the stop reached it.
+            Some(cause) if all_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
+            // Of the rank that decides: its node was lost before all was saved.
+            Some(cause) if cause.is_success() => ExitCause::NodeLost,
+            Some(ExitCause::NodeLost) if mutant!("lost_is_success") => ExitCause::Exited(0),
+            Some(cause) => cause,
+            None if all_succeeded => ExitCause::Exited(0),
+            None => {
+                let failed = self.shares.iter().filter_map(|share| share.exit);
+                let mut failed = failed.filter(|exit| !exit.is_success());
+                failed.next().unwrap_or(ExitCause::Lost(LostReason::Unknown))
+            }
+        }
+    }
+
+    /// Why the cluster, or a node failure, stopped a share. Its ranks may have asked their peers to
+    /// save and exit, so exit code 0 of the deciding rank does not prove that the work is done.
+    fn interruption(&self) -> Option<ExitCause> {
+        let is_lost = |share: &Share| self.lost.iter().flatten().any(|node| *node == share.node);
+        self.shares.iter().find_map(|share| match share.exit {
+            Some(exit) => Some(exit).filter(|exit| is_interruption(*exit)),
+            // An unreachable node sends its ranks the stop signal on its own.
+            None => is_lost(share).then_some(ExitCause::NodeLost),
+        })
+    }
+
+    /// Whether the attempt runs and no longer needs a node: all ranks there have succeeded, and
+    /// their results are saved if `saves` says that there are any.
+    pub(super) fn is_done_with(&self, node: NodeId, saves: bool) -> bool {
+        let is_done = |share: &Share| {
+            share.has_succeeded() && (!saves || share.state == AssignmentState::Reaped)
+        };
+        self.cause.is_none() && self.shares.iter().filter(|share| share.node == node).all(is_done)
+    }
+}
+
+impl Share {
+    fn has_succeeded(&self) -> bool {
+        self.exit.is_some_and(ExitCause::is_success)
+    }
+}
+
+/// Whether a cause comes from outside the job's own processes.
+fn is_interruption(cause: ExitCause) -> bool {
+    match cause {
+        ExitCause::Exited(_)
+        | ExitCause::Signaled(_)
+        | ExitCause::OutOfMemory
+        | ExitCause::StartFailed(_)
+        | ExitCause::PrepareFailed(_)
+        | ExitCause::InputMissing(_)
+        | ExitCause::DependencyFailed
+        | ExitCause::StoppedWithGang => false,
+        ExitCause::TimedOut
+        | ExitCause::Stalled
+        | ExitCause::DiskFull
+        | ExitCause::Preempted
+        | ExitCause::Drained
+        | ExitCause::PlannedEvent
+        | ExitCause::Resized
+        | ExitCause::Suspended
+        | ExitCause::Requeued
+        | ExitCause::Cancelled
+        | ExitCause::NodeLost
+        | ExitCause::NodeOutOfMemory
+        | ExitCause::GpuFault(_)
+        | ExitCause::Lost(_) => true,
+    }
+}
