@@ -158,6 +158,9 @@ pub(crate) struct ForwardArgs {
     /// Only of this attempt
     #[arg(long, value_name = "NUMBER")]
     pub(crate) attempt: Option<u32>,
+    /// How long to wait for a running job to open each port; then the exit code is 66
+    #[arg(long, value_name = "DURATION", default_value = "1d")]
+    pub(crate) timeout: DurationMs,
 }
 
 #[derive(Debug, Args)]

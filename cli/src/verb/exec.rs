@@ -12,7 +12,6 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use yard_client::{Client, ClientError, Exec, Inputs, WatchItem};
 use yard_proto::v1;
 use yard_proto::v1::{exec_output, forward_output};
@@ -23,10 +22,8 @@ const CONNECTIONS_MAX: usize = 24;
 const CHUNK_BYTES: usize = 32 * 1024;
 /// What a program gets that writes where nobody reads any more.
 const SIGPIPE: u8 = 13;
-/// How long a port of a job is waited for.
-const PORT_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
-/// How long it may take to find a port before people are told that it is waited for.
-const QUIET: Duration = Duration::from_millis(500);
+/// After these times, `forward` reports which ports the job has opened instead of the wanted one.
+const PORT_NOTES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long a job may take to end after its terminal was closed.
 const END_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -310,10 +307,11 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     }
     // One port may be there long before another one.
     let mut listeners = JoinSet::new();
+    let limit = Duration::from_millis(args.timeout.ms());
     for (listener, start) in bound {
         let client = session.client.clone();
         listeners.spawn(async move {
-            match announce(&client, start, &listener).await {
+            match announce(&client, start, &listener, limit).await {
                 Ok(()) => listen(client, start, listener).await,
                 Err(failure) => failure,
             }
@@ -334,27 +332,44 @@ async fn announce(
     client: &Client,
     start: v1::ForwardStart,
     listener: &TcpListener,
+    limit: Duration,
 ) -> Result<(), Failure> {
-    let node = probe(client, start).await?;
+    let node = wait_for_port(client, start, limit).await?;
     let here = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let job = start.place.unwrap_or_default().job_id;
     say(&format!("http://{here} is port {} of job {job} on {node}", start.port));
     Ok(())
 }
 
-/// The node on which somebody listens, as soon as somebody does.
-async fn probe(client: &Client, start: v1::ForwardStart) -> Result<String, Failure> {
-    let wait_ms = PORT_PATIENCE.as_millis() as u64;
-    let start = v1::ForwardStart { probe: true, wait_ms, ..start };
-    let mut probe = client.forward(start).await?;
-    let answer = match timeout(QUIET, probe.next()).await {
-        Ok(answer) => answer?,
-        Err(_) => {
-            let port = start.port;
-            say(&format!("note: waiting until the job opens port {port}; Ctrl-C ends this"));
-            probe.next().await?
+/// Waits until the job listens on the port, and returns the name of the node.
+async fn wait_for_port(
+    client: &Client,
+    start: v1::ForwardStart,
+    limit: Duration,
+) -> Result<String, Failure> {
+    let (mut waited, mut noted) = (Duration::ZERO, String::new());
+    for until in PORT_NOTES.into_iter().filter(|until| *until < limit) {
+        match probe(client, start, until - waited).await {
+            Err(failure) if failure.exit == exit::NOT_FOUND => {
+                if failure.message != noted {
+                    let (port, why) = (start.port, &failure.message);
+                    say(&format!("note: waiting until the job opens port {port} ({why})"));
+                }
+                (waited, noted) = (until, failure.message);
+            }
+            result => return result,
         }
-    };
+    }
+    probe(client, start, limit - waited).await
+}
+
+async fn probe(
+    client: &Client,
+    start: v1::ForwardStart,
+    wait: Duration,
+) -> Result<String, Failure> {
+    let start = v1::ForwardStart { probe: true, wait_ms: wait.as_millis() as u64, ..start };
+    let answer = client.forward(start).await?.next().await?;
     match answer {
         Some(forward_output::What::Opened(opened)) => Ok(opened.node),
         Some(_) | None => Err(ClientError::Incomplete("node").into()),

@@ -239,8 +239,8 @@ fn ports_of_a_job_are_reached_and_no_others() {
     assert!(speak(here.number, b"again") == b"again");
     // The coordinator listens on the same machine, and is nobody's business.
     let foreign = cluster.port.number.to_string();
-    let ran = cluster.yard(&["forward", &job, &format!("0:{foreign}")]).exits(66);
-    ran.says(&["no process of it listens on port", &format!("it listens on {port}")]);
+    let ran = cluster.yard(&["forward", &job, &format!("0:{foreign}"), "--timeout=1s"]).exits(66);
+    ran.says(&["no process of the job listens on port", &format!("job listens on {port}")]);
     cluster.yard(&["forward", &job, "0:0"]).exits(64);
     cluster.yard(&["cancel", &job]).ok();
     assert_eq!(cluster.wait(id), 125);
@@ -315,4 +315,30 @@ fn a_job_with_a_terminal_ends_as_its_command_does() {
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
     let ran = with("--launch torch", "true").exits(64);
     assert!(ran.out.contains("leave --launch out"), "{ran}");
+}
+
+#[test]
+fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_its_client() {
+    let cluster = Cluster::start(1);
+    let (go, notes) = (cluster.home.path("go"), cluster.home.path("notes"));
+    let (here, there) = (crate::world::Port::reserve(), crate::world::Port::reserve());
+    // Like debugpy, it serves only its first connection.
+    let script = format!(
+        "import os, socket, time\n\
+         other = socket.create_server(('127.0.0.1', 0))\n\
+         while not os.path.exists({go:?}): time.sleep(0.03)\n\
+         server = socket.create_server(('127.0.0.1', {}))\n\
+         first, _ = server.accept()\n\
+         first.sendall(first.makefile('rb').read()); first.close(); time.sleep(600)",
+        there.number
+    );
+    let id = cluster.submit(&["--", "/usr/bin/python3", "-c", &script]).to_string();
+    let line = format!("exec \"$@\" 2> {}", notes.display());
+    let words = ["forward", &id, &format!("{}:{}", here.number, there.number)];
+    let _client = cluster.yard(&words).within(&["sh", "-c", &line, "sh"]).spawn();
+    let says = |text: &str| fs::read_to_string(&notes).is_ok_and(|said| said.contains(text));
+    await_true("forward names the other port", || says("the job listens on "));
+    fs::write(&go, "").expect("a file can be written");
+    await_true("the port is forwarded", || says(&format!("of job {id} on n1")));
+    assert_eq!(speak(here.number, b"initialize"), b"initialize");
 }

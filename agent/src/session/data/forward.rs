@@ -31,8 +31,6 @@ use yard_proto::v1::{ForwardEnd, ForwardInput, ForwardOpened, ForwardOutput, Vis
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How often it is looked whether somebody listens by now.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long a port is waited for where others are open.
-const OTHERS: Duration = Duration::from_secs(10);
 
 /// Connects, and carries bytes to and fro until the process closes, or nobody wants it any more.
 pub(super) async fn answer(
@@ -45,17 +43,19 @@ pub(super) async fn answer(
     let port = u16::try_from(want.port).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| DataError::not_found(format!("no port {}", want.port)))?;
     let address = find(shared, &attempt_ref, port, Duration::from_millis(want.wait_ms)).await?;
+    let opened =
+        Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
+    // A probe must not connect: debuggers such as debugpy serve only their first connection.
+    if want.probe {
+        return Ok(say(answers, opened).await?);
+    }
     let refused = |error| DataError::io(format!("port {port} does not accept: {error}"));
     let late = |_| DataError::io(format!("port {port} does not accept"));
     let stream = timeout(PATIENCE, TcpStream::connect(listening_ports::reached_at(address))).await;
     let stream = stream.map_err(late)?.map_err(refused)?;
     // Small answers of an interactive program must not wait for the next ones.
     let _ = stream.set_nodelay(true);
-    let opened = ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() };
-    say(answers, Output::Opened(opened)).await?;
-    if want.probe {
-        return Ok(());
-    }
+    say(answers, opened).await?;
     let (from, to) = stream.into_split();
     tokio::select! {
         carried = carry_out(from, answers) => Ok(carried?),
@@ -82,8 +82,6 @@ async fn find(
         if let Some(found) = theirs.iter().find(|address| address.port() == port) {
             return Ok(*found);
         }
-        // Who listens elsewhere was perhaps asked for the wrong port.
-        let patience = if theirs.is_empty() { patience } else { patience.min(OTHERS) };
         if begun.elapsed() >= patience {
             return Err(DataError::not_found(nobody(port, &theirs)).into());
         }
@@ -98,10 +96,10 @@ fn nobody(port: u16, theirs: &[SocketAddr]) -> String {
     ports.dedup();
     let ports: Vec<String> = ports.iter().take(16).map(u16::to_string).collect();
     match ports.is_empty() {
-        true => format!("no process of it listens on port {port} here, nor on any other"),
+        true => format!("no process of the job listens on port {port}, or on any other"),
         false => {
             format!(
-                "no process of it listens on port {port} here; it listens on {}",
+                "no process of the job listens on port {port}; the job listens on {}",
                 ports.join(", ")
             )
         }
