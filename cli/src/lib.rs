@@ -29,6 +29,7 @@ mod outcome;
 mod output;
 mod output_writer;
 mod problems;
+mod secret_value;
 mod select;
 mod session;
 mod submit_context;

@@ -16,6 +16,7 @@
 //! | [`sd_notify`] | what the service manager is told |
 //! | [`passphrase`] | keys that are made of a passphrase |
 //! | [`seal`] | secrets that are stored where others may read |
+//! | [`mask`] | masking of secret values in logs |
 //! | [`shutdown`] | signals, and tasks that have an owner |
 //! | [`reserved_space`] | room that is kept for small files while the disk is full |
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ pub mod digest;
 pub mod fd_limit;
 pub mod files;
 pub mod identity;
+pub mod mask;
 pub mod passphrase;
 pub mod reserved_space;
 pub mod sd_notify;

@@ -39,6 +39,7 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::FRAMEWORKS,
         capability::PMI,
         capability::CODE,
+        capability::MASK_SECRETS,
         capability::INPUTS,
         capability::SAVE,
         capability::FILES,

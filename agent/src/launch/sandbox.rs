@@ -17,9 +17,11 @@ use crate::sys::{self, ProcessLimit};
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
 use yard_core::launch::{LaunchSpec, Program, Reader, Script, Starts};
+use yard_runtime::mask::Masker;
 
 /// Where a shim keeps the scripts of its job.
 const SCRIPTS: &str = "scripts";
@@ -72,6 +74,8 @@ pub(crate) struct Sandbox {
     pub(crate) container: Option<Container>,
     /// The virtual environment of its packages; none: it has none, or not yet.
     pub(crate) virtual_env: Option<PathBuf>,
+    /// The secret values to mask in its logs; none: logs are stored as written.
+    pub(crate) masker: Option<Arc<Masker>>,
     /// What all nodes of the gang offer, in their order; empty until they have met.
     pub(crate) offers: Vec<Offer>,
     /// By what ranks of Open MPI find each other; none: they have their `mpirun` for it.
@@ -117,6 +121,7 @@ impl Sandbox {
             offers: Vec::new(),
             pmix: None,
             served: None,
+            masker: None,
             since_ms: sys::boot_ms(),
             launch,
             orders,

@@ -7,6 +7,7 @@ use crate::secret_files::{LACKS, Place};
 use std::io;
 use std::path::Path;
 use yard_common::cause::PrepareStep;
+use yard_runtime::mask::Masker;
 
 /// It writes a few files into memory.
 const TIMEOUT_MS: u64 = 60_000;
@@ -24,6 +25,10 @@ impl Step for Secrets {
         }
         let place = place(sandbox)?;
         let values = place.read().map_err(failed)?;
+        if sandbox.launch.secrets.iter().any(|secret| secret.masked) {
+            let masker = Masker::new(values.0.iter().map(|value| value.data.as_slice()));
+            sandbox.masker = Some(masker.into());
+        }
         for secret in sandbox.launch.secrets.clone() {
             if !secret.as_value {
                 sandbox.set(&secret.variable, place.file(&secret.name).display());

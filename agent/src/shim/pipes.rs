@@ -20,6 +20,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use yard_runtime::mask::MaskedStream;
 
 /// Bytes of one read: what a pipe holds.
 const READ_BYTES: usize = 64 * 1024;
@@ -55,6 +56,16 @@ struct Pipe {
     watch: Option<i32>,
     /// What was read, and is not written down.
     held: Vec<u8>,
+    /// Present if the job's secrets are masked in its logs.
+    masked: Option<MaskedStream>,
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        if let Some(masked) = &mut self.masked {
+            self.to.write(&masked.finish());
+        }
+    }
 }
 
 /// Where the bytes of a stream go.
@@ -192,7 +203,8 @@ impl Pipes {
         self.watches.extend(watch);
         let (directory, stream) = stream_of(stream).unzip();
         self.order = self.order.take().or_else(|| directory.map(OrderRecorder::new));
-        self.pipes.push(Pipe { from, to, stream, watch, held: Vec::new() });
+        let masked = sandbox.masker.clone().map(MaskedStream::new);
+        self.pipes.push(Pipe { from, to, stream, watch, held: Vec::new(), masked });
     }
 
     /// Adds what to poll.
@@ -298,7 +310,10 @@ impl Pipe {
         if len == 0 {
             return;
         }
-        self.to.write(&self.held[..len]);
+        match &mut self.masked {
+            Some(masked) => self.to.write(&masked.push(&self.held[..len])),
+            None => self.to.write(&self.held[..len]),
+        }
         self.held.drain(..len);
         if self.held.is_empty() {
             self.held = Vec::new();
@@ -370,7 +385,7 @@ mod tests {
             let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
             let to = Sink::Whole(Whole { path, owner, file: None, missing: 0 });
             let (from, held) = (File::from(read), Vec::new());
-            pipes.pipes.push(Pipe { from, to, stream: None, watch: None, held });
+            pipes.pipes.push(Pipe { from, to, stream: None, watch: None, held, masked: None });
         }
         pipes.read();
         let held: usize = pipes.pipes.iter().map(|pipe| pipe.held.len()).sum();

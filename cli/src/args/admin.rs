@@ -400,6 +400,9 @@ pub(crate) enum SecretVerb {
         /// The workspace whose jobs may use it
         #[arg(long, default_value = "default")]
         workspace: String,
+        /// Store the exact bytes, including a final newline, spaces and a byte-order mark
+        #[arg(long)]
+        raw: bool,
     },
     /// Remove secrets
     Rm {

@@ -4,6 +4,7 @@ use crate::args::SecretVerb;
 use crate::failure::Failure;
 use crate::input;
 use crate::output::say;
+use crate::secret_value;
 use crate::session::{Session, all_pages};
 use crate::terminal::Silent;
 use crate::view;
@@ -25,13 +26,13 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
             .await?;
             session.list(&view::admin::secrets(&secrets))?;
         }
-        SecretVerb::Set { secret, workspace } => {
+        SecretVerb::Set { secret, workspace, raw } => {
+            let what = format!("the value of {secret}");
+            let value = if *raw { read(&what)? } else { typed(&what)? };
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
                 name: secret.clone(),
-                value: Some(v1::SecretValue {
-                    data: typed(&format!("the value of {secret}"))?.into(),
-                }),
+                value: Some(v1::SecretValue { data: value.into() }),
                 ..Default::default()
             };
             session.client.set_secret(request).await?;
@@ -49,9 +50,16 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
     Ok(0)
 }
 
-/// What standard input holds, or what is typed when this is asked for.
+/// Reads a secret, removes the characters that an editor or a shell added, and reports that.
 pub(super) fn typed(what: &str) -> Result<Vec<u8>, Failure> {
-    let bytes = match io::stdin().is_terminal() {
+    let cleaned = secret_value::clean(read(what)?);
+    cleaned.notes.iter().for_each(|note| say(&format!("note: {note}")));
+    Ok(cleaned.value)
+}
+
+/// Reads standard input; on a terminal, prompts for one line without echo.
+fn read(what: &str) -> Result<Vec<u8>, Failure> {
+    Ok(match io::stdin().is_terminal() {
         false => input::read(Path::new("-"), SECRET_BYTES_MAX)?,
         true => {
             say(&format!("{what}, which is not shown:"));
@@ -59,35 +67,8 @@ pub(super) fn typed(what: &str) -> Result<Vec<u8>, Failure> {
             let mut line = Vec::new();
             let read = io::stdin().lock().read_until(b'\n', &mut line);
             read.map_err(|error| Failure::local(&error, ""))?;
+            line.pop_if(|last| *last == b'\n');
             line
         }
-    };
-    Ok(without_line_end(bytes))
-}
-
-/// `echo` ends a token with a line that is no part of it. Files of several lines, such as keys of
-/// SSH, need theirs.
-fn without_line_end(mut bytes: Vec<u8>) -> Vec<u8> {
-    let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
-    if lines == 1 && bytes.ends_with(b"\n") {
-        bytes.truncate(bytes.len() - 1);
-        if bytes.ends_with(b"\r") {
-            bytes.truncate(bytes.len() - 1);
-        }
-    }
-    bytes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::without_line_end;
-
-    #[test]
-    fn the_end_of_a_single_line_is_no_part_of_it() {
-        for (typed, value) in
-            [("hf_x\n", "hf_x"), ("x\r\n", "x"), ("a\nb\n", "a\nb\n"), ("x", "x"), ("\n", "")]
-        {
-            assert_eq!(without_line_end(typed.into()), value.as_bytes(), "{typed:?}");
-        }
-    }
+    })
 }

@@ -266,11 +266,17 @@ record! {
         max_per_rank: Bytes = Logs::DEFAULT.max_per_rank,
         /// How long they are kept after the end.
         keep: DurationMs = Logs::DEFAULT.keep,
+        /// Whether the values of the job's secrets are replaced by `***` before logs are stored.
+        mask_secrets: bool = false,
     }
 }
 
 impl Logs {
     /// 1 GiB for each rank, for 14 days.
-    pub const DEFAULT: Logs =
-        Logs { dir: None, max_per_rank: Bytes(1 << 30), keep: DurationMs::days(14) };
+    pub const DEFAULT: Logs = Logs {
+        dir: None,
+        max_per_rank: Bytes(1 << 30),
+        keep: DurationMs::days(14),
+        mask_secrets: false,
+    };
 }

@@ -45,7 +45,7 @@ image: null
 mounts: []
 inputs: {}
 outputs: {}
-logs: { dir: null, max_per_rank: 1GiB, keep: 14d }
+logs: { dir: null, max_per_rank: 1GiB, keep: 14d, mask_secrets: false }
 checkpoint: null
 isolation: fenced
 retry: { infra: 20, user: 0, preempted: unlimited, backoff: 10s..5m, on: {} }

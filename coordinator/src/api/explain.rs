@@ -66,10 +66,14 @@ impl Api {
         self.add_reserves(&view.state, &mut explanation);
         explanation.failure = self.failure(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
-            failure.stderr_tail = self.last_lines(id, task, failure.attempt).await;
+            let tail = self.last_lines(id, task, failure.attempt).await;
+            failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
         }
         if status.phase == Phase::Succeeded {
-            explanation.remarks = self.last_remarks(id, task, status.attempt).await;
+            let remarks = self.last_remarks(id, task, status.attempt).await.join("\n");
+            let remarks = self.mask_secrets(&view.state, job, remarks.as_bytes()).await;
+            explanation.remarks =
+                String::from_utf8_lossy(&remarks).lines().map(Into::into).collect();
         } else {
             explanation.remarks = self.leaving(&view, (id, job), (task, &status), &explanation);
         }

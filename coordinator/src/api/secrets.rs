@@ -17,12 +17,17 @@ use yard_common::limits::SECRET_BYTES_MAX;
 use yard_common::spec::JobSpec;
 use yard_core::command::{Access, Actor, Command};
 use yard_core::launch;
-use yard_core::state::{SecretName, State};
+use yard_core::state::{Job, SecretName, State};
 use yard_proto::convert::page;
 use yard_proto::v1::secret_service_server::SecretService;
 use yard_proto::{convert, internal, v1};
+use yard_runtime::mask::Masker;
 use yard_runtime::seal::SEAL_BYTES;
 use zeroize::Zeroizing;
+
+/// Replaces an excerpt in which secrets cannot be masked.
+const WITHHELD: &str =
+    "[not shown: cannot decrypt the job's secrets to mask them; use yard logs]\n";
 
 serve!(SecretService [] {
     set: v1::SetSecretRequest => v1::Changed = set_secret;
@@ -149,6 +154,26 @@ impl Api {
             secrets.push(internal::NamedSecret { name, value });
         }
         Ok(internal::SecretsResponse { secrets })
+    }
+
+    /// Masks the values of a job's secrets in an excerpt of its output. If a value cannot be
+    /// decrypted, the excerpt is withheld.
+    pub(super) async fn mask_secrets(&self, state: &State, job: &Job, excerpt: &[u8]) -> Vec<u8> {
+        if excerpt.is_empty() {
+            return Vec::new();
+        }
+        let text = job.spec.clone();
+        let read =
+            move || JobSpec::from_json(&text).map_err(|error| io::Error::other(error.to_string()));
+        let Ok(spec) = run_blocking(&*self.env, read).await else { return WITHHELD.into() };
+        let mut values = Vec::new();
+        for name in names(state, job.workspace, &spec) {
+            let key = SecretName { workspace: job.workspace, name: name.into() };
+            let Some(secret) = state.secrets.get(&key) else { continue };
+            let Ok(value) = secrets::open(self, &key, secret).await else { return WITHHELD.into() };
+            values.push(value);
+        }
+        Masker::new(values.iter().map(|value| value.as_slice())).mask_excerpt(excerpt)
     }
 
     /// Another member asks for a key, or has this one keep it.

@@ -28,6 +28,8 @@ pub const PACKAGES: &str = "packages";
 pub const PACKAGES_LOCKED: &str = "packages.locked";
 /// Machines that report it hand secrets to ranks, and keep them in memory.
 pub const SECRETS: &str = "secrets";
+/// Agents that report it mask the values of secrets in logs.
+pub const MASK_SECRETS: &str = "secrets.mask";
 /// Agents that report it look for inputs before ranks start.
 pub const INPUTS: &str = "inputs";
 /// Agents that report it save what a job leaves before they tell of its end.
@@ -93,6 +95,10 @@ pub fn is_of_data(name: &str) -> bool {
     [CODE, PACKAGES, PACKAGES_LOCKED, SECRETS, INPUTS, SAVE].contains(&name)
         || name.starts_with("mount.")
 }
+
+/// Capabilities for job fields that coordinators below feature level 10 cannot read. A job that
+/// needs one is refused until the cluster has that level.
+pub(super) const OF_RESULTS: &[&str] = &[MASK_SECRETS];
 
 /// Something that an agent can do for jobs, or could if the machine had what it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

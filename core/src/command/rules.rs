@@ -302,6 +302,10 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
+    let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
+    if needs().any(|name| capability::OF_RESULTS.contains(&name)) {
+        return RESULTS_SINCE;
+    }
     // An earlier leader would tell nodes of the job without it.
     if plan.has_image() {
         return IMAGES_SINCE;
@@ -316,7 +320,6 @@ fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
     if plan.needs.as_ref().is_some_and(|needs| needs.inputs.is_some()) {
         return SEVENTH;
     }
-    let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
     if needs().any(capability::is_volume) {
         return VOLUMES_SINCE;
     }

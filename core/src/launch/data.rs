@@ -121,6 +121,10 @@ pub struct SecretSpec {
     /// Whether the variable holds the value, and not the path of a file with it.
     #[n(2)]
     pub as_value: bool,
+    /// Whether the value is masked in logs.
+    #[n(3)]
+    #[cbor(default)]
+    pub masked: bool,
 }
 
 /// What the text of a job does not say, and the cluster knows.
@@ -215,6 +219,7 @@ pub(super) fn secrets(spec: &JobSpec) -> Vec<SecretSpec> {
         variable: variable.as_str().into(),
         name: secret.secret.as_str().into(),
         as_value: secret.delivery == SecretAs::Env,
+        masked: spec.logs.mask_secrets,
     });
     secrets.collect()
 }

@@ -27,6 +27,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (spec.python.is_some(), capability::PACKAGES),
         (python.ends_with("uv.lock"), capability::PACKAGES_LOCKED),
         (!spec.secrets.is_empty(), capability::SECRETS),
+        (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),

@@ -101,3 +101,24 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
     fs::write(&file, script).expect("there is room");
     assert_eq!(cluster.yard(&["run", "job.yaml"]).ok().out, format!("{hash}  -\n"));
 }
+
+#[test]
+fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
+    let cluster = Cluster::start(1);
+    let set = cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").ok();
+    set.says(&["byte-order mark", "white space"]);
+    let fail = |logs: &str| {
+        let script = "printf '[%s' ${KEY:0:4} >&2; printf '%s] canary' ${KEY:4} >&2; exit 1";
+        let secrets = "secrets={KEY: {secret: hub, as: env}}";
+        let job = cluster.submit(&["--set", secrets, "--set", logs, "--", "bash", "-c", script]);
+        assert_eq!(cluster.wait(job), 1);
+        job.to_string()
+    };
+    let job = fail("logs.mask_secrets=true");
+    cluster.yard(&["logs", &job]).ok().says(&["[***] canary"]);
+    assert_eq!(hits(&cluster.home.path(""), &["canary-value".into()]), Vec::<String>::new());
+    let job = fail("logs.mask_secrets=false");
+    cluster.yard(&["logs", &job]).ok().says(&["[canary-value] canary"]);
+    let why = cluster.yard(&["why", &job]).ok();
+    assert!(why.out.contains("[***] canary") && !why.out.contains("canary-value"), "{why}");
+}

@@ -1,0 +1,91 @@
+//! The value of a secret, without the characters that editors and shells add to it.
+
+use yard_common::decode;
+
+/// Invisible characters that are not white space: zero-width space and byte-order mark.
+const INVISIBLE: [char; 2] = ['\u{200b}', '\u{feff}'];
+
+/// A value, and what its user should know about it. Notes never quote the value.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Cleaned {
+    pub(crate) value: Vec<u8>,
+    pub(crate) notes: Vec<&'static str>,
+}
+
+/// Decodes text, and trims it if it has one line. Binary data is returned unchanged, and text of
+/// several lines keeps its line endings: SSH keys need the last one.
+pub(crate) fn clean(bytes: Vec<u8>) -> Cleaned {
+    let mut notes = Vec::new();
+    let text = match (std::str::from_utf8(&bytes), decode::text(&bytes)) {
+        (Ok(text), _) => text.to_string(),
+        // Random bytes can start like UTF-16, but do not decode to ASCII.
+        (Err(_), Ok(text)) if text.is_ascii() && !text.is_empty() => {
+            notes.push("converted the value from UTF-16 to UTF-8");
+            text.into_owned()
+        }
+        (Err(_), _) => return Cleaned { value: bytes, notes },
+    };
+    let mut value = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    if value.len() < text.len() {
+        notes.push("removed a byte-order mark from the value");
+    }
+    let trimmed = value.trim_matches(|c: char| c.is_whitespace() || INVISIBLE.contains(&c));
+    if trimmed.contains('\n') {
+        if value.contains("\r\n") {
+            notes.push("the value has Windows line endings (CRLF), which OpenSSH rejects in keys");
+        }
+    } else if !trimmed.contains(|c: char| c.is_control() && c != '\t') {
+        if trimmed != value.trim_end_matches(['\r', '\n']) {
+            notes.push("removed white space around the value");
+        }
+        let is_quoted = |quote| trimmed.starts_with(quote) && trimmed.ends_with(quote);
+        if trimmed.len() > 1 && ['"', '\''].into_iter().any(is_quoted) {
+            notes.push("the value is enclosed in quotes, which jobs receive as part of it");
+        }
+        value = trimmed;
+    } else if let Some(line) = value.strip_suffix('\n').filter(|line| !line.contains('\n')) {
+        notes.push("the value contains control characters");
+        value = line.strip_suffix('\r').unwrap_or(line);
+    }
+    Cleaned { value: value.into(), notes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::clean;
+
+    #[test]
+    fn a_token_is_the_same_however_it_was_saved_and_each_change_is_reported() {
+        let cases: [(&[u8], &str); 8] = [
+            (b"tok", ""),
+            (b"tok\n", ""),
+            (b"tok\r\n\r\n", ""),
+            (b"\xef\xbb\xbftok\r\n", "byte-order mark"),
+            (b"tok \r\n", "white space"),
+            (b"\ttok\xc2\xa0", "white space"),
+            (b"tok\xe2\x80\x8b\n", "white space"),
+            (b"\xff\xfet\0o\0k\0\r\0\n\0", "UTF-16"),
+        ];
+        for (saved, note) in cases {
+            let cleaned = clean(saved.into());
+            assert_eq!(cleaned.value, b"tok", "{saved:?}");
+            assert_eq!(cleaned.notes.len(), usize::from(!note.is_empty()), "{saved:?}");
+            assert!(cleaned.notes.concat().contains(note), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn keys_and_binary_data_are_unchanged() {
+        let cases: [(&[u8], usize); 5] = [
+            (b"a\nb\n", 0),
+            (b"a\r\nb\r\n", 1),
+            (b"'a'", 1),
+            (b"\xff\xfe\x99\x31 ", 0),
+            (b" \0 ", 0),
+        ];
+        for (saved, notes) in cases {
+            let cleaned = clean(saved.into());
+            assert_eq!((&*cleaned.value, cleaned.notes.len()), (saved, notes));
+        }
+    }
+}

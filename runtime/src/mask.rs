@@ -1,0 +1,157 @@
+//! Masks the values of secrets in a job's output.
+//!
+//! Values are matched line by line, so that a key stays masked when only some of its lines are
+//! quoted or each line gets a prefix. An encoded value (base64, URL encoding) is not recognized.
+
+use aho_corasick::{AhoCorasick, MatchKind};
+use std::fmt;
+use std::sync::Arc;
+
+/// What replaces a value.
+const MASK: &[u8] = b"***";
+/// Shorter values would mask ordinary text.
+const VALUE_BYTES_MIN: usize = 3;
+/// Shorter lines of a multi-line value are syntax, such as the braces of JSON.
+const LINE_BYTES_MIN: usize = 8;
+
+/// The secret values of one job.
+pub struct Masker {
+    patterns: Vec<Vec<u8>>,
+    searcher: AhoCorasick,
+}
+
+/// Masks a stream that arrives in chunks, which may split a value.
+pub struct MaskedStream {
+    masker: Arc<Masker>,
+    /// The end of the stream so far, if it could be the beginning of a value.
+    pending: Vec<u8>,
+}
+
+impl Masker {
+    /// A masker for these values.
+    #[must_use]
+    pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Masker {
+        let patterns: Vec<Vec<u8>> = values.into_iter().flat_map(patterns_of).collect();
+        let searcher = AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(&patterns)
+            .expect("the secrets of a job are far below the limits of the automaton");
+        Masker { patterns, searcher }
+    }
+
+    /// Masks an excerpt, which may begin in the middle of a value.
+    #[must_use]
+    pub fn mask_excerpt(&self, text: &[u8]) -> Vec<u8> {
+        let overlap = |pattern: &Vec<u8>| {
+            let mut lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
+            lens.find(|len| pattern.ends_with(&text[..*len]))
+        };
+        let cut = self.patterns.iter().filter_map(overlap).max().unwrap_or(0);
+        let mut masked = if cut > 0 { MASK.to_vec() } else { Vec::new() };
+        self.mask_before(&text[cut..], text.len() - cut, &mut masked);
+        masked
+    }
+
+    /// Appends the text before `end` to `masked`, including a value that starts before `end` and
+    /// reaches beyond it. Returns the number of bytes consumed.
+    fn mask_before(&self, text: &[u8], end: usize, masked: &mut Vec<u8>) -> usize {
+        let mut done = 0;
+        for found in self.searcher.find_iter(text).take_while(|found| found.start() < end) {
+            masked.extend_from_slice(&text[done..found.start()]);
+            masked.extend_from_slice(MASK);
+            done = found.end();
+        }
+        masked.extend_from_slice(&text[done..end.max(done)]);
+        end.max(done)
+    }
+
+    /// The length of the longest end of `text` that more bytes could turn into a value.
+    fn incomplete_len(&self, text: &[u8]) -> usize {
+        let overlap = |pattern: &Vec<u8>| {
+            (1..pattern.len().min(text.len() + 1))
+                .rev()
+                .find(|len| text.ends_with(&pattern[..*len]))
+        };
+        self.patterns.iter().filter_map(overlap).max().unwrap_or(0)
+    }
+}
+
+impl MaskedStream {
+    /// The beginning of a stream.
+    #[must_use]
+    pub fn new(masker: Arc<Masker>) -> MaskedStream {
+        MaskedStream { masker, pending: Vec::new() }
+    }
+
+    /// Takes the next chunk, and returns the masked bytes that are safe to write.
+    #[must_use]
+    pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
+        self.pending.extend_from_slice(chunk);
+        self.release(self.pending.len() - self.masker.incomplete_len(&self.pending))
+    }
+
+    /// Returns the bytes that were held back, at the end of the stream.
+    #[must_use]
+    pub fn finish(&mut self) -> Vec<u8> {
+        self.release(self.pending.len())
+    }
+
+    fn release(&mut self, end: usize) -> Vec<u8> {
+        let mut masked = Vec::with_capacity(end);
+        let done = self.masker.mask_before(&self.pending, end, &mut masked);
+        self.pending.drain(..done);
+        masked
+    }
+}
+
+impl fmt::Debug for Masker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Masker").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for MaskedStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MaskedStream").finish_non_exhaustive()
+    }
+}
+
+fn patterns_of(value: &[u8]) -> Vec<Vec<u8>> {
+    let value = value.trim_ascii();
+    let bytes_min = if value.contains(&b'\n') { LINE_BYTES_MIN } else { VALUE_BYTES_MIN };
+    let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    lines.filter(|line| line.len() >= bytes_min).map(<[u8]>::to_vec).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn masker() -> Arc<Masker> {
+        let key = "{\r\n  first-line-of-key\r\n  second-line-of-key\r\n}\r\n";
+        Arc::new(Masker::new(["hf_token", "hf_token_longer", "1", key].map(str::as_bytes)))
+    }
+
+    #[test]
+    fn a_stream_is_masked_alike_however_it_is_split() {
+        let text = b"1 hf_token_longer hf_token\n[rank0] second-line-of-key }\nhf_tok hf_token";
+        for size in 1..=text.len() {
+            let mut stream = MaskedStream::new(masker());
+            let mut masked: Vec<u8> = text.chunks(size).flat_map(|it| stream.push(it)).collect();
+            masked.extend(stream.finish());
+            let masked = String::from_utf8(masked).unwrap();
+            assert_eq!(masked, "1 *** ***\n[rank0] *** }\nhf_tok ***", "chunks of {size}");
+        }
+    }
+
+    #[test]
+    fn a_complete_line_is_never_held_back() {
+        assert_eq!(MaskedStream::new(masker()).push(b"loss hf_\n"), b"loss hf_\n");
+    }
+
+    #[test]
+    fn an_excerpt_that_begins_within_a_value_shows_no_part_of_it() {
+        assert_eq!(masker().mask_excerpt(b"token_longer and hf_token"), b"*** and ***");
+        assert_eq!(masker().mask_excerpt(b"no secret"), b"no secret");
+    }
+}
