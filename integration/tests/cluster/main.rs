@@ -22,6 +22,7 @@ mod coordinator_disk;
 mod cuts;
 mod dev;
 mod documents;
+mod drained_gang;
 mod exec;
 mod faults;
 mod gpus;
