@@ -1,5 +1,5 @@
 //! Processes by `/proc`: who descends from whom, and who carries a mark. No crate reads it here:
-//! some of these files may never answer, and of fifty fields three are needed.
+//! some of these files may never answer, and of fifty fields a few are needed.
 
 mod may_hang;
 
@@ -16,6 +16,9 @@ use yard_common::id::BootId;
 /// How long the kernel is waited for while it puts a new program into a process.
 const EXEC_MAX: Duration = Duration::from_secs(1);
 
+/// The kernel's flag of a process that has not called `exec` since its fork.
+const PF_FORKNOEXEC: u64 = 0x40;
+
 /// The facts of one process that matter here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessStat {
@@ -27,12 +30,15 @@ pub struct ProcessStat {
     pub started: u64,
     /// Whether only its wait status is left.
     pub zombie: bool,
+    /// Whether it was forked and has not called `exec` since.
+    pub is_fork: bool,
 }
 
 /// The facts of a process; none if there is no such process.
 #[must_use]
 pub fn stat(pid: i32) -> Option<ProcessStat> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let bytes = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
     // The name, in parentheses, may hold anything.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
@@ -40,6 +46,7 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
         zombie: matches!(*fields.first()?, "Z" | "X"),
         parent: fields.get(1)?.parse().ok()?,
         session: fields.get(3)?.parse().ok()?,
+        is_fork: fields.get(6)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
         started: fields.get(19)?.parse().ok()?,
     })
 }
@@ -137,17 +144,6 @@ pub(crate) fn children(of: i32) -> Vec<i32> {
         // A kernel without that file.
         Err(_) => all().iter().filter(|(_, stat)| stat.parent == of).map(|(pid, _)| *pid).collect(),
     }
-}
-
-/// Whether a process catches or ignores a signal: any other is ended by it.
-pub(crate) fn handles_signal(pid: i32, signal: i32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let has = |name: &str| {
-        let mask = status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let mask = mask.and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0);
-        mask >> (signal - 1).clamp(0, 63) & 1 == 1
-    };
-    has("SigCgt:") || has("SigIgn:")
 }
 
 /// Sends a signal by its number; a process that is gone already does not matter.

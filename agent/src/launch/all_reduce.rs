@@ -1,70 +1,59 @@
-//! An all-reduce of all nodes before the first task, by the PyTorch that the job's own Python has.
+//! An all-reduce of all nodes before the first task, with the PyTorch of the job's own `python3`.
 
-use super::command::paths;
 use super::error::PrepareError;
 use super::sandbox::Sandbox;
 use super::task::{Process, process};
-use crate::sys::Disguise;
-use std::path::Path;
 
 /// What runs on each node.
 const PROGRAM: &str = include_str!("../prepare/all_reduce.py");
+/// Exits with 0 if PyTorch is installed, without the seconds that its import takes. A directory
+/// that is merely called `torch` has no loadable origin.
+const PROBE: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
+                     sys.exit(0 if s and s.has_location else 1)";
+/// Nodes that a message names.
+const NAMED_MAX: usize = 8;
 
 impl Sandbox {
-    /// Whether this node can take part, found out without running anything.
-    pub(super) fn offers_all_reduce(&self) -> bool {
-        let Ok(task) = self.before_first_task() else { return false };
-        let variables = self.environment(&task, None);
-        let _disguise = Disguise::of(self.owner());
-        let outside = |path: &Path| self.outside(path);
-        let path = variables.get("PATH").map_or("", String::as_str);
-        // The first is the one that runs.
-        let mut programs = paths("python3", path).into_iter();
-        let python = programs.find(|path| outside(Path::new(path)).is_some_and(|at| at.is_file()));
-        let prefix = python.and_then(|at| Some(Path::new(&at).parent()?.parent()?.join("lib")));
-        prefix.and_then(|lib| outside(&lib)).is_some_and(|lib| has_torch(&lib))
+    fn has_preflight(&self) -> bool {
+        self.launch.preflight && self.orders.assignment.nodes.len() > 1
     }
 
-    /// The process of this node; none: not all of them can take part.
+    /// The process that asks `python3` whether it has PyTorch; none: there is no preflight.
+    pub(crate) fn torch_probe(&self) -> Result<Option<Process>, PrepareError> {
+        self.has_preflight().then(|| self.python(&["-c", PROBE])).transpose()
+    }
+
+    /// Why there is no all-reduce, for the log of the first node.
+    pub(crate) fn why_no_all_reduce(&self) -> Option<String> {
+        let assignment = &self.orders.assignment;
+        let lacking = assignment.nodes.iter().zip(&self.offers).filter(|(_, it)| !it.all_reduce);
+        let names: Vec<&str> = lacking.map(|(node, _)| node.name.as_str()).collect();
+        let more = if names.len() > NAMED_MAX { " and others" } else { "" };
+        (self.has_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
+            format!(
+                "the preflight skipped the all-reduce: the job's PATH has no python3 with PyTorch \
+                 on {}{more}",
+                names[..names.len().min(NAMED_MAX)].join(", ")
+            )
+        })
+    }
+
+    /// The process of this node; none: not all nodes can take part.
     pub(crate) fn all_reduce(&self) -> Result<Option<Process>, PrepareError> {
         let nodes = &self.orders.assignment.nodes;
         let all_can = self.offers.len() > 1 && self.offers.iter().all(|offer| offer.all_reduce);
-        // It was free for the network check, and is again.
+        // The network check has finished with this port.
         let port = self.offers.first().and_then(|offer| offer.ports.first());
         let (Some(port), Some(first), true) = (port, nodes.first(), all_can) else {
             return Ok(None);
         };
         let (rank, count) = (self.orders.assignment.node_rank.to_string(), nodes.len().to_string());
-        let words = ["python3", "-c", PROGRAM, &rank, &count, &first.address, &port.to_string()];
-        let task = self.before_first_task()?;
-        let variables = self.environment(&task, None);
-        process(None, &words.map(String::from), &variables, task.files.streams("prepare")).map(Some)
+        self.python(&["-c", PROGRAM, &rank, &count, &first.address, &port.to_string()]).map(Some)
     }
-}
 
-/// Whether there is PyTorch among the packages of a Python with these libraries.
-fn has_torch(lib: &Path) -> bool {
-    let versions = std::fs::read_dir(lib).into_iter().flatten().flatten();
-    let mut pythons = versions.filter(|at| at.file_name().to_string_lossy().starts_with("python3"));
-    pythons.any(|at| {
-        let packages = ["site-packages", "dist-packages"].map(|name| at.path().join(name));
-        packages.iter().any(|at| at.join("torch/__init__.py").is_file())
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn packages_are_found_where_distributions_and_environments_have_them() {
-        for path in ["python3/dist-packages", "python3.11/site-packages"] {
-            let lib = tempfile::tempdir().unwrap();
-            let torch = lib.path().join(path).join("torch");
-            std::fs::create_dir_all(&torch).unwrap();
-            assert!(!has_torch(lib.path()));
-            std::fs::write(torch.join("__init__.py"), "").unwrap();
-            assert!(has_torch(lib.path()), "{path}");
-        }
+    fn python(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
+        let words: Vec<String> = ["python3"].iter().chain(arguments).map(|w| (*w).into()).collect();
+        let task = self.before_first_task()?;
+        process(None, &words, &self.environment(&task, None), task.files.streams("prepare"))
     }
 }

@@ -1,46 +1,62 @@
-//! The port at which the ranks of a gang find the first of them.
+//! The ports of an assignment.
 //!
-//! Every node comes to the same one without asking: it follows from the allocation, below the range
-//! that the kernel takes ports from by itself. So somebody else may have it already. The first node
-//! looks: a gang on one machine takes the next that is free, any other is tried again with another
-//! allocation.
+//! The rendezvous port follows from the allocation, so every node knows it without asking. Another
+//! program may hold it. The first node checks that: a gang on one node takes a spare port, and any
+//! other is retried with another allocation.
+//!
+//! **Invariant:** a spare port is never in [`PORTS`], where it would be the rendezvous port of
+//! another allocation.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpSocket;
 use yard_core::launch::PORTS;
 pub(super) use yard_core::launch::usual_port as usual;
 
-const FIRST: u16 = PORTS.start;
-const COUNT: u16 = PORTS.end - PORTS.start;
-/// Ports that are looked at in a row.
-const TRIES: u16 = 1_000;
+/// How often the kernel is asked for a port. Its range overlaps [`PORTS`] only if it was widened.
+const TRIES: usize = 64;
 
-/// The first free port from one on.
-pub(super) fn free_from(port: u16) -> Option<u16> {
-    let near = (0..TRIES).map(|step| FIRST + (port.saturating_sub(FIRST) + step) % COUNT);
-    near.into_iter().find(|port| is_free(*port))
+/// A port that the kernel gives to no other program while this value exists. A program that sets
+/// `SO_REUSEADDR`, as servers do, can listen on it.
+#[derive(Debug)]
+pub(super) struct SparePort {
+    pub(super) number: u16,
+    _socket: TcpSocket,
 }
 
-/// Whether a program could listen there now, on all addresses. Nothing listens for that.
+impl SparePort {
+    /// Reserves one; none: the node has no free port.
+    pub(super) fn reserve() -> Option<SparePort> {
+        let reserve = |_| {
+            let socket = everywhere(0).into_iter().find_map(|address| bind(address).ok())?;
+            Some(SparePort { number: socket.local_addr().ok()?.port(), _socket: socket })
+        };
+        (0..TRIES).filter_map(reserve).find(|port| !PORTS.contains(&port.number))
+    }
+}
+
+/// Whether a program could listen on this port now, on all addresses.
 pub(super) fn is_free(port: u16) -> bool {
-    let everywhere: [SocketAddr; 2] =
-        [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
-    everywhere.into_iter().all(can_bind)
+    // A node may lack one address family: only a port in use counts.
+    let is_in_use =
+        |address| bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    !everywhere(port).into_iter().any(is_in_use)
 }
 
-/// A machine may have but one kind of addresses: only that somebody has the port counts.
-fn can_bind(address: SocketAddr) -> bool {
+fn everywhere(port: u16) -> [SocketAddr; 2] {
+    [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]
+}
+
+/// Binds a socket, without listening.
+fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
-    };
-    let bound = socket.and_then(|socket| {
-        // What was closed a moment ago is in nobody's way.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)
-    });
-    bound.map_err(|error| error.kind()) != Err(ErrorKind::AddrInUse)
+    }?;
+    // Connections that were closed a moment ago do not block the port.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 #[cfg(test)]
@@ -50,13 +66,21 @@ mod tests {
     use yard_common::id::AllocationId;
 
     #[test]
-    fn a_port_that_somebody_listens_on_is_passed_over() {
+    fn a_port_with_a_listener_is_not_free() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         assert!(!is_free(port));
         drop(taken);
         assert!(is_free(port));
         assert_eq!(usual(AllocationId(24_007)), 20_007);
-        assert!((FIRST..FIRST + COUNT).contains(&free_from(31_999).unwrap()));
+    }
+
+    #[test]
+    fn spare_ports_differ_from_each_other_and_from_those_of_allocations() {
+        let ports: Vec<SparePort> = (0..200).map(|_| SparePort::reserve().unwrap()).collect();
+        let numbers: std::collections::BTreeSet<u16> = ports.iter().map(|it| it.number).collect();
+        assert_eq!(numbers.len(), ports.len());
+        assert!(!numbers.iter().any(|number| PORTS.contains(number)));
+        TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0].number)).unwrap();
     }
 }

@@ -9,7 +9,7 @@ use super::error::PrepareError;
 use super::mpi::Pmix;
 use super::open_mpi::Served;
 use super::orders::Orders;
-use super::port;
+use super::port::SparePort;
 use crate::cgroup::{Entrance, Group, Lack};
 use crate::paths::{Paths, tag};
 use crate::shim::gang::Offer;
@@ -82,6 +82,10 @@ pub(crate) struct Sandbox {
     pub(crate) pmix: Option<Pmix>,
     /// The Open MPI that this node has offered to serve.
     pub(super) served: Option<Served>,
+    /// Whether the job's `python3` has PyTorch. Only a preflight asks.
+    pub(crate) has_torch: bool,
+    /// The port of the preflight.
+    preflight_port: Option<SparePort>,
     /// When it was made, by the boot clock.
     since_ms: u64,
 }
@@ -121,6 +125,8 @@ impl Sandbox {
             offers: Vec::new(),
             pmix: None,
             served: None,
+            has_torch: false,
+            preflight_port: None,
             masker: None,
             since_ms: sys::boot_ms(),
             launch,
@@ -201,17 +207,14 @@ impl Sandbox {
 
     /// What this node tells the others of its gang before the start.
     pub(crate) fn offer(&mut self) -> Offer {
-        let Orders { id, assignment, .. } = &self.orders;
-        // Nodes of one machine must not mean the same.
-        let from = port::usual(id.allocation) + 1 + assignment.node_rank as u16;
-        let port = self.launch.preflight.then(|| port::free_from(from)).flatten();
+        self.preflight_port = self.launch.preflight.then(SparePort::reserve).flatten();
         let (mpi, served) = self.offered_mpi().map(|found| (found.kind, found.served)).unzip();
         self.served = served.flatten();
         Offer {
-            ports: port.into_iter().collect(),
+            ports: self.preflight_port.iter().map(|port| port.number).collect(),
             mpi,
             pmix: self.served.as_ref().map(|_| rand::random()),
-            all_reduce: self.launch.preflight && self.offers_all_reduce(),
+            all_reduce: self.has_torch,
         }
     }
 
@@ -256,13 +259,6 @@ impl Sandbox {
     pub(super) fn modules(&self) -> Option<&str> {
         let is_python = self.scripts().any(|(script, _)| script.reader == Reader::Python);
         self.directory.to_str().ok().filter(|_| is_python)
-    }
-
-    /// Whether the program of the job is a script that a shell reads, which so waits for whatever
-    /// the script runs, its last line included.
-    pub(crate) fn is_read_by_shell(&self) -> bool {
-        let script = self.launch.program.script.as_ref();
-        script.is_some_and(|script| script.reader == Reader::Shell)
     }
 
     /// How a checkpoint is asked for; none: the job has none.

@@ -147,7 +147,7 @@ impl Sandbox {
         // Where nobody else needs to know it, another one is as good.
         let is_alone = self.orders.assignment.nodes.len() == 1;
         let other = is_alone && self.fixed_port().is_none();
-        let other = other.then(|| port::free_from(usual)).flatten();
+        let other = other.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
         other.ok_or_else(|| PrepareError::Port {
             port: usual,
             node: self.orders.settings.node.clone(),
@@ -378,6 +378,16 @@ impl Sandbox {
 }
 
 impl TaskPlan {
+    /// The port on which the first rank listens, if the launcher has one.
+    pub(crate) fn rendezvous_port(&self) -> u16 {
+        self.context.port
+    }
+
+    /// Appends a line to the node's log of this task, see [`yard_core::launch::Finding`].
+    pub(crate) fn log_finding(&self, sandbox: &Sandbox, line: &str) {
+        self.context.files.note(&[line.into()], &sandbox.account);
+    }
+
     /// Why its ranks could not meet: somebody else listens there. Asked when none of them is left.
     pub(crate) fn stolen_port(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let (port, node) = (self.context.port, &sandbox.orders.settings.node);

@@ -6,9 +6,6 @@ import sys
 import threading
 import time
 
-import torch
-import torch.distributed as dist
-
 BYTES = 16 * 1024 * 1024
 ROUNDS = 4
 PATIENCE_S = 60
@@ -16,6 +13,13 @@ PATIENCE_S = 60
 
 def measure(rank: int, size: int, store: str) -> str:
     """Gbit/s that each node sends, and as many that it receives."""
+    # Imported here, so that a broken installation is reported and fails nothing.
+    import torch
+    import torch.distributed as dist
+
+    watchdog = threading.Timer(PATIENCE_S, give_up)
+    watchdog.daemon = True
+    watchdog.start()
     has_gpu = torch.cuda.is_available()
     backend = "nccl" if has_gpu else "gloo"
     timeout = datetime.timedelta(seconds=PATIENCE_S)
@@ -41,12 +45,9 @@ def give_up() -> None:
 def main() -> None:
     """Tells it on the first node. What does not work is told by each, and fails nothing."""
     rank, size = int(sys.argv[1]), int(sys.argv[2])
-    watchdog = threading.Timer(PATIENCE_S, give_up)
-    watchdog.daemon = True
-    watchdog.start()
     try:
         told = measure(rank, size, f"tcp://{sys.argv[3]}:{sys.argv[4]}")
-    except (RuntimeError, ValueError, OSError) as error:
+    except (ImportError, AttributeError, RuntimeError, ValueError, OSError) as error:
         told = f"no all-reduce: {error}"
         rank = 0
     if rank == 0:

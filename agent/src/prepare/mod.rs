@@ -69,6 +69,7 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &image::Mount,
     &image::Mounted,
     &command::Command,
+    &network_check::TorchProbe,
     &network_check::NetworkCheck,
     &network_check::AllReduce,
 ];
@@ -93,6 +94,12 @@ pub(crate) trait Step: Sync {
     /// control group, under the lease, and whatever it leaves behind ends with it.
     fn program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         Ok(None)
+    }
+
+    /// Where the result is stored if the program only answers a question. Such a program may fail,
+    /// time out or not exist: the answer is then no, and preparing continues.
+    fn answer<'a>(&self, _: &'a mut Sandbox) -> Option<&'a mut bool> {
+        None
     }
 
     /// Takes away what it made or had begun to make; it may be gone already.

@@ -10,14 +10,43 @@ use yard_common::cause::PrepareStep;
 /// Longer than the check ever takes.
 const TIMEOUT_MS: u64 = 60_000;
 
+/// Asks the job's Python whether it has PyTorch. The answer is a part of the node's offer.
+pub(super) struct TorchProbe;
+
 pub(super) struct NetworkCheck;
 
 /// Comes after it. It tells, and fails nothing: what a job speaks by may be something else.
 pub(super) struct AllReduce;
 
+impl Step for TorchProbe {
+    fn name(&self) -> &'static str {
+        "check for PyTorch"
+    }
+
+    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        Ok(sandbox.torch_probe()?.map(|process| StepProgram {
+            process,
+            name: "the check for PyTorch",
+            timeout_ms: TIMEOUT_MS / 2,
+            late: String::new(),
+            step: PrepareStep::Barrier,
+            explains: true,
+        }))
+    }
+
+    fn answer<'a>(&self, sandbox: &'a mut Sandbox) -> Option<&'a mut bool> {
+        Some(&mut sandbox.has_torch)
+    }
+}
+
 impl Step for AllReduce {
     fn name(&self) -> &'static str {
         "all-reduce"
+    }
+
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        sandbox.notes.extend(sandbox.why_no_all_reduce());
+        Ok(())
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {

@@ -3,9 +3,10 @@
 
 use super::log;
 use super::run::Shim;
-use super::task::waited_for;
-use crate::process;
+use super::task::Running;
+use crate::launch::{Part, Sandbox, open_output};
 use crate::sys;
+use std::io::Write;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 use yard_common::limits::CHECKPOINT_PAUSE_MS;
@@ -109,7 +110,7 @@ impl Shim {
     }
 
     /// Asks the task that runs, if it is one of these. Returns how many main processes it has, of
-    /// which each can see the file; those that are alive get the signal, and not what they started.
+    /// which each can see the file. The signal stays pending until a process handles it.
     pub(super) fn ask_for_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,
@@ -128,16 +129,59 @@ impl Shim {
             return Err("the attempt is being stopped on this node".into());
         }
         request.write(why).map_err(|error| format!("the file of the request: {error}"))?;
-        for main in running.mains.iter().filter(|main| main.status.is_none()) {
-            let Some(signal) = request.signal else { continue };
-            let waits_for = waited_for(sandbox, running.plan.part, main.pid, signal);
-            match waits_for.is_empty() {
-                true => process::send(main.pid, signal),
-                // The shell would end by it.
-                false => waits_for.into_iter().for_each(|pid| process::send(pid, signal)),
-            }
+        let (count, has_signal) = (running.mains.len() as u32, request.signal.is_some());
+        let roots = match running.plan.part {
+            Part::Ranks | Part::Launcher => running.live_mains(),
+            Part::Helpers => self.helpers(),
+        };
+        if let Some(running) = self.running.as_mut().filter(|_| has_signal && !roots.is_empty()) {
+            running.checkpoint_signal.request(&roots);
+            self.deliver_checkpoint_signal();
         }
-        Ok(running.mains.len() as u32)
+        Ok(count)
+    }
+
+    /// When the pending checkpoint signal is tried again. A task that is stopping gets none.
+    pub(super) fn checkpoint_signal_due_ms(&self) -> Option<u64> {
+        let is_stopping = self.journal.is_stopping() || self.is_killing;
+        let running = self.running.as_ref().filter(|it| it.blame.is_none() && !is_stopping)?;
+        running.checkpoint_signal.due_ms()
+    }
+
+    /// Sends the pending checkpoint signal to the processes that handle it by now.
+    pub(super) fn deliver_checkpoint_signal(&mut self) {
+        let is_pending = self.checkpoint_signal_due_ms().is_some();
+        if let (true, Some(running), Some(sandbox)) = (is_pending, &mut self.running, &self.sandbox)
+            && let Some(signal) = sandbox.checkpoint().and_then(|request| request.signal)
+            && let Some(text) = running.checkpoint_signal.deliver(signal, &sandbox.launch.program)
+        {
+            running.report(sandbox, None, &text);
+        }
+    }
+}
+
+impl Running {
+    /// After the exit: says if the checkpoint signal was never delivered, or terminated the job.
+    pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
+        let (status, rank) = self.blame.unwrap_or((ExitCause::Exited(0), None));
+        let signal = sandbox.checkpoint().and_then(|request| request.signal);
+        if let Some(text) = signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, status))
+        {
+            self.report(sandbox, rank, &text);
+        }
+    }
+
+    /// Writes a line to the node's log, and to the stderr of this rank or else the first.
+    fn report(&self, sandbox: &Sandbox, rank: Option<u32>, text: &str) {
+        self.plan.log_finding(sandbox, text);
+        let processes = &self.plan.processes;
+        let process = processes.iter().find(|one| one.local_rank == rank).or(processes.first());
+        if let Some(process) = process {
+            // A full disk is no reason to fail the task.
+            let errors = open_output(&process.streams[1], sandbox.owner());
+            let _ =
+                errors.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
+        }
     }
 }
 

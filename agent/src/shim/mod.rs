@@ -19,6 +19,7 @@
 mod agent_commands;
 mod background_processes;
 mod checkpoint;
+mod connections;
 mod event_batch;
 mod exec_sessions;
 mod fence;
@@ -39,6 +40,7 @@ pub mod record;
 mod remote_exec;
 mod reports;
 mod run;
+mod signals;
 mod standby;
 mod startup;
 mod task;

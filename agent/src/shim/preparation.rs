@@ -196,7 +196,7 @@ impl Shim {
     fn start_preparing(&mut self) -> Result<(), ShimError> {
         let lease = self.lease.as_ref().and_then(LeaseFile::read);
         let strict_ms = lease.map_or(0, |lease| lease.strict_ms);
-        let (Some(sandbox), Some(preparation)) = (&self.sandbox, &mut self.preparation) else {
+        let (Some(sandbox), Some(preparation)) = (&mut self.sandbox, &mut self.preparation) else {
             return Ok(());
         };
         if sys::boot_ms() >= strict_ms {
@@ -214,6 +214,11 @@ impl Shim {
             Err(StartError { step: StartStep::Deadline, .. }) => {
                 self.waits_for_lease = true;
                 Ok(())
+            }
+            Err(_) if STEPS[preparation.at].answer(sandbox).is_some() => {
+                let next = preparation.at + 1;
+                (self.preparation, self.waits_for_lease) = (None, false);
+                self.continue_preparing(next)
             }
             Err(error) => {
                 let cause = match cause_of_start(error) {
@@ -234,10 +239,13 @@ impl Shim {
         status: WaitStatus,
     ) -> Result<(), ShimError> {
         let cause = cause_of(status);
-        if cause.is_success() && !over.is_late {
+        let has_succeeded = cause.is_success() && !over.is_late;
+        let answer = self.sandbox.as_mut().and_then(|sandbox| STEPS[over.at].answer(sandbox));
+        if answer.map(|answer| *answer = has_succeeded).is_some() || has_succeeded {
             log_long(over.at, over.since_ms);
-            self.prepare_from(over.at + 1)?;
-            return if self.preparation.is_some() { self.start_preparing() } else { Ok(()) };
+            // A program that was killed for its timeout is gone; the next one must not be killed.
+            self.is_killing &= !over.is_late;
+            return self.continue_preparing(over.at + 1);
         }
         let counted = self.sandbox.as_ref().map(|sandbox| sandbox.group.out_of_memory());
         let killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
@@ -258,6 +266,11 @@ impl Shim {
         let of_node = of_node.filter(|cause| *cause == ExitCause::NodeOutOfMemory && !over.is_late);
         let step = failed_step(over.program.step, over.is_late, cause, lack);
         self.preparation_failed(of_node.unwrap_or(ExitCause::PrepareFailed(step)))
+    }
+
+    fn continue_preparing(&mut self, next: usize) -> Result<(), ShimError> {
+        self.prepare_from(next)?;
+        if self.preparation.is_some() { self.start_preparing() } else { Ok(()) }
     }
 
     fn preparation_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {

@@ -105,7 +105,12 @@ impl Shim {
 
     /// Whether something that was started for others is left. Exec sessions do not count.
     fn is_helping(&self) -> bool {
-        self.living().into_iter().any(|pid| !self.is_beside_ranks(pid))
+        !self.helpers().is_empty()
+    }
+
+    /// The children that were started for the launcher on the first node.
+    pub(super) fn helpers(&self) -> Vec<i32> {
+        self.living().into_iter().filter(|pid| !self.is_beside_ranks(*pid)).collect()
     }
 
     /// Whether a process is of an exec session, or is there for the ranks: it serves them, or looks
@@ -146,10 +151,11 @@ impl Shim {
             self.is_killing = self.journal.history.killing.is_some();
             return self.task_over();
         }
-        // Where everybody was asked to stop, everybody has the time for it: the agent ends it.
-        let has_time = running.has_asked_all
-            && (self.journal.history.signalled || running.is_fenced)
-            && self.journal.history.killing.is_none();
+        // Processes that got the stop signal have the grace period. Whoever began the stop ends it.
+        let all_have_time =
+            running.has_asked_all && (self.journal.history.signalled || running.is_fenced);
+        let has_time =
+            (all_have_time || running.stop.is_waiting()) && self.journal.history.killing.is_none();
         self.is_killing |= !has_time && (stopping || self.is_time_to_kill());
         Ok(())
     }

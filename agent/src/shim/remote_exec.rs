@@ -31,6 +31,8 @@ const NODE_REQUESTS_MAX: usize = 64;
 /// What processes of the job, here and on other nodes, ask for.
 #[derive(Default)]
 pub(super) struct RemoteExec {
+    /// Whether the job has asked for a program on another node.
+    pub(super) has_used_other_nodes: bool,
     jobs: Option<UnixListener>,
     clients: Vec<Client>,
     last: u64,
@@ -306,6 +308,7 @@ impl Shim {
         asked.insert(client.number, request.len());
         gang.ask(node, client.number, request);
         client.state = ClientState::Elsewhere;
+        self.remote_exec.has_used_other_nodes = true;
     }
 
     /// Runs a program here, once the task runs here.

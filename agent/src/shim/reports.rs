@@ -171,6 +171,7 @@ impl Shim {
             log(format_args!("the checkpoint of step {step} is in memory alone: {error}"));
         }
         sandbox.checkpoint().iter().for_each(|request| request.clear());
+        self.running.iter_mut().for_each(|running| running.checkpoint_signal.cancel());
         self.journal.checkpoint = Some(new.clone());
         Ok(Some(new))
     }

@@ -158,6 +158,8 @@ impl Shim {
             self.look_at_deadline()?;
             self.look_at_time_limit();
             self.look_at_checkpoint();
+            self.deliver_checkpoint_signal();
+            self.watch_connections(false);
             self.serve_reports();
             self.go_on()?;
             self.look_at_output();
@@ -272,7 +274,12 @@ impl Shim {
         let barrier = self.barrier.as_ref().and_then(Barrier::due_ms);
         let rank_server = self.rank_server.as_ref().and_then(RankServer::due_ms);
         let mpi_watch = self.running.as_ref().and_then(|running| running.mpi_watch.at_ms);
+        let stop = self.running.as_ref().and_then(|running| running.stop.due_ms());
+        let connections = self.running.as_ref().and_then(|running| running.connections.as_ref());
         let due = [
+            stop,
+            connections.map(|watch| watch.due_ms),
+            self.checkpoint_signal_due_ms(),
             rank_server,
             mpi_watch,
             gang,

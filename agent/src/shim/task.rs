@@ -2,6 +2,7 @@
 
 use super::background_processes::BackgroundProcesses;
 use super::checkpoint::Asked;
+use super::connections::ConnectionWatch;
 use super::mpi_watch::MpiWatch;
 use super::pipes::Pipes;
 use super::pmi::PmiRanks;
@@ -9,6 +10,7 @@ use super::rank_ends::RankEnds;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
+use super::signals::{CheckpointSignal, GracefulStop};
 use super::{ShimError, log};
 use crate::cgroup::OutOfMemory;
 use crate::launch::{
@@ -48,8 +50,10 @@ pub(super) struct Running {
     pub(super) kill_at_ms: Option<u64>,
     /// Whether a program was run for the launcher of the gang.
     pub(super) has_helped: bool,
-    /// Whether what the main processes had started was asked to stop with them.
+    /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_asked_all: bool,
+    /// The processes below the main ones that got the stop signal.
+    pub(super) stop: GracefulStop,
     /// Whether it was asked to stop as its machine is out of touch; it has until the deadline.
     pub(super) is_fenced: bool,
     /// What its main processes left behind; none: they run, or nothing is left.
@@ -66,6 +70,9 @@ pub(super) struct Running {
     out_of_memory: OutOfMemory,
     /// For which checkpoints the clock has asked it.
     pub(super) asked: Asked,
+    pub(super) checkpoint_signal: CheckpointSignal,
+    /// Present until its nodes have connected to each other.
+    pub(super) connections: Option<ConnectionWatch>,
 }
 
 /// A main process of the task.
@@ -89,6 +96,9 @@ impl Running {
             position,
             started_ms: sys::boot_ms(),
             asked: Asked::default(),
+            checkpoint_signal: CheckpointSignal::default(),
+            connections: ConnectionWatch::new(&plan, sandbox),
+            stop: GracefulStop::default(),
             out_of_memory,
             mains: Vec::new(),
             blame: None,
@@ -111,38 +121,15 @@ impl Running {
         self.plan.part != Part::Helpers && self.mains.iter().all(|main| main.status.is_some())
     }
 
-    /// Asks the main processes to stop, or everything.
-    pub(super) fn signal(&mut self, sandbox: &Sandbox) {
-        let (own, signal) = (std::process::id() as i32, sandbox.launch.stop.signal);
-        let pids = match self.plan.part {
-            _ if sandbox.launch.stop.to_all => process::descendants(own),
-            Part::Helpers => process::children(own),
-            Part::Ranks | Part::Launcher => {
-                let mut pids = Vec::new();
-                for main in self.mains.iter().filter(|main| main.status.is_none()) {
-                    let waits_for = waited_for(sandbox, self.plan.part, main.pid, signal);
-                    self.has_asked_all |= !waits_for.is_empty();
-                    // The shell first: it must not go on with the next line.
-                    pids.push(main.pid);
-                    pids.extend(waits_for);
-                }
-                pids
-            }
-        };
-        self.has_asked_all |= sandbox.launch.stop.to_all;
-        for pid in pids {
-            process::send(pid, signal);
-        }
+    /// The main processes that still run.
+    pub(super) fn live_mains(&self) -> Vec<i32> {
+        self.mains.iter().filter(|main| main.status.is_none()).map(|main| main.pid).collect()
     }
-}
 
-/// What a main process waits for that does not hear a signal itself: the programs of a script. A
-/// shell that has no trap for a signal ends by it, and does not pass it on.
-pub(super) fn waited_for(sandbox: &Sandbox, part: Part, main: i32, signal: i32) -> Vec<i32> {
-    let is_shell = part == Part::Ranks && sandbox.is_read_by_shell();
-    match is_shell && !process::handles_signal(main, signal) {
-        true => process::children(main),
-        false => Vec::new(),
+    /// Sends the stop signal.
+    pub(super) fn signal(&mut self, sandbox: &Sandbox) {
+        self.has_asked_all |= sandbox.launch.stop.to_all;
+        self.stop.begin(sandbox, self.plan.part, &self.live_mains());
     }
 }
 
@@ -152,6 +139,9 @@ impl Shim {
         let late = self.running.as_ref().and_then(|running| running.kill_at_ms);
         if late.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
             self.is_killing |= self.gives_up();
+        }
+        if let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) {
+            running.stop.poll(sandbox.launch.stop.signal);
         }
         // An order to stop may be all that the task was waiting for.
         self.end_task_if_over()?;
@@ -282,9 +272,11 @@ impl Shim {
 
     /// The task that ran is over, and nothing of it is left.
     pub(super) fn task_over(&mut self) -> Result<(), ShimError> {
-        let Some(running) = self.running.take() else { return Ok(()) };
+        self.watch_connections(true);
+        let Some(mut running) = self.running.take() else { return Ok(()) };
         // All that it wrote is there before anybody hears of its end.
         self.pipes.finish();
+        self.sandbox.iter().for_each(|sandbox| running.explain_checkpoint_signal(sandbox));
         self.tell_checkpoint();
         // One that saves its work when a stop asks for it, and leaves with 0, is not done.
         let stopped = self.journal.is_stopping() || self.signal_by_ms.is_some();

@@ -9,6 +9,7 @@
 mod addresses;
 mod bpf;
 mod child;
+mod command_lines;
 mod cpu_share;
 mod devices;
 mod disguise;
@@ -20,6 +21,7 @@ mod spawn;
 mod start;
 
 pub(crate) use addresses::refuse_addresses;
+pub(crate) use command_lines::command_lines;
 pub(crate) use cpu_share::CpuShare;
 pub(crate) use devices::{DeviceRule, can_filter_devices, filter_devices};
 pub(crate) use disguise::{Disguise, open_given};

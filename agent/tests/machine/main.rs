@@ -17,11 +17,13 @@ mod full;
 mod gangs;
 mod hangs;
 mod homes;
+mod launcher_signals;
 #[path = "../support/leftovers.rs"]
 mod leftovers;
 mod limits;
 mod mpi;
 mod place;
+mod preflight;
 mod prepare;
 mod signals;
 mod stages;

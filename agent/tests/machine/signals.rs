@@ -54,12 +54,10 @@ async fn stopped(yaml: &str, running: usize) -> (ExitCause, Vec<String>) {
     (status.unwrap(), lines)
 }
 
-/// A shell that waits for a program does not pass the signal on: it ends, and the program with it.
-/// Whoever wants to save something writes `exec`, a trap, or `stop: { to: all }`.
 #[tokio::test]
-async fn a_shell_ends_and_takes_along_what_it_waits_for() {
+async fn a_shell_exits_and_the_program_that_it_waits_for_gets_the_signal() {
     let (status, lines) = stopped(LINES, 1).await;
-    assert_eq!((status, lines), (ExitCause::Signaled(15), vec![]));
+    assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
 }
 
 #[tokio::test]

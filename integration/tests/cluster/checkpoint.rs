@@ -4,9 +4,9 @@ use crate::world::process::await_pids;
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// Two lines for a shell, of which the first is a program that the shell waits for. It does not
-/// pass the signal on.
-const LINES: &str = "sh -c 'trap \"echo worker\" USR1; echo $$ > $AT/bash; sleep 1000'\n\
+/// Two lines for a shell. The first is a program that handles the signal, and then exits.
+const LINES: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $AT/bash; \
+                     while :; do sleep 0.05; done'\n\
                      echo after";
 
 /// A program with two workers, which would end by the signal. It saves something when asked, and
@@ -57,8 +57,8 @@ fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
     }
     assert_eq!(cluster.wait(program), 0);
     cluster.yard(&["checkpoint", &lines.to_string()]).ok();
-    assert_eq!(cluster.wait(lines), 128 + 10);
-    assert_eq!(cluster.yard(&["logs", &lines.to_string()]).ok().out, "");
+    assert_eq!(cluster.wait(lines), 0);
+    assert_eq!(cluster.yard(&["logs", &lines.to_string()]).ok().out, "worker\nafter\n");
     // What has ended, and what has no checkpoints.
     cluster.yard(&["checkpoint", &lines.to_string()]).exits(1);
     let none = cluster.submit(&["--env", &place, "--", "sh", "-c", "echo $$ > $AT/n; sleep 1000"]);

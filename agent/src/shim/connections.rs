@@ -1,0 +1,213 @@
+//! Observes whether the nodes of a job connect to each other. If they never do, each trains alone,
+//! and the job succeeds all the same.
+//!
+//! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
+//! is too short to be sampled stays in the table for a minute (`TIME_WAIT`), but only on the node
+//! that closed it first. So each node reports [`Finding::UNCONNECTED`] for itself, and a
+//! coordinator warns if both do.
+
+use super::run::Shim;
+use crate::launch::{Sandbox, TaskPlan};
+use crate::process;
+use crate::sys;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use yard_core::launch::{Finding, Starts};
+
+/// The shortest and the longest pause between two samples, in milliseconds. `TIME_WAIT` is longer.
+const SAMPLE_MS: (u64, u64) = (500, 20_000);
+/// After how long a running job without a connection is reported, in milliseconds.
+const REPORT_AFTER_MS: u64 = 60_000;
+/// Sockets of one address family, and open files of the job, that one sample reads.
+const ENTRIES_MAX: usize = 100_000;
+/// States of the TCP table in which a socket has no peer: `SYN_SENT`, `CLOSE` and `LISTEN`.
+const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
+
+/// Watches one task until it has connected.
+#[derive(Debug)]
+pub(super) struct ConnectionWatch {
+    peers: Peers,
+    /// Connections of the rendezvous port that an earlier job left.
+    earlier: BTreeSet<Connection>,
+    since_ms: u64,
+    /// When the next sample is taken.
+    pub(super) due_ms: u64,
+    is_reported: bool,
+}
+
+/// How the other nodes appear in the TCP table.
+#[derive(Debug)]
+struct Peers {
+    /// The rendezvous port, on which the first node listens; none: the launcher has none.
+    port: Option<u16>,
+    addresses: Vec<IpAddr>,
+    /// Whether another node runs on this host, as in `yard dev`.
+    shares_host: bool,
+}
+
+/// One end of a TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Connection {
+    local: SocketAddr,
+    remote: SocketAddr,
+}
+
+impl ConnectionWatch {
+    /// For a task that is about to start; none: this node does not watch it.
+    pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
+        let assignment = &sandbox.orders.assignment;
+        let port = sandbox.launch.port.map(|_| plan.rendezvous_port());
+        let watches = match sandbox.launch.starts {
+            Starts::Ranks => port.is_some() && assignment.node_rank < 2,
+            Starts::FirstRank => assignment.node_rank == 0,
+            Starts::Program(_) => false,
+        };
+        let own = assignment.node().filter(|_| watches && assignment.nodes.len() > 1)?;
+        let others = (0..).zip(&assignment.nodes).filter(|(at, _)| *at != assignment.node_rank);
+        let others: Vec<&str> = others.map(|(_, node)| node.address.as_str()).collect();
+        let addresses: Vec<IpAddr> = others.iter().filter_map(|text| text.parse().ok()).collect();
+        let shares_host =
+            others.contains(&own.address.as_str()) || addresses.iter().any(IpAddr::is_loopback);
+        let peers = Peers { port, addresses, shares_host };
+        let earlier = tcp_table()?.into_iter().map(|(connection, _)| connection);
+        let earlier = earlier.filter(|connection| peers.is_rendezvous(connection)).collect();
+        let since_ms = sys::boot_ms();
+        let due_ms = since_ms + SAMPLE_MS.0;
+        Some(ConnectionWatch { peers, earlier, since_ms, due_ms, is_reported: false })
+    }
+
+    fn has_connected(&self) -> bool {
+        let Some(table) = tcp_table() else { return false };
+        let is_new =
+            |one: &Connection| self.peers.is_rendezvous(one) && !self.earlier.contains(one);
+        table.iter().any(|(one, _)| is_new(one)) || self.peers.is_job_connected(&table, &sockets())
+    }
+}
+
+impl Peers {
+    fn is_rendezvous(&self, Connection { local, remote }: &Connection) -> bool {
+        let has_port = self.port.is_some_and(|port| local.port() == port || remote.port() == port);
+        has_port && (self.shares_host || local.ip() != remote.ip() && !remote.ip().is_loopback())
+    }
+
+    /// Whether one of the job's sockets, given by inode, leads to another node. That covers
+    /// programs that choose a port of their own.
+    fn is_job_connected(&self, table: &[(Connection, u64)], sockets: &BTreeSet<u64>) -> bool {
+        let own = table.iter().filter(|(_, inode)| sockets.contains(inode));
+        let own: BTreeSet<Connection> = own.map(|(connection, _)| *connection).collect();
+        own.iter().any(|&Connection { local, remote }| {
+            let is_internal = own.contains(&Connection { local: remote, remote: local });
+            self.addresses.contains(&remote.ip()) && !is_internal
+        })
+    }
+}
+
+impl Shim {
+    /// Takes a sample if one is due, or if the task has just exited.
+    pub(super) fn watch_connections(&mut self, has_exited: bool) {
+        let Some(running) = &mut self.running else { return };
+        let now_ms = sys::boot_ms();
+        let watch = running.connections.as_mut();
+        let Some(watch) = watch.filter(|watch| has_exited || now_ms >= watch.due_ms) else {
+            return;
+        };
+        let age_ms = now_ms - watch.since_ms;
+        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_MS.0, SAMPLE_MS.1);
+        let line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
+            let was_reported = watch.is_reported;
+            running.connections = None;
+            was_reported.then_some(Finding::UNCONNECTED.cleared)
+        } else if !watch.is_reported && age_ms >= REPORT_AFTER_MS {
+            watch.is_reported = true;
+            Some(Finding::UNCONNECTED.raised)
+        } else {
+            // A task that failed or was stopped early may not have had the time to connect.
+            let has_succeeded = running.blame.is_none() && !self.journal.is_stopping();
+            (has_exited && has_succeeded && !watch.is_reported)
+                .then_some(Finding::UNCONNECTED.raised)
+        };
+        if let (Some(line), Some(sandbox)) = (line, &self.sandbox) {
+            running.plan.log_finding(sandbox, line);
+        }
+    }
+}
+
+/// The connections of this host, each with the inode of its socket; none: they cannot be read.
+fn tcp_table() -> Option<Vec<(Connection, u64)>> {
+    let files = [Some(File::open("/proc/net/tcp").ok()?), File::open("/proc/net/tcp6").ok()];
+    let lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
+    Some(files.into_iter().flatten().flat_map(lines).filter_map(|line| parse(&line)).collect())
+}
+
+/// A line of the table, see `proc_net(5)`; none: it is the heading, or the socket has no peer.
+fn parse(line: &str) -> Option<(Connection, u64)> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let &[_, local, remote, state, _, _, _, _, _, inode, ..] = fields.as_slice() else {
+        return None;
+    };
+    let connection = Connection { local: parse_address(local)?, remote: parse_address(remote)? };
+    (!UNCONNECTED_STATES.contains(&state)).then_some((connection, inode.parse().ok()?))
+}
+
+/// The kernel prints an address as 32-bit words in the byte order of the host.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (host, port) = text.split_once(':')?;
+    let word =
+        |at: usize| u32::from_str_radix(host.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let bytes = (0..host.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let address = match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(bytes) => IpAddr::V4(Ipv4Addr::from(bytes)),
+        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// The inodes of the sockets that the job's processes have open.
+fn sockets() -> BTreeSet<u64> {
+    let processes = process::descendants(std::process::id() as i32).into_iter();
+    let files = processes.filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten();
+    let inode = |file: fs::DirEntry| {
+        let target = fs::read_link(file.path()).ok()?;
+        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    };
+    files.take(ENTRIES_MAX).flatten().filter_map(inode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    fn connection(local: &str, remote: &str) -> Connection {
+        Connection { local: local.parse().unwrap(), remote: remote.parse().unwrap() }
+    }
+
+    #[test]
+    fn a_closed_connection_stays_in_the_table_and_a_listener_is_not_one() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let remote = listener.local_addr().unwrap();
+        let client = TcpStream::connect(remote).unwrap();
+        let expected = Connection { local: client.local_addr().unwrap(), remote };
+        drop(client);
+        drop(listener.accept().unwrap());
+        let table = || tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
+        // The kernel may skip an entry while other tests change the table.
+        assert!((0..5).any(|_| table().any(|one| one == expected)));
+        assert!(table().all(|one| one.remote.port() != 0));
+    }
+
+    #[test]
+    fn only_connections_that_leave_the_node_count() {
+        let addresses = vec!["10.0.0.2".parse().unwrap()];
+        let peers = Peers { port: Some(20_001), addresses, shares_host: false };
+        assert!(peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
+        assert!(!peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
+        let own_port = connection("10.0.0.1:29500", "10.0.0.2:40000");
+        assert!(!peers.is_rendezvous(&own_port));
+        let table = [(own_port, 7), (connection("10.0.0.1:40000", "10.9.9.9:443"), 8)];
+        assert!(peers.is_job_connected(&table, &BTreeSet::from([7])));
+        assert!(!peers.is_job_connected(&table, &BTreeSet::from([8])));
+    }
+}

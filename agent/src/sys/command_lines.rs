@@ -1,0 +1,74 @@
+//! Reads the command lines of other processes without the risk of blocking.
+//!
+//! The kernel copies a command line out of the process's memory, so the read blocks for as long as
+//! that process holds its memory lock, for example on an unresponsive NFS server. A shim has one
+//! thread and must keep its deadlines, so a forked child reads, and is killed if it takes too long.
+
+use super::boot_ms;
+use nix::fcntl::OFlag;
+use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::pipe2;
+use std::ffi::CString;
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::ptr;
+
+/// Bytes that are read of each command line. A pipe delivers a write of this size in one piece.
+const LINE_BYTES: usize = 4_096;
+/// How long all reads together may take, in milliseconds.
+const TIMEOUT_MS: u64 = 1_000;
+
+/// The arguments of each process, in order. The list ends early if a read blocks, and a process
+/// that has exited has no arguments.
+pub(crate) fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
+    let path = |pid: &i32| CString::new(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let paths: Vec<CString> = pids.iter().map(path).collect();
+    let Ok((read, write)) = pipe2(OFlag::O_CLOEXEC) else { return Vec::new() };
+    // SAFETY: the child neither allocates nor locks, and never returns.
+    let child = unsafe { libc::fork() };
+    if child == 0 {
+        copy_and_exit(&paths, write.as_raw_fd());
+    }
+    drop(write);
+    let (mut pipe, mut lines, mut record) = (File::from(read), Vec::new(), [0; LINE_BYTES]);
+    let deadline_ms = boot_ms() + TIMEOUT_MS;
+    while lines.len() < pids.len() {
+        let left = PollTimeout::try_from(deadline_ms.saturating_sub(boot_ms()));
+        let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
+        let is_ready = poll(&mut fds, left.unwrap_or(PollTimeout::ZERO)) == Ok(1);
+        if !is_ready || pipe.read_exact(&mut record).is_err() {
+            break;
+        }
+        let words = record.split(|byte| *byte == 0).filter(|word| !word.is_empty());
+        lines.push(words.map(|word| String::from_utf8_lossy(word).into_owned()).collect());
+    }
+    if child > 0 {
+        // A child that blocked is reaped later, with the other children of the shim.
+        let flags = if lines.len() == pids.len() { 0 } else { libc::WNOHANG };
+        // SAFETY: plain system calls on our own child, which has not been reaped.
+        unsafe {
+            libc::kill(child, libc::SIGKILL);
+            libc::waitpid(child, ptr::null_mut(), flags);
+        }
+    }
+    lines
+}
+
+/// Writes one record, padded with zeros, for each file.
+fn copy_and_exit(paths: &[CString], pipe: RawFd) -> ! {
+    for path in paths {
+        let mut record = [0u8; LINE_BYTES];
+        // SAFETY: the path ends with NUL, and the lengths are those of the buffer. If the file
+        // cannot be opened, the calls on it fail and the record stays empty.
+        unsafe {
+            let file = libc::open(path.as_ptr(), libc::O_RDONLY);
+            libc::read(file, record.as_mut_ptr().cast(), LINE_BYTES);
+            libc::close(file);
+            libc::write(pipe, record.as_ptr().cast(), LINE_BYTES);
+        }
+    }
+    // SAFETY: it never returns and runs no handler.
+    unsafe { libc::_exit(0) }
+}

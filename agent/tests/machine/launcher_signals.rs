@@ -1,0 +1,166 @@
+//! The checkpoint signal and the stop signal reach the training program, wherever it runs below
+//! the main process.
+
+use crate::world::{LONG_MS, Node, eventually, id, one, wanted};
+use tempfile::TempDir;
+use yard_agent::logs::{Kind, Writer};
+use yard_common::ExitCause;
+use yard_core::agent::DesiredPhase;
+
+/// Behaves like `torchrun` with no patience: USR1 terminates it, and on TERM it kills its workers.
+/// After they have exited it waits for other nodes, if `BARRIER` is set.
+const LAUNCHER: &str = r#"
+import os, signal, subprocess, sys
+workers = [subprocess.Popen([sys.executable] + sys.argv[1:]) for _ in range(2)]
+signal.signal(signal.SIGTERM, lambda *_: [worker.kill() for worker in workers] and sys.exit(1))
+code = max(abs(worker.wait()) for worker in workers)
+if "BARRIER" in os.environ:
+    signal.pause()
+sys.exit(code)
+"#;
+
+/// Starts `LAUNCHER` and exits on any signal, as the runner of DeepSpeed does.
+const RUNNER: &str = r#"
+import subprocess, sys
+sys.exit(subprocess.call([sys.executable, "torchrun"] + sys.argv[1:]))
+"#;
+
+/// Installs its handler only after the request, and forks a data loader that inherits it.
+const CHECKPOINTS: &str = r#"
+import os, signal, time
+while not os.path.exists(os.environ["YARD_CHECKPOINT_REQUEST"]):
+    time.sleep(0.01)
+time.sleep(0.2)
+main, requests = os.getpid(), []
+def handle(*_):
+    os.write(1, b"saved\n" if os.getpid() == main else b"saved by the loader\n")
+    requests.append(1)
+signal.signal(signal.SIGUSR1, handle)
+loader = os.fork()
+while not requests or not loader:
+    time.sleep(0.01)
+time.sleep(0.2)
+os.kill(loader, signal.SIGKILL)
+os.wait()
+"#;
+
+/// Takes a while to save on TERM. Like a real script, it fails if its stdout has been closed.
+const STOPS: &str = r#"
+import os, signal, sys, time
+def save(*_):
+    time.sleep(0.3)
+    os.write(1, b"saved\n")
+    sys.exit(0)
+signal.signal(signal.SIGTERM, save)
+os.write(1, b"on\n")
+time.sleep(1000)
+"#;
+
+/// A job that runs a command among these scripts.
+struct Job {
+    node: Node,
+    _scripts: TempDir,
+}
+
+impl Job {
+    async fn start(command: &str, fields: &str) -> Job {
+        // Jobs have a `/tmp` of their own.
+        let scripts = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let files = [
+            ("torchrun", LAUNCHER),
+            ("deepspeed", RUNNER),
+            ("checkpoints.py", CHECKPOINTS),
+            ("stops.py", STOPS),
+        ];
+        files
+            .iter()
+            .for_each(|(name, text)| std::fs::write(scripts.path().join(name), text).unwrap());
+        let yaml =
+            format!("workdir: {}\ncommand: |\n  {command}\n{fields}", scripts.path().display());
+        let mut node = Node::start().await;
+        let mut detail = crate::world::assignment(&yaml);
+        // With a notice of the same length, a checkpoint is requested at the start.
+        detail.time_limit_ms = Some(600_000);
+        node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;
+        node.until(|heard| heard.started(id(1)) == 1).await;
+        Job { node, _scripts: scripts }
+    }
+
+    fn output(&self, kind: Kind) -> String {
+        self.node.output(0, Writer::Rank(0), kind)
+    }
+
+    async fn end(&mut self) -> ExitCause {
+        self.node.until(|heard| heard.is_reaped(id(1))).await;
+        self.node.heard.causes(id(1))[0]
+    }
+}
+
+const CHECKPOINT: &str = "checkpoint: { dir: /c, signal: USR1, notice: 10m }";
+
+#[tokio::test]
+async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program() {
+    let cases = [
+        ("exec python3 checkpoints.py", "saved\n"),
+        ("cd .; python3 checkpoints.py | cat; echo after", "saved\nafter\n"),
+        ("trap 'echo exit' EXIT; python3 checkpoints.py & wait", "saved\nexit\n"),
+        ("python3 torchrun checkpoints.py", "saved\nsaved\n"),
+        ("timeout 100 python3 deepspeed checkpoints.py; echo after", "saved\nsaved\nafter\n"),
+        ("trap 'echo trap' EXIT USR1; python3 checkpoints.py", "saved\ntrap\ntrap\n"),
+    ];
+    let run = async |(command, expected): (&str, &str)| {
+        let mut job = Job::start(command, CHECKPOINT).await;
+        assert_eq!(job.end().await, ExitCause::Exited(0), "{command}");
+        assert_eq!(
+            [Kind::Out, Kind::Err].map(|kind| job.output(kind)),
+            [expected, ""],
+            "{command}"
+        );
+    };
+    futures_util::future::join_all(cases.map(run)).await;
+}
+
+#[tokio::test]
+async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
+    let waits = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.01; done; sleep 0.3; true";
+    let mut job = Job::start(waits, CHECKPOINT).await;
+    assert_eq!(job.end().await, ExitCause::Exited(0));
+    let warning = "no process of the job handles checkpoint.signal (USR1)";
+    assert!(job.output(Kind::Err).starts_with(&format!("yard: {warning}")));
+    assert!(job.node.output(0, Writer::Prepare, Kind::Err).contains(warning));
+}
+
+#[tokio::test]
+async fn a_trap_that_lets_the_checkpoint_signal_end_the_job_is_named() {
+    let mut job = Job::start("trap 'kill -USR1 $!' USR1; sleep 1000 & wait $!", CHECKPOINT).await;
+    assert_eq!(job.end().await, ExitCause::Exited(128 + 10));
+    let errors = job.output(Kind::Err);
+    assert!(errors.contains("yard: the checkpoint request terminated the job"), "{errors}");
+}
+
+#[tokio::test]
+async fn workers_get_the_stop_signal_and_the_time_to_save() {
+    let cases = [
+        ("python3 stops.py | cat; echo never", "", 1),
+        ("trap true EXIT; python3 stops.py & wait", "", 1),
+        ("trap exit TERM; python3 stops.py; echo never", "", 1),
+        ("python3 torchrun stops.py", "", 2),
+        ("python3 torchrun stops.py", "env: { BARRIER: '1' }", 2),
+        ("python3 torchrun stops.py", "stop: { to: all }", 2),
+        ("python3 deepspeed stops.py; echo never", "", 2),
+    ];
+    let run = async |(command, fields, workers): (&str, &str, usize)| {
+        let mut job = Job::start(command, fields).await;
+        let started = "on\n".repeat(workers);
+        eventually("the handlers are installed", || job.output(Kind::Out) == started);
+        let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: LONG_MS };
+        job.node.desire(vec![wanted(1, one(), stop)], Vec::new()).await;
+        assert_eq!(job.end().await, ExitCause::Cancelled, "{command}");
+        assert_eq!(
+            job.output(Kind::Out),
+            started + &"saved\n".repeat(workers),
+            "{command} {fields}"
+        );
+    };
+    futures_util::future::join_all(cases.map(run)).await;
+}
