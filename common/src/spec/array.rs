@@ -1,15 +1,13 @@
 //! Jobs of many tasks: arrays by index, sweeps by the product of parameters.
 
 use super::declare::record;
-use super::each::{Each, check_names};
+use super::each::{Each, check_names, read_params};
 use super::json::Json;
 use super::problem::Issue;
 use super::scalar::{Count, parse_integer};
 use super::text::{Ident, Text};
 use super::tree::{Node, Style, Value};
-use super::walk::{
-    Detail, MapView, Outline, Part, Reading, Scalar, UserKey, Walk, read_entries, wrong_type,
-};
+use super::walk::{Detail, MapView, Outline, Part, Reading, Scalar, UserKey, Walk, wrong_type};
 use crate::ErrorCode;
 use crate::id::{TaskIndex, TaskRange};
 use crate::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
@@ -325,7 +323,7 @@ impl Sweep {
 
 impl Part for Sweep {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
-        let params: Vec<(Ident, ParamValues)> = read_entries(node, walk)?;
+        let params: Vec<(Ident, ParamValues)> = read_params(node, walk)?;
         let mut count = Some(1u64);
         for (_, values) in &params {
             count = count.and_then(|count| count.checked_mul(values.count()));

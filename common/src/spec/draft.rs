@@ -3,6 +3,8 @@
 //! Flags go over the file, field by field, before anything is checked: so a problem of a flag
 //! names the flag, and a field that a flag replaces can do no harm.
 
+mod flags;
+
 use super::directive::{self, Line};
 use super::each;
 use super::job::JobFields;
@@ -13,7 +15,7 @@ use super::run::Command;
 use super::text::Name;
 use super::tree::{At, Key, Node, Origin, Style, Value, decode, parse_yaml, place};
 use super::walk::{Detail, Part, Walk, long_form};
-use super::{Features, JobSpec, print, syntax};
+use super::{Features, JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
 
@@ -139,9 +141,18 @@ impl Draft {
     /// What is legal and may not be meant so, in the order of its lines. Of a job that is valid.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
+        self.warnings_with(&|_| None)
+    }
+
+    /// The same, and warnings about the shell scripts that its commands run. `read_script` gives
+    /// the text of one by its path in the command.
+    #[must_use]
+    pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
         let features = Features::all();
         let mut walk = Walk::new(&features, Problems::default());
-        JobFields::read_record(&self.root, &mut walk);
+        if let Some(job) = JobFields::read_record(&self.root, &mut walk) {
+            lints::commands::check(&job, &self.root, read_script, &mut walk);
+        }
         let mut list = self.warnings.clone();
         list.append(&mut walk.warnings);
         list.sort_by_key(|warning| warning.at.order());
@@ -299,8 +310,17 @@ impl Draft {
     }
 
     fn set_at(&mut self, path: &str, value: &str, at: At) {
+        let is_yaml = value.starts_with(['[', '{', '"', '\'']);
+        match path {
+            // `#YARD --secret` and `#YARD --outputs` mean what the flags mean.
+            "secret" if at.origin == Origin::Directive => return self.add_secret_at(value, at),
+            "outputs" if at.origin == Origin::Directive && !is_yaml && !value.is_empty() => {
+                return value.split(',').for_each(|it| self.add_output_at(it.trim(), at.clone()));
+            }
+            _ => {}
+        }
         let is_text = directive::is_text(path);
-        let node = if !is_text && value.starts_with(['[', '{', '"', '\'']) {
+        let node = if !is_text && is_yaml {
             parse_yaml(value, &at.origin, &mut self.problems).map(|node| Node { at, ..node })
         } else {
             let style = if is_text { Style::Quoted } else { Style::Bare };
@@ -317,6 +337,9 @@ impl Draft {
         }
         if path.starts_with("after.") {
             self.lengthen("after", "ok");
+        }
+        if path.starts_with("outputs.") {
+            self.lengthen_outputs();
         }
         if path.starts_with("image.") {
             self.lengthen("image", "ref");

@@ -4,7 +4,7 @@ use super::json::Json;
 use super::problem::Issue;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
-use super::walk::{Detail, Part, UserKey, Walk, read_entries};
+use super::walk::{Detail, Part, Reading, Scalar, UserKey, Walk, read_entries};
 use crate::ErrorCode;
 use crate::id::TaskIndex;
 use crate::limits::EACH_ROWS_MAX;
@@ -23,6 +23,36 @@ pub enum Each {
 /// The parameters of one task, in the order of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row(Vec<(Ident, Text)>);
+
+/// The name of a parameter as it is written. Dots, as in Hydra's `model.lr`, become `_`, because
+/// the name is a part of a variable's.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ParamName(Ident);
+
+impl Scalar for ParamName {
+    const WHAT: &'static str = <Ident as Scalar>::WHAT;
+    const READING: Reading = Reading::Name;
+
+    fn parse(text: &str) -> Result<ParamName, Issue> {
+        Ident::parse(&text.replace('.', "_")).map(ParamName)
+    }
+
+    fn print(&self) -> Json {
+        self.0.print()
+    }
+}
+
+impl UserKey for ParamName {
+    fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+}
+
+/// Reads a mapping from the names of parameters to their values.
+pub(super) fn read_params<V: Part>(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<(Ident, V)>> {
+    let params = read_entries::<ParamName, V>(node, walk)?;
+    Some(params.into_iter().map(|(name, value)| (name.0, value)).collect())
+}
 
 impl Each {
     /// How many tasks it makes; none: only the file would tell.
@@ -79,7 +109,7 @@ impl Part for Row {
             walk.within(&key.text, |walk| walk.refuse(value, issue));
             return None;
         }
-        let params: Vec<(Ident, Text)> = read_entries(node, walk)?;
+        let params: Vec<(Ident, Text)> = read_params(node, walk)?;
         check_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
         let complete = walk.entries(node).is_some_and(|entries| entries.len() == params.len());
         complete.then_some(Row(params))
@@ -109,7 +139,7 @@ pub(super) fn check_names<'a>(
     let mut upper: Vec<String> = names.map(Ident::upper).collect();
     upper.sort_unstable();
     if upper.windows(2).any(|pair| pair[0] == pair[1]) {
-        let message = "two parameters differ in case only; both would be one variable";
+        let message = "two parameters differ only in case or in . and _, and would be one variable";
         walk.refuse(node, Issue::new(ErrorCode::Conflict, message, "rename one"));
     }
     let is_empty = match &node.value {
@@ -178,5 +208,6 @@ impl Part for Each {
 }
 
 /// What to do about rows that are too many, or too long.
-pub(crate) const TOO_LARGE: &str = "put the parameters into a file that every node can read, use \
-    array: 0-N, and let each task pick its line by YARD_TASK_INDEX";
+pub(crate) const TOO_LARGE: &str = "up to 20,000 rows can be uploaded as files with \
+    --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
+    and let each task pick its lines by YARD_TASK_INDEX";

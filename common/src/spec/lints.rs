@@ -1,6 +1,11 @@
 //! Lints: what a valid job does that its author may not expect. It is told, and never refused: the
 //! texts of users are their own.
 
+pub(super) mod commands;
+mod shell;
+mod steps;
+mod variables;
+
 use super::job::JobFields;
 use super::run::Command;
 use super::tree::{Node, Style, Value};
@@ -208,7 +213,7 @@ mod tests {
     fn ordinary_jobs_are_told_nothing() {
         for yaml in [
             "command: python3 train.py --name \"it’s – mine\"",
-            "command: |\n  cd /tmp\n  make \\\n    all\n  echo “done”x # –x",
+            "command: |\n  set -e\n  make \\\n    all\n  echo “done”x # –x",
             "command: [/opt/my program, \"--title My run\", --a=b c]",
             "command: a\nenv: { A: 'pa$word', B: 'a$', C: '$1', D: a~b }",
             "command: a\nsweep: { seed: 0..9, opt: [adam, sgd], day: [2024-05] }",

@@ -44,6 +44,10 @@ pub const PLACEHOLDERS: &[&str] = &[
     "YARD_SOCKET",
 ];
 
+/// Further variables of a rank, which only its environment has.
+pub const ENVIRONMENT_ONLY: &[&str] =
+    &["YARD_ASSIGNMENT", "YARD_IMAGE_DIGEST", "YARD_MASTER_PORT", "YARD_ROLE_RANK", "YARD_RSH"];
+
 /// Prefixes of variables that a job declares itself: parameters, inputs, outputs.
 pub const PARAM_PREFIX: &str = "YARD_PARAM_";
 /// See [`PARAM_PREFIX`].
@@ -122,6 +126,11 @@ fn unknown(name: &str) -> Issue {
     let found = if of_job { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
     let fix = match found {
         Some(found) => format!("write ${{{found}}}"),
+        // Hydra's `${now:%H}` and `${model.name}` are meant for the program.
+        None if !name.starts_with("YARD_") && name.contains(|c: char| c.is_lowercase()) => format!(
+            "to pass it unchanged, write the command as one shell line and escape the $ with a \
+             backslash: -- 'python3 train.py name=\\${{{shown}}}'"
+        ),
         None => "use the string form of command, where a shell replaces variables".into(),
     };
     let issue = Issue::new(ErrorCode::BadPlaceholder, message, fix);
@@ -151,6 +160,12 @@ mod tests {
             assert_eq!(check(bad, &none).unwrap_err().code, ErrorCode::BadPlaceholder, "{bad}");
         }
         assert_eq!(check("${YARD_PARAM_LR}", &|name| name == "YARD_PARAM_LR"), Ok(()));
+    }
+
+    #[test]
+    fn an_interpolation_for_the_program_is_refused_with_its_escape() {
+        let fix = check("dir=${now:%H}", &|_| false).unwrap_err().fix;
+        assert!(fix.ends_with("name=\\${now:%H}'"), "{fix}");
     }
 
     proptest! {

@@ -5,6 +5,7 @@
 //! could mean in two ways is refused with its line, as each value is what a task works with.
 
 use super::csv::{Field, Record, Records};
+use super::each::ParamName;
 use super::problem::{Issue, Problem, Problems, shown};
 use super::rows::{Rows, problem};
 use super::text::Ident;
@@ -139,7 +140,11 @@ fn columns(
     for (position, at) in named.iter().enumerate() {
         let Field { text, column, .. } = &names[*at];
         let is_like = |before: &&usize| names[**before].text.eq_ignore_ascii_case(text);
-        if let Err(Issue { code, message, nearest, fix }) = Ident::parse(text) {
+        // Above `b.png`, `a.jpg` is the first of a list of files, not a name with a dot.
+        let below = table.first().and_then(|(_, fields)| fields[*at].text.rsplit_once('.'));
+        let is_value = below.is_some_and(|(_, end)| end.starts_with(char::is_alphabetic));
+        let parsed = if is_value { Ident::parse(text).err() } else { ParamName::parse(text).err() };
+        if let Some(Issue { code, message, nearest, fix }) = parsed {
             let message = format!("{} names no parameter: {message}", shown(text));
             let one = problem(line, *column, &message, &format!("{fix} in this line"));
             problems.push(Problem { code, nearest, ..one });

@@ -1,0 +1,206 @@
+//! Lints of the commands, arguments and secrets of a job. They run only at submission.
+
+use super::steps::{self, ReadScript};
+use super::variables::{self, Finding};
+use crate::spec::confidential::is_confidential;
+use crate::spec::interpreter::{self, plain_text};
+use crate::spec::job::JobFields;
+use crate::spec::run::{Command, SecretAs};
+use crate::spec::text::Text;
+use crate::spec::tree::{Node, Origin};
+use crate::spec::walk::Walk;
+
+/// Further endings of variables that programs read as values.
+const VALUE_ENDINGS: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
+/// Variables that look like secrets, and that programs read as paths.
+const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
+
+pub(in crate::spec) fn check(
+    job: &JobFields,
+    root: &Node,
+    read: ReadScript<'_>,
+    walk: &mut Walk<'_>,
+) {
+    let mut commands = vec![
+        ("command".to_string(), root.get("command"), job.command.as_ref(), &job.args[..]),
+        ("prepare".to_string(), root.get("prepare"), job.prepare.as_ref(), &[]),
+    ];
+    for (index, role) in job.roles.iter().enumerate() {
+        let node = root.get("roles").and_then(|roles| roles.item(index)?.get("command"));
+        commands.push((format!("roles[{index}].command"), node, Some(&role.command), &job.args));
+    }
+    for (field, node, command, args) in commands {
+        let (Some(node), Some(command)) = (node, command) else { continue };
+        for (message, fix) in of_command(job, command, args, read) {
+            walk.within(&field, |walk| walk.warn(&node.at, message, fix));
+        }
+    }
+    let typed = match &job.command {
+        Some(Command::Exec(words)) => &words[..],
+        Some(Command::Shell(_)) | None => &[],
+    };
+    for (field, words) in [("command", typed), ("args", &job.args)] {
+        let is_typed = |node: &&Node| node.at.origin == Origin::Flag("--".into());
+        let found = words.iter().find_map(|word| variables::of_typed_argument(word.as_str()));
+        if let (Some(node), Some((message, fix))) = (root.get(field).filter(is_typed), found) {
+            walk.within(field, |walk| walk.warn(&node.at, message, fix));
+        }
+    }
+    secrets(job, root, walk);
+}
+
+fn of_command(
+    job: &JobFields,
+    command: &Command,
+    args: &[Text],
+    read: ReadScript<'_>,
+) -> Vec<Finding> {
+    let args = args.iter().map(Text::as_str);
+    let (hidden, findings) = match command {
+        Command::Shell(text) => {
+            let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
+            let text = plain_text(text.as_str());
+            let is_shell = !steps::effective_shell(&shell, &text).is_empty();
+            let unset = is_shell.then(|| variables::of_script(job, &text)).flatten();
+            let literal = args.filter_map(|word| variables::of_argument(word, false)).next();
+            (steps::of_text(&shell, &text, read), [unset, literal, None])
+        }
+        Command::Exec(words) => {
+            let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
+            let code = interpreter::code(&words);
+            let mut scripts = code.iter().filter(|code| steps::is_posix(code.by.name()));
+            let unset = scripts.find_map(|code| variables::of_script(job, words[code.at]));
+            let mut data = (0..words.len()).filter(|at| code.iter().all(|code| code.at != *at));
+            let literal = data.find_map(|at| variables::of_argument(words[at], true));
+            let assignment = words.first().and_then(|word| assignment_as_program(word));
+            (steps::of_words(&words, read), [unset, literal, assignment])
+        }
+    };
+    let hidden = hidden.map(|hidden| (hidden.message(), hidden.fix()));
+    findings.into_iter().chain([hidden]).flatten().collect()
+}
+
+fn assignment_as_program(program: &str) -> Option<Finding> {
+    let (name, _) = program.split_once('=').filter(|_| !program.contains(' '))?;
+    name.parse::<crate::spec::text::EnvName>().ok()?;
+    let message = format!("{name}=... is run as a program: no shell reads an argument list");
+    Some((message, format!("set the variable with --env {name}=VALUE, or in env")))
+}
+
+/// Warns about variables that will hold the path of a secret, although programs expect its value.
+fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
+    for (variable, secret) in &job.secrets {
+        let (name, upper) = (variable.as_str(), variable.as_str().to_ascii_uppercase());
+        let Some(node) = root.get("secrets").and_then(|all| all.get(name)) else { continue };
+        let is_value = is_confidential(name)
+            || upper == "KEY"
+            || VALUE_ENDINGS.iter().any(|ending| upper.ends_with(ending));
+        let is_default = secret.delivery == SecretAs::File && node.get("as").is_none();
+        if is_value && is_default && !PATH_VARIABLES.contains(&name) {
+            let message = format!("{name} will hold the path of a file, not the secret's value");
+            let fix = format!(
+                "for the value, use --secret {name}={0} or {{secret: {0}, as: env}}; for the \
+                 path, write as: file",
+                secret.secret
+            );
+            walk.within("secrets", |walk| walk.warn(&node.at, message, fix));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::spec::{Draft, Features};
+
+    fn warnings(draft: &Draft) -> Vec<String> {
+        draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
+        draft.warnings().iter().map(ToString::to_string).collect()
+    }
+
+    fn of(yaml: &str) -> Vec<String> {
+        warnings(&Draft::read(yaml.as_bytes(), None))
+    }
+
+    fn assert_one(yaml: &str, parts: &[&str]) {
+        let found = of(yaml);
+        let is_right = found.len() == 1 && parts.iter().all(|part| found[0].contains(part));
+        assert!(is_right, "{yaml}: {found:?}");
+    }
+
+    #[test]
+    fn a_hidden_failure_gets_a_warning_in_every_kind_of_command() {
+        for (yaml, field, fix) in [
+            ("command: |\n  train\n  echo done", "command: ", "set -euo pipefail"),
+            ("command: a\nprepare: train | tee log", "prepare: ", "set -euo pipefail"),
+            ("roles: [{name: a, command: 'train; date'}]", "roles[0].command: ", "pipefail"),
+            ("command: [env, A=1, sh, -c, 'train; date']", "command: ", "`set -eu`"),
+        ] {
+            assert_one(yaml, &[field, "`train` fails", fix]);
+        }
+        for shell in ["[/bin/bash, -eo, pipefail, -c]", "[/usr/bin/python3, -c]"] {
+            assert_eq!(of(&format!("shell: {shell}\ncommand: train | tee; date")), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn variables_that_stay_empty_or_literal_get_a_warning() {
+        for (yaml, part) in [
+            ("command: train > $YARD_OUTPUT_MODLE/w", "write $YARD_OUTPUT_MODEL"),
+            ("command: train \"${YARD_OUTPUT_LOGS}\"", "add --outputs logs"),
+            ("command: train $YARD_OUTPUT_model", "write $YARD_OUTPUT_MODEL"),
+            ("command: train ${YARD_RNAK:-0}", "write $YARD_RANK"),
+            ("command: train $YARD_CHECKPOINT_DIR", "no `checkpoint`"),
+            ("command: [bash, -c, 'train $YARD_PARAM_LR']", "no such parameter"),
+            ("command: train --out='$YARD_OUTPUT_MODEL'", "single quotes"),
+            ("command: [train, --out, $YARD_OUTPUT_MODEL/w]", "write ${YARD_OUTPUT_MODEL}"),
+            ("command: train\nargs: ['${YARD_OUTPUT_MODEL}']", "passed literally"),
+            ("command: [LR=3, python3, t.py]", "--env LR="),
+        ] {
+            assert_one(&format!("{yaml}\noutputs: [model]"), &[part]);
+        }
+        for yaml in [
+            "command: train $YARD_OUTPUT_MODEL ${YARD_RANK}_a $YARD_MASTER_PORT # $YARD_NONE",
+            "command: train ${YARD_RESUME_FROM:+--resume} $YARD_PARAM_LR\nsweep: {lr: [1]}",
+            "command: export YARD_MINE=1; train $YARD_MINE \\$YARD_NONE",
+            "command: python3 -c \"open('$YARD_OUTPUT_MODEL/w')\"",
+            "command: [sh, -c, 'train $YARD_RANK', '', '${YARD_RANK}']",
+        ] {
+            assert_eq!(of(&format!("{yaml}\noutputs: [model]")), [""; 0], "{yaml}");
+        }
+    }
+
+    #[test]
+    fn an_argument_that_the_local_shell_emptied_gets_a_warning() {
+        for (word, count) in [("", 1), ("--out=", 1), ("run.dir=", 1), ("A=", 0), ("YQ==", 0)] {
+            let mut draft = Draft::empty();
+            draft.set_words("command", &["train", word], "--");
+            assert_eq!(warnings(&draft).len(), count, "{word:?}");
+        }
+    }
+
+    #[test]
+    fn every_documented_variable_is_known() {
+        let page = include_str!("../../../../docs/job-runtime.md");
+        let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        for name in words.filter(|word| word.starts_with("YARD_") && !word.ends_with('_')) {
+            let found = of(&format!("command: train ${name}")).concat();
+            assert!(!found.contains("no such variable"), "add {name} to placeholder.rs");
+        }
+    }
+
+    #[test]
+    fn a_token_variable_that_will_hold_a_path_gets_a_warning() {
+        for name in ["HF_TOKEN", "WANDB_API_KEY", "AWS_ACCESS_KEY_ID", "PIP_INDEX_URL"] {
+            let fix = format!("--secret {name}=hub");
+            assert_one(&format!("command: a\nsecrets: {{{name}: hub}}"), &["path of a file", &fix]);
+        }
+        for secret in [
+            "HF_TOKEN_PATH: hub",
+            "GOOGLE_APPLICATION_CREDENTIALS: hub",
+            "HF_TOKEN: {secret: hub, as: env}",
+            "HF_TOKEN: {secret: hub, as: file}",
+        ] {
+            assert_eq!(of(&format!("command: a\nsecrets: {{{secret}}}")), [""; 0], "{secret}");
+        }
+    }
+}
