@@ -48,6 +48,9 @@ enum What {
         /// Threads to run seeds on.
         #[arg(long, default_value_t = 2)]
         threads: usize,
+        /// Records the seed that catches each bug, so that later runs try it first.
+        #[arg(long, conflicts_with = "only")]
+        record: bool,
     },
 }
 
@@ -83,7 +86,7 @@ fn main() -> ExitCode {
         What::Cuts { count, mutant } => is_awake(mutant.as_deref()) && run_cuts(count),
         What::Bench => run_many(&(1..=10_000).collect::<Vec<_>>(), 2),
         What::Meta { seeds } => meta(seeds),
-        What::Mutants { only, threads } => try_mutants(only.as_deref(), threads),
+        What::Mutants { only, threads, record } => try_mutants(only.as_deref(), threads, record),
     };
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -199,7 +202,7 @@ fn meta(seeds: u64) -> bool {
     })
 }
 
-fn try_mutants(only: Option<&str>, threads: usize) -> bool {
+fn try_mutants(only: Option<&str>, threads: usize, record: bool) -> bool {
     let root = std::env::current_dir().expect("there is a current directory");
     let program = match mutants::build(&root) {
         Ok(program) => program,
@@ -211,11 +214,19 @@ fn try_mutants(only: Option<&str>, threads: usize) -> bool {
     let wanted = |name: &str| only.is_none_or(|only| only == name);
     let mut missed = 0;
     let mut tried = 0;
+    let mut seeds = String::new();
     for mutant in MUTANTS.iter().filter(|mutant| wanted(mutant.name)) {
         let begin = Instant::now();
         let verdict = mutants::try_mutant(&program, mutant, threads);
         let text = match verdict.expect("the program was just built") {
-            Verdict::Caught(line) => format!("caught: {line}"),
+            Verdict::Caught(line) => {
+                seeds += &format!("{} {}\n", mutant.name, mutants::seed_of(&line));
+                format!("caught: {line}")
+            }
+            Verdict::FailsAnyway(line) => {
+                missed += 1;
+                format!("MISSED; its seed also fails without the bug: {line}")
+            }
             Verdict::Missed => {
                 missed += 1;
                 format!("MISSED; {} should see it", mutant.caught_by)
@@ -227,5 +238,9 @@ fn try_mutants(only: Option<&str>, threads: usize) -> bool {
     }
     println!("mutants {tried} mutants");
     println!("mutants_missed {missed} mutants");
+    if record && let Err(error) = std::fs::write(mutants::RECORDED_SEEDS_FILE, seeds) {
+        eprintln!("error: cannot write {}: {error}", mutants::RECORDED_SEEDS_FILE);
+        return false;
+    }
     tried > 0 && missed == 0
 }

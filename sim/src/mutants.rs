@@ -117,12 +117,18 @@ pub const MUTANTS: &[Mutant] = &[
 
 /// Seeds that each mutant gets at most.
 const SEEDS: &str = "1000";
+/// The file of [`RECORDED_SEEDS`], from the root of the repository.
+pub const RECORDED_SEEDS_FILE: &str = "sim/mutant-seeds.txt";
+/// Lines of `NAME SEED`: the seed that last caught each mutant. An outdated line only costs time.
+const RECORDED_SEEDS: &str = include_str!("../mutant-seeds.txt");
 
 /// What came of one mutant.
 #[derive(Debug)]
 pub enum Verdict {
     /// Noticed, with the line that tells of it.
     Caught(String),
+    /// The seed that noticed it also fails without the bug, with this line.
+    FailsAnyway(String),
     /// Not noticed.
     Missed,
 }
@@ -144,20 +150,43 @@ pub fn build(root: &Path) -> std::io::Result<PathBuf> {
     Ok(root.join("target/mutant/yard-sim"))
 }
 
-/// Wakes one bug and runs seeds until it is caught.
+/// Activates one bug and runs seeds until it is caught, beginning with its recorded seed.
 ///
 /// # Errors
 /// If the program cannot be started.
 pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::Result<Verdict> {
-    let mut run = Command::new(program);
-    match cuts::RULES.contains(&mutant.caught_by) {
-        true => run.arg("cuts"),
-        false => run.args(["run", "--seeds", SEEDS, "--threads", &threads.to_string()]),
+    let violation = |arguments: &[&str], mutant: Option<&str>| {
+        let mutant = mutant.into_iter().flat_map(|name| ["--mutant", name]);
+        let run = Command::new(program).args(arguments).args(mutant).output()?;
+        let text = String::from_utf8_lossy(&run.stdout);
+        std::io::Result::Ok(text.lines().find(|line| line.starts_with("broken ")).map(String::from))
     };
-    let run = run.args(["--mutant", mutant.name]).output()?;
-    let text = String::from_utf8_lossy(&run.stdout);
-    let found = text.lines().find(|line| line.starts_with("broken "));
-    Ok(found.map_or(Verdict::Missed, |line| Verdict::Caught(line.into())))
+    if cuts::RULES.contains(&mutant.caught_by) {
+        // `scripts/test` runs the same cuts without a bug.
+        return Ok(
+            violation(&["cuts"], Some(mutant.name))?.map_or(Verdict::Missed, Verdict::Caught)
+        );
+    }
+    let threads = threads.to_string();
+    let recorded = recorded_seed(mutant.name).map(|seed| vec!["run", "--seed", seed]);
+    for arguments in
+        recorded.into_iter().chain([vec!["run", "--seeds", SEEDS, "--threads", &threads]])
+    {
+        let Some(line) = violation(&arguments, Some(mutant.name))? else { continue };
+        let without_bug = violation(&["run", "--seed", seed_of(&line)], None)?;
+        return Ok(without_bug.map_or(Verdict::Caught(line), Verdict::FailsAnyway));
+    }
+    Ok(Verdict::Missed)
+}
+
+fn recorded_seed(name: &str) -> Option<&'static str> {
+    RECORDED_SEEDS.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+}
+
+/// The seed in a line of the form `broken RULE seed SEED: ...`.
+#[must_use]
+pub fn seed_of(line: &str) -> &str {
+    line.split(' ').nth(3).unwrap_or_default().trim_end_matches(':')
 }
 
 /// Wakes a bug in this process.
