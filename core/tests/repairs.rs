@@ -219,3 +219,21 @@ fn the_linter_notices_a_repair_that_is_passed_over_or_leaves_its_nodes() {
     let nothing = [Rule::Abandons(a), Rule::Abandons(b), Rule::PassedOver];
     assert_eq!(broken(&|plan| plan.placements.clear()), nothing);
 }
+
+#[test]
+fn a_gang_that_loses_the_only_gpu_node_keeps_its_cpu_node() {
+    let mut lab = Lab::new();
+    let (cpu, gpu) = (lab.join("cpu", 4, &[]), lab.join("gpu", 4, &["h100"]));
+    let mut mixed = gang(1, 4);
+    let mut trainer = with_gpus(1).shape.groups.remove(0);
+    trainer.name = "trainer".into();
+    mixed.shape.groups.push(trainer);
+    let job = lab.submit(mixed);
+    let id = lab.try_place(planned(&lab).plan.placements.remove(0)).expect("the gang fits");
+    lab.lose(gpu);
+    lab.exit(cpu, id, ExitCause::NodeLost);
+    lab.reap(cpu, id);
+    assert_eq!(lab.states(job), "0:Queued");
+    lab.submit(single());
+    assert_eq!(planned(&lab).plan.placements, [], "the other job must not get the CPU node");
+}

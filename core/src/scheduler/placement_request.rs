@@ -39,6 +39,8 @@ pub(super) struct PlacementRequest<'a> {
     pub(super) first: Vec<(NodeId, u8)>,
     /// What all repairs have left: but for its own, it leaves these alone.
     pub(super) reserved: Option<&'a BTreeSet<NodeId>>,
+    /// Whether the task is a gang that lost nodes.
+    pub(super) is_repair: bool,
 }
 
 /// A pool and a GPU model for a gang.
@@ -87,6 +89,7 @@ impl<'a> PlacementRequest<'a> {
             savings: Savings::default(),
             first: Vec::new(),
             reserved: None,
+            is_repair: false,
         }
     }
 
@@ -163,7 +166,8 @@ impl<'a> PlacementRequest<'a> {
         let present: BTreeSet<&String> =
             present.flat_map(|kind| kind.gpus.iter().map(|device| &device.model)).collect();
         // Whole machines without a wish for GPUs: those without first.
-        let without = lists.is_empty().then_some(None);
+        // A repair keeps the nodes of its groups without GPUs even while no node has a healthy GPU.
+        let without = (lists.is_empty() || self.is_repair && present.is_empty()).then_some(None);
         without.into_iter().chain(present.into_iter().cloned().map(Some)).collect()
     }
 

@@ -99,7 +99,8 @@ impl Round<'_> {
         self.spend(repair.shares.len() as u64)?;
         let (view, job) = (self.view, &self.view.jobs[task.job]);
         let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
-        let usual = PlacementRequest { bad_node: None, ..usual.avoiding(view, self.now_ms, job) };
+        let usual = usual.avoiding(view, self.now_ms, job);
+        let usual = PlacementRequest { bad_node: None, is_repair: true, ..usual };
         let (mut shortage, shape) = self.take_stock(job, repair, &usual);
         let running = job.allocations.saturating_add(self.repaired(task.job, job).placed);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
