@@ -90,8 +90,13 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
     let outputs = outputs(session, &job, &answer.spec).await?;
+    let warnings = match JobSpec::from_json(&answer.spec) {
+        Ok(spec) if job.attempt > 0 || job.is_array => warnings(session, job_id, &spec).await,
+        Ok(_) | Err(_) => Vec::new(),
+    };
     let mut row = view::job::row(&job, &now);
     if let Value::Object(fields) = &mut row.value {
+        fields.insert("warnings".into(), warnings.clone().into());
         fields.insert("spec".into(), serde_json::from_str(&answer.spec).unwrap_or_default());
         fields.insert("code".into(), view::job::code_value(answer.code.as_ref()));
         fields.insert("outputs".into(), view::outputs::value(&outputs));
@@ -103,9 +108,23 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     if let Ok(spec) = JobSpec::from_json(&answer.spec) {
         timeline.push_str(&view::outputs::render(&job, &spec, &outputs, has_ended(&job)));
     }
+    timeline.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
     let submitted = (answer.spec.as_str(), answer.code.as_ref());
     session.one("Job", &row, &view::job::describe(&job, submitted, &timeline, &now))?;
     Ok(0)
+}
+
+/// The warnings of a job's last attempt. A job that cannot have any costs no call.
+pub(super) async fn warnings(session: &Session, job_id: u64, spec: &JobSpec) -> Vec<String> {
+    let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
+    if !is_gang && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none()) {
+        return Vec::new();
+    }
+    // The rest of the output is useful without them.
+    let answer = session.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
+    let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
+    let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
+    warnings.map(crate::text::harmless).collect()
 }
 
 /// What a job has left that the cluster keeps, of its last attempt.

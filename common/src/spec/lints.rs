@@ -2,6 +2,7 @@
 //! texts of users are their own.
 
 pub(super) mod commands;
+mod launchers;
 mod shell;
 mod steps;
 mod variables;

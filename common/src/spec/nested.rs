@@ -55,9 +55,9 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Words in front of a program that run it as it is.
-const FRONT: [&str; 5] = ["exec", "env", "nohup", "time", "command"];
+pub(super) const FRONT: [&str; 5] = ["exec", "env", "nohup", "time", "command"];
 /// Commands that only set the stage for the one behind them.
-const STAGE: [&str; 13] = [
+pub(super) const STAGE: [&str; 13] = [
     "cd", "source", ".", "export", "set", "module", "ml", "conda", "ulimit", "umask", "unset",
     "mkdir", "exit",
 ];
@@ -221,7 +221,7 @@ fn of_words<'a>(words: impl Iterator<Item = &'a str>) -> Option<&'static Starter
 }
 
 /// `NAME=value` in front of a command.
-fn is_assignment(word: &str) -> bool {
+pub(super) fn is_assignment(word: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     };

@@ -1,5 +1,7 @@
 //! The last lines that a failed rank wrote, from the machine that has them.
 
+mod findings;
+
 use super::Api;
 use super::attempt_location::share_out;
 use super::log_replicas::{ReplicaReader, is_away, last_lines_at};

@@ -29,6 +29,7 @@ mod gpus;
 mod images;
 mod inputs;
 mod isolation;
+mod launch_warnings;
 mod manual_setup;
 mod members;
 mod missing_paths;

@@ -47,6 +47,7 @@ pub(in crate::spec) fn check(
         }
     }
     secrets(job, root, walk);
+    super::launchers::check(job, root, read, walk);
 }
 
 fn of_command(

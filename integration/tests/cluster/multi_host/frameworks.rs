@@ -47,6 +47,8 @@ fn said(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
          command: {command}\n"
     );
     let ran = hosts.run(&job).ok();
+    // However short their connection is, ranks that have met get no warning.
+    assert!(!(ran.out.contains("met on") && ran.err.contains("never connected")), "{ran}");
     let mut lines: Vec<String> = ran.out.lines().map(str::to_string).collect();
     lines.sort_unstable();
     lines

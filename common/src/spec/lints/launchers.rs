@@ -1,0 +1,306 @@
+//! Warns when the command of a multi-node job does not use its launcher. Each node would then train
+//! alone, or wait forever for the others.
+//!
+//! Only what the text of the command and of its shell scripts shows is reported. Any other program
+//! may start the launcher, so the nodes check at run time whether the ranks connect.
+
+use super::shell;
+use super::steps::ReadScript;
+use super::variables::Finding;
+use crate::spec::interpreter::{Interpreter, plain_text};
+use crate::spec::job::JobFields;
+use crate::spec::nested::{FRONT, STAGE, is_assignment};
+use crate::spec::policy::{Signal, SignalName};
+use crate::spec::run::{Command, Launch};
+use crate::spec::tree::{Node, Origin};
+use crate::spec::walk::Walk;
+
+/// A launcher that the user's command must call.
+struct Launcher {
+    launch: Launch,
+    /// The words of the usual call.
+    call: &'static str,
+    /// Other names of its program, and its Python modules.
+    aliases: &'static [&'static str],
+    /// Whether it gets its flags from a wrapper on `PATH`, and not from variables.
+    is_wrapped: bool,
+    /// Flags, as `name` or `name=value`, that confine it to one node.
+    single_node: &'static [&'static str],
+}
+
+const LAUNCHERS: [Launcher; 3] = [
+    Launcher {
+        launch: Launch::Torchrun,
+        call: "torchrun",
+        aliases: &["torch.distributed.run", "torch.distributed.launch"],
+        is_wrapped: false,
+        single_node: &["--standalone", "--nnodes=1", "--nnodes=1:1"],
+    },
+    Launcher {
+        launch: Launch::Accelerate,
+        call: "accelerate launch",
+        aliases: &[
+            "accelerate-launch",
+            "accelerate.commands.launch",
+            "accelerate.commands.accelerate_cli",
+        ],
+        is_wrapped: true,
+        single_node: &["--cpu", "--num_machines=1"],
+    },
+    Launcher {
+        launch: Launch::Deepspeed,
+        call: "deepspeed",
+        aliases: &["deepspeed.launcher.runner"],
+        is_wrapped: true,
+        single_node: &["--num_nodes=1"],
+    },
+];
+
+/// Programs that never start a launcher, in addition to [`STAGE`].
+const UTILITIES: [&str; 10] =
+    ["echo", "printf", "pip", "pip3", "ls", "cat", "tee", "cp", "date", "nvidia-smi"];
+
+/// Words with which a script starts processes on other nodes.
+const REMOTE_STARTS: [&str; 8] =
+    ["mpirun", "mpiexec", "orterun", "horovodrun", "ssh", "pdsh", "YARD_RSH", "YARD_HOST"];
+
+pub(super) fn check(job: &JobFields, root: &Node, read: ReadScript<'_>, walk: &mut Walk<'_>) {
+    let nodes = job.nodes.max();
+    if let (Some(node), true) = (root.get("command"), nodes > 1) {
+        // The client sets `custom` for a script that names no launcher.
+        let is_implied = |node: &Node| node.at.origin == Origin::Flag("script".into());
+        let commands = job_commands(job, read);
+        let found = match job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied)
+        {
+            true => of_script(nodes, &commands.concat()),
+            false => of_commands(job.launch, nodes, &commands),
+        };
+        if let Some((message, fix)) = found {
+            walk.within("command", |walk| walk.warn(&node.at, message, fix));
+        }
+    }
+    let signal = job.checkpoint.as_ref().and_then(|checkpoint| checkpoint.signal);
+    if let (Some(Signal(SignalName::Int)), Some(node)) = (signal, root.get("checkpoint")) {
+        let message = "INT terminates a Python program that has not installed its own handler yet";
+        walk.within("checkpoint.signal", |walk| walk.warn(&node.at, message, "use USR1 or USR2"));
+    }
+}
+
+/// For a script that runs on the first node only.
+fn of_script(nodes: u32, words: &[String]) -> Option<Finding> {
+    let uses_nodes = words.iter().any(|word| REMOTE_STARTS.iter().any(|name| word.contains(name)));
+    (!uses_nodes).then(|| {
+        let message = format!(
+            "the script runs once, on the first of {nodes} nodes, and starts nothing on the others"
+        );
+        let fix = "set the launcher of your framework, such as --launch torch or --launch \
+                   torchrun; if the script does start the other nodes, set --launch custom";
+        (message, fix.into())
+    })
+}
+
+fn of_commands(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<Finding> {
+    let launcher = LAUNCHERS.iter().find(|one| one.launch == launch)?;
+    let call = launcher.call;
+    let (mut is_called, mut is_activated) = (false, false);
+    for words in commands {
+        if let Some(at) = launcher.position(words) {
+            is_called = true;
+            if let Some(found) = launcher.check_call(words, at, is_activated, nodes) {
+                return Some(found);
+            }
+        }
+        is_activated |= words.iter().any(|word| word.ends_with("activate"));
+    }
+    (!is_called && runs_only_python(commands)).then(|| {
+        let message = format!(
+            "launch: {launch} expects the command to call {call}; without it, each of {nodes} \
+             nodes runs an independent copy"
+        );
+        (message, format!("write `{call} SCRIPT` instead of `python SCRIPT`, or use launch: torch"))
+    })
+}
+
+impl Launcher {
+    fn program(&self) -> &'static str {
+        self.call.split(' ').next().unwrap_or_default()
+    }
+
+    /// Which word of a command starts this launcher.
+    fn position(&self, words: &[String]) -> Option<usize> {
+        (0..words.len()).find(|at| {
+            let (before, name) = (&words[..*at], base_name(&words[*at]));
+            let next = words.get(at + 1).map_or("", String::as_str);
+            let is_call = name == self.call || format!("{name} {next}") == self.call;
+            let is_program = before.iter().all(|word| is_prefix(word)) || has_runner(before);
+            let is_module = before.last().is_some_and(|word| word == "-m");
+            is_call && is_program || self.aliases.contains(&name) && (is_program || is_module)
+        })
+    }
+
+    fn check_call(
+        &self,
+        words: &[String],
+        at: usize,
+        is_activated: bool,
+        nodes: u32,
+    ) -> Option<Finding> {
+        let (call, flags) = (self.call, flags(&words[at + 1..]));
+        let is_set = |flag: &&&str| flags.iter().any(|set| set == **flag);
+        if let Some(flag) = self.single_node.iter().find(is_set) {
+            let message = format!(
+                "{call} {flag} is for one node: the {nodes} nodes of this job would hang or train \
+                 separately"
+            );
+            return Some((message, format!("remove {flag}")));
+        }
+        let sets_rank = flags.iter().any(|flag| flag == "--machine_rank" || flag == "--node_rank");
+        // After an activation only bash finds the wrapper, as a function.
+        let skips_function = words[..at].iter().any(|word| word != "time" && !is_assignment(word));
+        let bypasses = words[at] != self.program()
+            || has_runner(&words[..at])
+            || is_activated && skips_function;
+        (self.is_wrapped && bypasses && !sets_rank).then(|| {
+            let message = format!(
+                "`{}` bypasses the wrapper that passes the job's nodes to {call}, so each of \
+                 {nodes} nodes would train alone",
+                words[..=at].join(" ")
+            );
+            let fix = format!(
+                "call it as plain `{call}`, after activating its environment or adding it to PATH"
+            );
+            (message, fix)
+        })
+    }
+}
+
+/// The flags before the training script, each as `--name` and as `--name=value`.
+fn flags(words: &[String]) -> Vec<String> {
+    let words: Vec<&String> = words.iter().take_while(|word| !word.ends_with(".py")).collect();
+    let mut flags = Vec::new();
+    for (at, word) in words.iter().enumerate() {
+        let Some(flag) = word.strip_prefix("--") else { continue };
+        let next = words.get(at + 1).map_or("", |word| word.as_str());
+        let (name, value) = flag.split_once('=').unwrap_or((flag, next));
+        let name = name.replace('-', "_");
+        flags.extend([format!("--{name}"), format!("--{name}={value}")]);
+    }
+    flags
+}
+
+/// Whether the commands run a Python script, and nothing that could be a script of its own.
+fn runs_only_python(commands: &[Vec<String>]) -> bool {
+    let mut has_script = false;
+    for words in commands {
+        let mut words = words.iter().map(String::as_str).skip_while(|word| is_prefix(word));
+        let Some(program) = words.next() else { continue };
+        let is_python = Interpreter::of(program).is_some_and(Interpreter::is_python);
+        if is_python && words.find(|word| *word != "-u").is_some_and(|word| word.ends_with(".py")) {
+            has_script = true;
+        } else if !STAGE.contains(&program) && !UTILITIES.contains(&program) {
+            return false;
+        }
+    }
+    has_script
+}
+
+/// The words of each simple command of the job. A shell script that can be read is expanded.
+fn job_commands(job: &JobFields, read: ReadScript<'_>) -> Vec<Vec<String>> {
+    let mut commands = match &job.command {
+        Some(Command::Exec(words)) => vec![words.iter().map(|word| word.as_str().into()).collect()],
+        Some(Command::Shell(text)) => simple_commands(text.as_str()),
+        None => Vec::new(),
+    };
+    if let [only] = commands.as_mut_slice() {
+        only.extend(job.args.iter().map(|word| word.as_str().to_string()));
+    }
+    let expand = |words: Vec<String>| {
+        let is_shell = |word: &str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
+        let script = words.iter().find(|word| !is_prefix(word) && !is_shell(word));
+        let text = script.filter(|path| path.ends_with(".sh")).and_then(|path| read(path));
+        text.map_or_else(|| vec![words], |text| simple_commands(&text))
+    };
+    commands.into_iter().flat_map(expand).collect()
+}
+
+/// Redirections stay among the words. A text that no shell can parse is one command.
+fn simple_commands(text: &str) -> Vec<Vec<String>> {
+    let Some(tokens) = shell::tokens(&plain_text(text)) else { return vec![vec![text.into()]] };
+    let commands = tokens.split(|token| token.is_operator && !token.raw.contains(['<', '>']));
+    let commands = commands.filter(|tokens| !tokens.is_empty());
+    commands.map(|tokens| tokens.iter().map(|token| token.text.clone()).collect()).collect()
+}
+
+fn is_prefix(word: &str) -> bool {
+    FRONT.contains(&word) || is_assignment(word)
+}
+
+/// `uv run`, `conda run` and the like put their environment first on `PATH`.
+fn has_runner(words: &[String]) -> bool {
+    let runners = ["uv", "conda", "mamba", "micromamba", "poetry", "pixi", "pdm", "pipenv"];
+    words.windows(2).any(|pair| runners.contains(&base_name(&pair[0])) && pair[1] == "run")
+}
+
+fn base_name(word: &str) -> &str {
+    word.rsplit('/').next().unwrap_or(word)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::spec::{Draft, Features};
+
+    fn warnings(launch: &str, nodes: u32, command: &str) -> Vec<String> {
+        let yaml = format!("launch: {launch}\nnodes: {nodes}\ncommand: {command}");
+        let draft = Draft::read(yaml.as_bytes(), None);
+        draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
+        let read = |path: &str| (path == "alone.sh").then(|| "torchrun --standalone w.py".into());
+        draft.warnings_with(&read).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_multi_node_command_that_does_not_use_its_launcher_gets_a_warning() {
+        for (launch, command, expected) in [
+            ("accelerate", "[/env/bin/accelerate, launch, w.py]", "bypasses the wrapper"),
+            ("accelerate", "python -m accelerate.commands.launch w.py", "bypasses the wrapper"),
+            ("accelerate", "uv run accelerate launch w.py", "`uv run accelerate` bypasses"),
+            ("accelerate", ". v/bin/activate && exec accelerate launch w.py", "bypasses"),
+            ("accelerate", "accelerate launch --cpu w.py", "remove --cpu"),
+            ("accelerate", "accelerate launch --num-machines 1 w.py", "remove --num_machines=1"),
+            ("deepspeed", "python prepare.py && .venv/bin/deepspeed w.py", "bypasses"),
+            ("deepspeed", "pip install deepspeed && python w.py --deepspeed", "independent copy"),
+            ("torchrun", "bash alone.sh", "remove --standalone"),
+            ("torchrun", "[python, w.py]", "independent copy"),
+            ("torchrun", "cd src && A=1 python3 -u w.py", "independent copy"),
+            ("torchrun", "torchrun --standalone --nproc_per_node 1 w.py", "remove --standalone"),
+            ("torchrun", "python -m torch.distributed.run --nnodes 1 w.py", "remove --nnodes=1"),
+        ] {
+            let found = warnings(launch, 2, command);
+            assert!(found.len() == 1 && found[0].contains(expected), "{command}: {found:?}");
+            assert_eq!(warnings(launch, 1, command), [""; 0], "{command}");
+        }
+    }
+
+    #[test]
+    fn int_as_the_checkpoint_signal_gets_a_warning() {
+        let of =
+            |name| warnings("plain", 1, &format!("a\ncheckpoint: {{dir: /c, signal: {name}}}"));
+        assert!(of("INT").concat().contains("use USR1"));
+        assert!(!of("USR1").concat().contains("checkpoint.signal"));
+    }
+
+    #[test]
+    fn a_command_that_uses_its_launcher_or_may_do_so_gets_none() {
+        for (launch, command) in [
+            ("torchrun", "/env/bin/torchrun w.py --standalone"),
+            ("torchrun", "python prepare.py && uv run torchrun --nnodes 2 w.py"),
+            ("torchrun", "python prepare.py && bash train.sh"),
+            ("torchrun", "llamafactory-cli train a.yaml"),
+            ("accelerate", "exec accelerate launch w.py --cpu"),
+            ("accelerate", ". v/bin/activate && A=1 accelerate launch w.py"),
+            ("accelerate", "/env/bin/accelerate launch --machine_rank $YARD_RANK w.py"),
+            ("deepspeed", "timeout 1h deepspeed w.py"),
+        ] {
+            assert_eq!(warnings(launch, 2, command), [""; 0], "{command}");
+        }
+    }
+}
