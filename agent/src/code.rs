@@ -6,13 +6,16 @@
 use crate::launch::identity_of;
 use crate::sys::become_user;
 use std::error::Error;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
-use yard_runtime::archive::{Manifest, hash_file, list, unpack, write};
+use yard_runtime::archive::{Entry, Kind, Manifest, ManifestError, hash_file, list, unpack, write};
+use yard_runtime::download::relative_to_link;
 
 /// Makes files, with the arguments after its name.
 #[must_use]
@@ -57,9 +60,23 @@ fn pack(login: &str, directory: &Path) -> Result<(), Box<dyn Error>> {
         }
         hash_file(path)
     })?;
+    let manifest = with_relative_links(&manifest, directory)?;
     out.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
     write(directory, &manifest, |_| true, &mut out)?;
     Ok(())
+}
+
+/// Rewrites absolute links into the directory as relative ones, which also work in a copy.
+fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, ManifestError> {
+    let mut entries = manifest.entries().to_vec();
+    for Entry { path, kind } in &mut entries {
+        let Kind::Link(target) = kind else { continue };
+        let directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
+        if let Some(new) = relative_to_link(root, directory, OsStr::from_bytes(target).as_ref()) {
+            *target = new.as_os_str().as_bytes().to_vec();
+        }
+    }
+    Manifest::new(entries)
 }
 
 fn ended(what: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {

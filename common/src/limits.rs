@@ -504,7 +504,9 @@ pub const FILE_ENTRIES_SCAN_MAX: usize = 1_000_000;
 pub const FILE_PATH_BYTES_MAX: usize = 4_096;
 /// Files and directories that one copy of a directory brings; a larger one is brought in parts.
 pub const FILES_COPIED_MAX: usize = 100_000;
-/// How deep such a directory may be.
+/// Tasks of an array whose outputs are one input of another job; a larger array is refused.
+pub const INPUT_TASKS_MAX: u32 = 10_000;
+/// How deep a copied directory may be.
 pub const FILES_DEPTH_MAX: usize = 128;
 /// How far back the last lines of a stream are looked for.
 pub const TAIL_BYTES_MAX: u64 = 16 * 1024 * 1024;

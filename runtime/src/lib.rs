@@ -8,6 +8,7 @@
 //! | [`files`] | small files that outlast a crash; private folders; locks |
 //! | [`atomic_file`] | a file that has no name before it is whole |
 //! | [`archive`] | directories as one stream of bytes |
+//! | [`download`] | merges the directories of several nodes into one local tree |
 //! | [`digest`] | SHA-256 over what comes piece by piece |
 //! | [`config`] | configuration files that tell every problem at once |
 //! | [`fd_limit`] | how many files may be open |
@@ -27,6 +28,7 @@ pub mod atomic_file;
 pub mod backoff;
 pub mod config;
 pub mod digest;
+pub mod download;
 pub mod fd_limit;
 pub mod files;
 pub mod identity;

@@ -298,8 +298,13 @@ mod tests {
         fs::create_dir(&source).unwrap();
         fs::write(source.join("one"), "").unwrap();
         let path = source.display().to_string();
-        let spec =
-            InputSpec { id: "sets".into(), path: (&*path).into(), cached: true, optional: false };
+        let spec = InputSpec {
+            id: "sets".into(),
+            path: (&*path).into(),
+            cached: true,
+            optional: false,
+            job: None,
+        };
         let origin = path.clone();
         let input = Input { spec, path, lies: Lies::OnNode, other: None, origin, public: None };
         let order = Order {

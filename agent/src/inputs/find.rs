@@ -143,7 +143,13 @@ mod tests {
 
     fn input(path: &Path, lies: Lies, optional: bool) -> Input {
         let path = path.display().to_string();
-        let spec = InputSpec { id: "sets".into(), path: (&*path).into(), cached: false, optional };
+        let spec = InputSpec {
+            id: "sets".into(),
+            path: (&*path).into(),
+            cached: false,
+            optional,
+            job: None,
+        };
         Input { spec, path, lies, other: None, origin: String::new(), public: None }
     }
 

@@ -66,7 +66,7 @@ pub(crate) enum Lies {
     /// On a volume, which is the same everywhere.
     #[n(1)]
     OnVolume,
-    /// Among the files that travel with the job.
+    /// Among the files that the node fetched for the job: its code, or another job's output.
     #[n(2)]
     InCode,
     /// In a place that the job has for itself, such as `/tmp`: nothing is there yet.

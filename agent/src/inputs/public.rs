@@ -135,6 +135,7 @@ mod tests {
                     path: path.into(),
                     cached: true,
                     optional: false,
+                    job: None,
                 },
                 path: "/where/the/job/has/it".into(),
                 lies: Lies::OnVolume,

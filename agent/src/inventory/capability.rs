@@ -41,6 +41,7 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::CODE,
         capability::MASK_SECRETS,
         capability::INPUTS,
+        capability::JOB_INPUTS,
         capability::SAVE,
         capability::FILES,
         capability::FENCING,

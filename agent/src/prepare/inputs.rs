@@ -9,6 +9,7 @@ use crate::inputs::{ABSENT, Input, LACKS, Lies, Order, PRIVATE, PublicPlace, nam
 use crate::launch::{Account, PrepareError, Process, Sandbox};
 use crate::mounts::{BINDS, Binds, ROOT, Source};
 use crate::paths::Paths;
+use crate::staging::{JOB_INPUT_NOTES, JOB_INPUTS, job_input_path};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use yard_common::cause::PrepareStep;
@@ -25,6 +26,16 @@ pub(super) struct Find;
 impl Step for Find {
     fn name(&self) -> &'static str {
         "inputs"
+    }
+
+    /// Hands over the outputs of other jobs, which their stage has downloaded.
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        if sandbox.launch.inputs.iter().all(|input| input.job.is_none()) {
+            return Ok(());
+        }
+        let notes = std::fs::read_to_string(sandbox.home.join(JOB_INPUT_NOTES));
+        sandbox.notes.extend(notes.unwrap_or_default().lines().map(String::from));
+        sandbox.account.give(&sandbox.home.join(JOB_INPUTS))
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
@@ -198,6 +209,7 @@ fn input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let mounted = sandbox.scratch.join(ROOT).join(named);
     let code = code::directory(sandbox).map(|code| code.join(named));
     let (path, lies, other) = match code {
+        _ if spec.job.is_some() => (job_input_path(&sandbox.home, spec), Lies::InCode, None),
         _ if named.is_absolute() && sandbox.is_on_volume(named) => {
             (named.into(), Lies::OnVolume, None)
         }

@@ -9,6 +9,8 @@
 
 mod code;
 mod image;
+mod input_source;
+mod inputs;
 mod mounts;
 mod outputs;
 mod part;
@@ -18,6 +20,7 @@ mod trees;
 mod visits;
 
 pub(crate) use code::STREAM;
+pub(crate) use inputs::{JOB_INPUT_NOTES, JOB_INPUTS, job_input_path};
 pub(crate) use part::{Progress, Readable};
 pub(crate) use trees::Trees;
 pub(crate) use visits::{VolumeSource, volume_for};
@@ -34,8 +37,14 @@ use yard_core::launch::LaunchSpec;
 
 /// In the order in which they bring; they save and release in reverse. Volumes need secrets, and
 /// the others may lie on volumes. Other nodes wait for the image of this one.
-pub(crate) static STAGES: &[&dyn Stage] =
-    &[&secrets::Secrets, &mounts::Mounts, &image::Image, &code::Code, &outputs::Outputs];
+pub(crate) static STAGES: &[&dyn Stage] = &[
+    &secrets::Secrets,
+    &mounts::Mounts,
+    &image::Image,
+    &code::Code,
+    &inputs::Inputs,
+    &outputs::Outputs,
+];
 
 /// Those that have something to do for an assignment.
 fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dyn Stage> {

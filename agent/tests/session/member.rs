@@ -203,6 +203,29 @@ impl AgentService for Member {
         Err(Status::unimplemented("a member of before"))
     }
 
+    type ReadInputStream = Out<yard_proto::v1::ReadFileResponse>;
+
+    async fn describe_input(
+        &self,
+        _: Request<yard_proto::internal::InputPlace>,
+    ) -> Result<Response<yard_proto::internal::InputSources>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
+    async fn list_input(
+        &self,
+        _: Request<yard_proto::internal::ListInputRequest>,
+    ) -> Result<Response<yard_proto::v1::ListFilesResponse>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
+    async fn read_input(
+        &self,
+        _: Request<yard_proto::internal::ReadInputRequest>,
+    ) -> Result<Response<Self::ReadInputStream>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
     type FetchTreeStream = Out<TreePiece>;
 
     async fn fetch_tree(

@@ -7,9 +7,12 @@ use std::path::PathBuf;
 pub(crate) enum FilesVerb {
     /// List a directory
     Ls(FilesArgs),
-    /// Copy a file or a directory here; goes on where an earlier copy broke off
+    /// Download a file or a directory from all nodes and tasks; resumes an interrupted download
+    ///
+    /// Examples: yard files get last:model; yard files get '812[0-5]:run' trials; yard files get
+    /// 812:code
     Get(FilesGetArgs),
-    /// Copy a file or a directory of this machine there; goes on likewise
+    /// Upload a file or a directory; resumes an interrupted upload
     Put(FilesPutArgs),
     /// Print a file
     Cat(FilesCatArgs),
@@ -19,8 +22,8 @@ pub(crate) enum FilesVerb {
 
 #[derive(Debug, Args)]
 pub(crate) struct FilesArgs {
-    /// JOB:PATH, or mount:VOLUME/PATH. Paths of a job begin with the name of an output, `logs` or
-    /// `scratch`
+    /// JOB:PATH, or mount:VOLUME/PATH. Paths of a job begin with the name of an output, `code`,
+    /// `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub(crate) place: Vec<String>,
     #[command(flatten)]
@@ -32,6 +35,9 @@ pub(crate) struct FilesGetArgs {
     /// JOB:PATH, or mount:VOLUME/PATH; then where it goes [default: its own name, here]
     #[arg(value_names = ["PLACE", "TO"], required = true, num_args = 1..=3)]
     pub(crate) words: Vec<String>,
+    /// Write one directory for each node that has files, instead of one merged tree
+    #[arg(long)]
+    pub(crate) per_node: bool,
     #[command(flatten)]
     pub(crate) spot: FilesSpot,
 }
@@ -76,12 +82,12 @@ pub(crate) struct FilesFollowArgs {
 }
 
 /// Of which attempt, and on which machine.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct FilesSpot {
     /// Of this attempt [default: the last]
     #[arg(long, value_name = "NUMBER")]
     pub(crate) attempt: Option<u32>,
-    /// On this node [default: the first of the attempt; for a volume one that can mount it]
+    /// Only this node [default: all nodes of the attempt; for put and follow, the first one]
     #[arg(long, value_name = "NODE")]
     pub(crate) node: Option<String>,
     /// The workspace of the volume

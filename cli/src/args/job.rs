@@ -99,16 +99,19 @@ pub(crate) struct RunArgs {
     /// Give the command this terminal, as with --pty -- bash; it ends with the terminal
     #[arg(long, conflicts_with_all = ["file", "array", "each", "dry_run"])]
     pub(crate) pty: bool,
-    /// Copy the outputs of the job here once it has ended, or into a directory: --fetch=DIR
+    /// Download the outputs of all nodes and tasks when the job finishes: here, or --fetch=DIR
     #[arg(
         long,
         value_name = "DIR",
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = ".",
-        conflicts_with_all = ["pty", "array", "each", "dry_run"]
+        conflicts_with_all = ["pty", "dry_run"]
     )]
     pub(crate) fetch: Option<PathBuf>,
+    /// With --fetch: write one directory for each node that has files, instead of one merged tree
+    #[arg(long, requires = "fetch")]
+    pub(crate) per_node: bool,
 }
 
 #[derive(Debug, Args)]
@@ -263,7 +266,7 @@ pub(crate) struct WhyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// The job, or one task of it
+    /// The job, or tasks of it, e.g. 812 or '812[0-5]'
     #[arg(value_name = "JOB")]
     pub(crate) job: String,
     /// Go on until the job has ended, over all further attempts

@@ -1,158 +1,215 @@
-//! Downloads directories of a job, with all that they hold.
-//!
-//! **Invariant:** the machine is believed its bytes, and not its names: what is written lies in the
-//! directory that was named here.
+//! `files get` and `run --fetch`: downloads from all nodes and all selected tasks. A download is
+//! complete, or names what is missing and fails.
 
-use super::files::{entries, fetch};
+use super::places::{Place, stored_outputs};
+use super::remote_files::{RemoteFiles, TaskFiles};
+use crate::args::{FilesGetArgs, FilesSpot};
+use crate::draft::Prepared;
 use crate::failure::{Failure, exit};
 use crate::output::say;
+use crate::select::choose_one;
 use crate::session::Session;
 use crate::text;
-use std::io;
-use std::path::Path;
-use yard_common::limits::{FILES_COPIED_MAX, FILES_DEPTH_MAX};
-use yard_proto::v1;
+use std::path::{Component, Path, PathBuf};
+use yard_runtime::download::{Kind, Located, Options, Remote, Report, download, download_file};
 
-/// Whether a place is a directory. What is neither that nor a file is told when it is read.
-pub(super) async fn is_directory(
-    session: &Session,
-    place: &v1::FilePlace,
-) -> Result<bool, Failure> {
-    if place.path.is_empty() {
-        return Ok(true);
-    }
-    let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-    let request = v1::ListFilesRequest { place: Some(place.clone()), page };
-    match session.client.list_files(request).await.map_err(Failure::from) {
-        Ok(_) => Ok(true),
-        // A file is none, and neither is what is not there.
-        Err(failure) if failure.exit == exit::NOT_FOUND => Ok(false),
-        Err(failure) => Err(failure),
-    }
+/// Notes, and missing files, that are printed for one directory. The rest is counted.
+const LINES_MAX: usize = 100;
+
+/// How a download is laid out.
+#[derive(Clone, Copy, Debug, Default)]
+struct Layout {
+    /// One directory for each node that has files, instead of a merged tree.
+    per_node: bool,
+    /// No directory is created for an empty output.
+    skips_empty: bool,
 }
 
-/// What was copied.
-#[derive(Debug, Default)]
-struct Count {
-    files: usize,
-    folders: usize,
-    bytes: u64,
-    /// Links, and what is neither file nor directory.
-    left_out: usize,
-    failed: usize,
-}
-
-/// Copies a directory. Links are left out: they lead wherever the job likes.
-pub(super) async fn get(session: &Session, place: v1::FilePlace, to: &Path) -> Result<u8, Failure> {
-    let mut count = Count::default();
-    let mut open = vec![(place, to.to_path_buf(), 0)];
-    while let Some((place, to, depth)) = open.pop() {
-        let local =
-            |error: io::Error| Failure::local(&error, format!("can {} be written?", to.display()));
-        std::fs::create_dir_all(&to).map_err(local)?;
-        count.folders += 1;
-        let Some(entries) = unless_lost(entries(session, &place).await, &place, &mut count)? else {
-            continue;
-        };
-        for entry in entries {
-            if !is_name(&entry.name) {
-                count.left_out += 1;
-                continue;
-            }
-            if count.files + count.folders + open.len() >= FILES_COPIED_MAX {
-                let message = format!("more than {FILES_COPIED_MAX} files and directories");
-                return Err(Failure::usage(message, "copy its directories one by one"));
-            }
-            let (below, to) = (inside(&place, &entry.name), to.join(&entry.name));
-            match entry.kind() {
-                v1::FileKind::Directory if depth >= FILES_DEPTH_MAX => count.left_out += 1,
-                v1::FileKind::Directory => open.push((below, to, depth + 1)),
-                v1::FileKind::File => copy(session, below, &to, &mut count).await?,
-                v1::FileKind::Link | v1::FileKind::Other | v1::FileKind::Unspecified => {
-                    count.left_out += 1;
-                }
-            }
+/// Runs `files get`.
+pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
+    let (named, rest) = Place::read(&args.words)?;
+    let to = match rest {
+        [] => None,
+        [to] => Some(Path::new(to)),
+        [_, more, ..] => {
+            return Err(Failure::usage(format!("{more:?} is one word too many"), "name one place"));
         }
+    };
+    if let Place::Job(job, _) = &named
+        && named.is_whole_job()
+    {
+        let to = to.unwrap_or(Path::new("."));
+        return outputs(session, job, &args.spot, to, args.per_node).await;
     }
-    tell(to, &count);
-    Ok(if count.failed > 0 { exit::REFUSED } else { 0 })
+    let layout = Layout { per_node: args.per_node, skips_empty: false };
+    let (tasks, name) = (named.tasks(session, &args.spot, true).await?, named.name());
+    let [TaskFiles { files, .. }] = tasks.as_slice() else {
+        return each_task(&tasks, name, &destination(to, name, true), layout).await;
+    };
+    let files = files.as_ref().map_err(Clone::clone)?;
+    let found = files.locate().await?;
+    copy(files, &found, &destination(to, name, found.kind == Kind::Directory), layout).await
 }
 
-async fn copy(
-    session: &Session,
-    place: v1::FilePlace,
-    to: &Path,
-    count: &mut Count,
-) -> Result<(), Failure> {
-    let fetched = fetch(session, place.clone(), to).await;
-    if let Some(len) = unless_lost(fetched, &place, count)? {
-        count.files += 1;
-        count.bytes = count.bytes.saturating_add(len);
+/// Refuses `--fetch` for a job without outputs, and where it would overwrite files.
+pub(super) fn check_fetch(prepared: &Prepared, to: &Path) -> Result<(), Failure> {
+    if prepared.spec.outputs.0.is_empty() {
+        let hint = "write outputs: [model] in the job file, and have the job write into \
+                    $YARD_OUTPUT_MODEL";
+        return Err(Failure::usage("--fetch: the job has no outputs", hint));
+    }
+    let is_taken = |at: &PathBuf| at.read_dir().is_ok_and(|mut found| found.next().is_some());
+    let places = prepared.spec.outputs.0.keys().map(|name| to.join(name.as_str()));
+    if let Some(taken) = places.into_iter().find(is_taken) {
+        let message = format!("--fetch: {} is there already, with files in it", taken.display());
+        return Err(Failure::usage(message, "move it away, or name another place: --fetch=DIR"));
     }
     Ok(())
 }
 
-/// What cannot be had of one file is no reason to leave the others: it went meanwhile, or its user
-/// may not read it.
-fn unless_lost<T>(
-    outcome: Result<T, Failure>,
-    place: &v1::FilePlace,
-    count: &mut Count,
-) -> Result<Option<T>, Failure> {
-    match outcome {
-        Ok(had) => Ok(Some(had)),
-        Err(failure) if matches!(failure.exit, exit::NOT_FOUND | exit::DENIED) => {
-            count.failed += 1;
-            let path = text::harmless(&place.path);
-            say(&format!("note: {path} is not copied: {}", failure.message));
-            Ok(None)
-        }
-        Err(failure) => Err(failure),
+/// Downloads every output that the cluster stores for a job into `to/NAME`.
+pub(super) async fn outputs(
+    session: &Session,
+    job: &str,
+    spot: &FilesSpot,
+    to: &Path,
+    per_node: bool,
+) -> Result<u8, Failure> {
+    let chosen = choose_one(session, job).await?;
+    let (layout, mut worst) = (Layout { per_node, skips_empty: true }, 0);
+    for name in stored_outputs(session, chosen.job).await? {
+        let tasks = Place::Job(chosen.to_string(), name.clone()).tasks(session, spot, true).await?;
+        worst = worst.max(each_task(&tasks, &name, &to.join(&name), layout).await?);
+    }
+    Ok(worst)
+}
+
+/// Where a download goes: `to` itself, or `name` within it.
+fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
+    match to {
+        // An existing directory may be an interrupted download.
+        Some(to) if is_directory && !goes_into(to) => to.into(),
+        Some(to) if to.is_dir() || is_directory => to.join(name),
+        Some(to) => to.into(),
+        None => name.into(),
     }
 }
 
-fn tell(to: &Path, count: &Count) {
-    let Count { files, bytes, left_out, .. } = count;
-    let noun = if *files == 1 { "file" } else { "files" };
-    say(&format!("{}: {files} {noun}, {}", to.display(), text::bytes(*bytes)));
-    if *left_out > 0 {
-        say(&format!("note: links, sockets and the like are left out: {left_out}"));
-    }
+/// Whether a directory is downloaded into this one: `copies/`, `.`, `..`.
+fn goes_into(to: &Path) -> bool {
+    let last = to.components().next_back();
+    to.to_string_lossy().ends_with('/')
+        || matches!(last, Some(Component::CurDir | Component::ParentDir))
 }
 
-/// A place in a directory.
-fn inside(place: &v1::FilePlace, name: &str) -> v1::FilePlace {
-    let path = match place.path.trim_end_matches('/') {
-        "" => name.to_string(),
-        path => format!("{path}/{name}"),
-    };
-    v1::FilePlace { path, ..place.clone() }
+/// Downloads each of several tasks into `to/INDEX`, and a single one into `to`. A task that fails
+/// does not stop the others.
+async fn each_task(
+    tasks: &[TaskFiles<'_>],
+    name: &str,
+    to: &Path,
+    layout: Layout,
+) -> Result<u8, Failure> {
+    let mut incomplete = Vec::new();
+    for TaskFiles { index, files } in tasks {
+        let to = if tasks.len() == 1 { to.into() } else { to.join(index.to_string()) };
+        let copied = async {
+            let files = files.as_ref().map_err(Clone::clone)?;
+            let found = files.locate().await?;
+            if found.kind == Kind::Directory {
+                return copy(files, &found, &to, layout).await;
+            }
+            let hint = format!("can {} be written?", to.display());
+            std::fs::create_dir_all(&to).map_err(|error| Failure::local(&error, hint))?;
+            copy(files, &found, &to.join(name), layout).await
+        };
+        match copied.await {
+            Ok(0) => continue,
+            Ok(_) => {}
+            Err(failure) if failure.exit == exit::UNREACHABLE && tasks.len() == 1 => {
+                return Err(failure);
+            }
+            Err(failure) => {
+                let cause = text::harmless(&failure.message);
+                say(&format!("missing: {}: {cause}", to.display()));
+            }
+        }
+        incomplete.push(index.to_string());
+    }
+    if tasks.len() > 1 && !incomplete.is_empty() {
+        let (count, all) = (incomplete.len(), tasks.len());
+        incomplete.truncate(LINES_MAX);
+        let (to, which) = (to.display(), incomplete.join(", "));
+        say(&format!("error: {to} is incomplete for {count} of {all} tasks: {which}"));
+    }
+    Ok(if incomplete.is_empty() { 0 } else { exit::REFUSED })
 }
 
-/// Whether a name is one, and no way to somewhere else.
-fn is_name(name: &str) -> bool {
-    !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
+/// Downloads one file or directory, and prints the result.
+async fn copy(
+    files: &RemoteFiles<'_>,
+    found: &Located,
+    to: &Path,
+    layout: Layout,
+) -> Result<u8, Failure> {
+    if found.kind != Kind::Directory {
+        files.note_other_versions(found);
+        let (len, resumed) = download_file(files, found, to, Options::default()).await?;
+        if resumed > 0 {
+            say(&format!("note: resumed after {} that were already here", text::bytes(resumed)));
+        }
+        say(&format!("{}: {}", to.display(), text::bytes(len)));
+        return Ok(0);
+    }
+    let mut filled = found.nodes.clone();
+    if layout.per_node || layout.skips_empty {
+        filled.clear();
+        for node in &found.nodes {
+            if !files.list(*node, &found.path, "", 1).await?.entries.is_empty() {
+                filled.push(*node);
+            }
+        }
+    }
+    if filled.is_empty() && layout.skips_empty {
+        return Ok(print(to, &Report { missing: found.missing.clone(), ..Report::default() }));
+    }
+    if !layout.per_node || filled.len() < 2 {
+        return Ok(print(to, &download(files, found, to, Options::default()).await?));
+    }
+    let (mut worst, mut missing) = (0, found.missing.clone());
+    for node in filled {
+        let missing = std::mem::take(&mut missing);
+        let one = Located { nodes: vec![node], missing, ..found.clone() };
+        let to = to.join(&files.nodes()[node]);
+        worst = worst.max(print(&to, &download(files, &one, &to, Options::default()).await?));
+    }
+    Ok(worst)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Prints the result of a download, and returns its exit code.
+fn print(to: &Path, report: &Report) -> u8 {
+    lines(to, report).iter().for_each(|line| say(&text::harmless(line)));
+    if report.missing.is_empty() { 0 } else { exit::REFUSED }
+}
 
-    #[test]
-    fn a_name_leads_nowhere_else() {
-        for name in ["a", "..a", "a b", "-"] {
-            assert!(is_name(name), "{name:?}");
-        }
-        for name in ["", ".", "..", "/a", "a/b", "a\0"] {
-            assert!(!is_name(name), "{name:?}");
+fn lines(to: &Path, report: &Report) -> Vec<String> {
+    let (to, files) = (to.display(), report.files);
+    let noun = if files == 1 { "file" } else { "files" };
+    let mut summary = format!("{to}: {files} {noun}, {}", text::bytes(report.bytes));
+    let nodes = report.by_node.iter().filter(|(_, count)| *count > 0);
+    let nodes: Vec<String> = nodes.map(|(node, count)| format!("{count} on {node}")).collect();
+    if nodes.len() > 1 {
+        summary.push_str(&format!(", merged from {}", nodes.join(", ")));
+    }
+    let mut lines = vec![summary];
+    for (label, all) in [("note", &report.notes), ("missing", &report.missing)] {
+        lines.extend(all.iter().take(LINES_MAX).map(|line| format!("{label}: {line}")));
+        if all.len() > LINES_MAX {
+            lines.push(format!("{label}: and {} more", all.len() - LINES_MAX));
         }
     }
-
-    #[test]
-    fn places_are_below_their_directory() {
-        for (path, expected) in [("", "f"), ("d", "d/f"), ("d/e/", "d/e/f")] {
-            let place = v1::FilePlace { path: path.into(), ..v1::FilePlace::default() };
-            assert_eq!(inside(&place, "f").path, expected);
-        }
+    if !report.missing.is_empty() {
+        lines.push(format!("error: {to} is incomplete"));
     }
+    lines
 }

@@ -1,11 +1,12 @@
 //! What ranks wrote, of one attempt after the other if they are followed.
 
 use super::printer::{PrintOptions, Printer};
+use super::tasks::{Task, selected};
 use crate::args::LogsArgs;
-use crate::failure::Failure;
+use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::Pipe;
-use crate::select::choose_one;
+use crate::select::{SelectedJob, choose_one};
 use crate::session::{Session, now_wall_ms};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -24,30 +25,68 @@ pub(super) const SAVING: &str = "note: its ranks have ended; what they left is b
 
 /// Prints what ranks wrote.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
-    let mut since_wall_ms = args.since.as_deref().map(parse_since).transpose()?.unwrap_or(0);
+    let since_wall_ms = args.since.as_deref().map(parse_since).transpose()?.unwrap_or(0);
     let chosen = choose_one(session, &args.job).await?;
-    let task = chosen.only_task()?;
+    let Ok(task) = chosen.only_task() else {
+        return logs_of_tasks(session, args, &chosen, since_wall_ms).await;
+    };
     if task.is_none() {
         tell_of_others(session, chosen.job).await?;
     }
+    logs_of_task(session, args, (chosen.job, task), since_wall_ms).await.map(|_| 0)
+}
+
+/// Prints several tasks one after the other, each after a line on standard error that names it.
+async fn logs_of_tasks(
+    session: &Session,
+    args: &LogsArgs,
+    chosen: &SelectedJob,
+    since_wall_ms: u64,
+) -> Result<u8, Failure> {
+    let (job, mut code) = (chosen.job, 0);
+    for Task { index, attempt, .. } in selected(session, chosen).await? {
+        say(&format!("==> {job}[{index}] <=="));
+        if attempt == 0 && !args.follow {
+            say("note: this task has not run");
+            continue;
+        }
+        match logs_of_task(session, args, (job, Some(index)), since_wall_ms).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(failure) if failure.exit == exit::UNREACHABLE => return Err(failure),
+            Err(failure) => {
+                say(failure.render().trim_end());
+                code = failure.exit;
+            }
+        }
+    }
+    Ok(code)
+}
+
+/// Prints one task. Returns false if the reader has closed the pipe.
+async fn logs_of_task(
+    session: &Session,
+    args: &LogsArgs,
+    (job, task): (u64, Option<u32>),
+    mut since_wall_ms: u64,
+) -> Result<bool, Failure> {
     if args.tail == Some(0) {
         // No line of what is there; the request's 0 means all of them.
         if !args.follow {
-            return Ok(0);
+            return Ok(true);
         }
         since_wall_ms = now_wall_ms();
     }
     let wanted = match (args.attempt, args.previous) {
         (Some(attempt), _) => attempt,
-        (None, true) => previous(session, chosen.job, task).await?,
+        (None, true) => previous(session, job, task).await?,
         (None, false) => 0,
     };
     let goes_on = args.follow && wanted == 0;
-    let first =
-        if goes_on { next_attempt(session, (chosen.job, task), 0).await? } else { Some(wanted) };
+    let first = if goes_on { next_attempt(session, (job, task), 0).await? } else { Some(wanted) };
     let Some(mut attempt) = first else {
         say("note: it has ended, and had no attempt");
-        return Ok(0);
+        return Ok(true);
     };
     let named = args.rank.as_deref().filter(|list| *list != "all").map(parse_ranks).transpose()?;
     let mut printer = printer(args, named.as_deref())?;
@@ -57,13 +96,13 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
             Some(ranks) => ranks.clone(),
             None if args.prepare || args.rank.is_some() => Vec::new(),
             None => {
-                let relevant = relevant_ranks(session, chosen.job, task).await?;
+                let relevant = relevant_ranks(session, job, task).await?;
                 relevant.note.iter().for_each(|note| printer.say(note));
                 relevant.ranks
             }
         };
         let request = v1::LogsRequest {
-            job_id: chosen.job,
+            job_id: job,
             task_index: task.unwrap_or(0),
             task,
             attempt,
@@ -80,18 +119,18 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
         // What came before something went wrong is told before that is.
         printer.end();
         printer.flush().await?;
-        let Some(shown) = shown? else { return Ok(0) };
+        let Some(shown) = shown? else { return Ok(false) };
         if !goes_on {
-            return Ok(0);
+            return Ok(true);
         }
-        match next_attempt(session, (chosen.job, task), shown).await? {
+        match next_attempt(session, (job, task), shown).await? {
             Some(next) => {
                 printer.say(&format!("note: attempt {shown} is over; attempt {next} follows"));
                 attempt = next;
                 // Of what is new, all is wanted.
                 tail_lines = 0;
             }
-            None => return Ok(0),
+            None => return Ok(true),
         }
     }
 }

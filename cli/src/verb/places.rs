@@ -3,16 +3,22 @@
 //! A job that is called `mount` is named by its id here: so nobody takes a volume for what a job
 //! has left, or the other way round. Before a colon there is always a job or `mount`.
 
+use super::remote_files::{RemoteFiles, TaskFiles};
+use super::tasks;
 use crate::args::FilesSpot;
-use crate::failure::Failure;
-use crate::select::choose_one;
+use crate::failure::{Failure, exit};
+use crate::output::say;
+use crate::select::{SelectedJob, choose_one};
 use crate::session::Session;
 use yard_common::name::is_name;
+use yard_common::spec::JobSpec;
 use yard_common::spec::text::Ident;
 use yard_proto::v1;
 
 /// What stands before the colon of a volume.
 const MOUNT: &str = "mount";
+/// The uploaded code of a job, unless the job has an output of this name.
+pub(super) const CODE: &str = "code";
 
 /// What a command line names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +109,113 @@ impl Place {
             ..v1::FilePlace::default()
         })
     }
+
+    /// The files of each selected task, on all its nodes. For an array without indices that is
+    /// every task with `all_by_default`, else the first one.
+    pub(super) async fn tasks<'a>(
+        &self,
+        session: &'a Session,
+        spot: &FilesSpot,
+        all_by_default: bool,
+    ) -> Result<Vec<TaskFiles<'a>>, Failure> {
+        let single = |place| {
+            let files = Ok(RemoteFiles::new(session, place, Vec::new()));
+            Ok(vec![TaskFiles { index: 0, files }])
+        };
+        let Place::Job(job, path) = self else { return single(self.find(session, spot).await?) };
+        let (root, path) = split(path)?;
+        let chosen = choose_one(session, job).await?;
+        let (job_id, node) = (chosen.job, spot.node.clone().unwrap_or_default());
+        let (root, path) = (root.into(), path.into());
+        let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
+        let mut is_declared = true;
+        if place.root() == v1::FileRoot::Output {
+            let (name, below) = place.path.split_once('/').unwrap_or((&place.path, ""));
+            is_declared = declares(session, job_id, name).await?;
+            if name == CODE && !is_declared {
+                let (root, path) = (v1::FileRoot::Code.into(), below.into());
+                return single(v1::FilePlace { root, path, ..place.clone() });
+            }
+        }
+        let mut all = files_of(session, &chosen, place, spot.attempt, all_by_default).await?;
+        for files in all.iter_mut().filter_map(|task| task.files.as_mut().ok()) {
+            if !is_declared {
+                files.keep_nodes_with_root().await;
+            }
+        }
+        Ok(all)
+    }
+}
+
+async fn files_of<'a>(
+    session: &'a Session,
+    chosen: &SelectedJob,
+    place: v1::FilePlace,
+    attempt: Option<u32>,
+    all_by_default: bool,
+) -> Result<Vec<TaskFiles<'a>>, Failure> {
+    let (job, mut tasks) = (chosen.job, tasks::selected(session, chosen).await?);
+    if chosen.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
+        let (first, last, count) = (tasks[0].index, tasks[tasks.len() - 1].index, tasks.len());
+        say(&format!(
+            "note: this is the first of {count} tasks; '{job}[{first}-{last}]' names all"
+        ));
+        tasks.truncate(1);
+    }
+    let is_writing =
+        |task: &tasks::Task| matches!(task.state, v1::TaskState::Running | v1::TaskState::Stopping);
+    if all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing) {
+        say(&format!("note: job {job} is still running, so its outputs may not be final"));
+    }
+    let mut nodes = tasks::nodes(session, job, &tasks).await?;
+    let files = |task: &tasks::Task| {
+        let (index, attempt) = (task.index, attempt.filter(|n| *n > 0).unwrap_or(task.attempt));
+        let nodes = nodes.remove(&(index, attempt)).filter(|_| place.node.is_empty());
+        let place =
+            v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
+        let files = match attempt {
+            0 => Err(Failure::new(
+                exit::REFUSED,
+                format!("{job}[{index}] has had no attempt yet"),
+                "",
+            )),
+            _ => Ok(RemoteFiles::new(session, place, nodes.unwrap_or_default())),
+        };
+        TaskFiles { index, files }
+    };
+    Ok(tasks.iter().map(files).collect())
+}
+
+/// The spec of a job; `None`: it has fields of a newer version.
+async fn spec_of(session: &Session, job_id: u64) -> Result<Option<JobSpec>, Failure> {
+    Ok(JobSpec::from_json(&session.client.job(v1::GetJobRequest { job_id }).await?.spec).ok())
+}
+
+/// Whether a job declares an output. Fails for one that the cluster does not store.
+async fn declares(session: &Session, job_id: u64, name: &str) -> Result<bool, Failure> {
+    let Some(spec) = spec_of(session, job_id).await? else { return Ok(false) };
+    match spec.outputs.0.iter().find(|(other, _)| other.as_str() == name) {
+        Some((_, output)) if !output.is_stored() => {
+            let message = format!("job {job_id} writes {name} to a path of its own");
+            Err(Failure::new(exit::NOT_FOUND, message, format!("yard show {job_id} prints it")))
+        }
+        found => Ok(found.is_some()),
+    }
+}
+
+/// The outputs of a job that the cluster stores. Prints a note for each of the others.
+pub(super) async fn stored_outputs(session: &Session, job_id: u64) -> Result<Vec<String>, Failure> {
+    let Some(spec) = spec_of(session, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
+    else {
+        let hint = format!("name one of the directories that yard files ls {job_id} lists");
+        return Err(Failure::usage(format!("job {job_id} has no outputs"), hint));
+    };
+    let (stored, others): (Vec<_>, Vec<_>) =
+        spec.outputs.0.iter().partition(|(_, output)| output.is_stored());
+    for (name, _) in others {
+        say(&format!("note: {name} is not downloaded: yard show {job_id} prints its path"));
+    }
+    Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
 /// The directory that the first part of a path names, and the path below it.
@@ -116,7 +229,7 @@ fn split(path: &str) -> Result<(v1::FileRoot, &str), Failure> {
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
         _ => {
             let message = format!("{path:?} is in no directory of a job");
-            let hint = "begin it with the name of an output, with logs/ or with scratch/";
+            let hint = "begin it with the name of an output, or with code/, logs/ or scratch/";
             Err(Failure::usage(message, hint))
         }
     }

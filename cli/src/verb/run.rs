@@ -6,12 +6,11 @@
 //! ends it.
 
 use super::download;
-use super::files::entries;
 use super::inspect::print_results;
 use super::logs::{QUIET, SAVING, first_failed, relevant_ranks};
 use super::printer::{PrintOptions, Printer};
 use super::submit::send;
-use crate::args::RunArgs;
+use crate::args::{FilesSpot, RunArgs};
 use crate::draft::Prepared;
 use crate::failure::{Failure, exit};
 use crate::outcome::{exit_code, has_ended};
@@ -20,14 +19,11 @@ use crate::output_writer::Pipe;
 use crate::session::Session;
 use crate::text;
 use crate::view;
-use std::collections::BTreeSet;
 use std::io::{self, BufRead, IsTerminal};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
-use yard_common::spec::storage::Output;
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
@@ -55,7 +51,7 @@ pub(crate) async fn run(
     prepared: &Prepared,
 ) -> Result<u8, Failure> {
     if let Some(to) = &args.fetch {
-        check_fetch(prepared, to)?;
+        download::check_fetch(prepared, to)?;
     }
     let answer = send(session, &args.submit, prepared).await?;
     let mut running = Running::new(session, answer.job_id, answer.applied_index)?;
@@ -69,7 +65,8 @@ pub(crate) async fn run(
         Ok(code) => {
             running.close().await?;
             let Some(to) = &args.fetch else { return Ok(code) };
-            let fetched = fetch(session, answer.job_id, prepared, to).await?;
+            let (job, spot) = (answer.job_id.to_string(), FilesSpot::default());
+            let fetched = download::outputs(session, &job, &spot, to, args.per_node).await?;
             Ok(if code == 0 { fetched } else { code })
         }
         Err(Stop::Detached) => Ok(0),
@@ -79,62 +76,6 @@ pub(crate) async fn run(
             Err(failure)
         }
     }
-}
-
-/// Refuses to fetch what is not there, or over what is.
-fn check_fetch(prepared: &Prepared, to: &Path) -> Result<(), Failure> {
-    if prepared.spec.outputs.0.is_empty() {
-        let hint = "write outputs: [model] in the job file, and have the job write into \
-                    $YARD_OUTPUT_MODEL";
-        return Err(Failure::usage("--fetch: the job has no outputs", hint));
-    }
-    if prepared.spec.task_count().is_none_or(|tasks| tasks > 1) {
-        let hint = "name its tasks afterwards: yard files get 'last[3]' NAME";
-        return Err(Failure::usage("--fetch: the job has many tasks", hint));
-    }
-    let is_taken = |at: &PathBuf| at.read_dir().is_ok_and(|mut found| found.next().is_some());
-    let places = prepared.spec.outputs.0.keys().map(|name| to.join(name.as_str()));
-    if let Some(taken) = places.into_iter().find(is_taken) {
-        let message = format!("--fetch: {} is there already, with files in it", taken.display());
-        return Err(Failure::usage(message, "move it away, or name another place: --fetch=DIR"));
-    }
-    Ok(())
-}
-
-/// Copies what a job has left: what several nodes have, below their names.
-async fn fetch(
-    session: &Session,
-    job_id: u64,
-    prepared: &Prepared,
-    to: &Path,
-) -> Result<u8, Failure> {
-    let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-    let request = v1::AttemptsRequest { job_id, page, ..Default::default() };
-    let attempts = session.client.attempts(request).await?.attempts;
-    let shares = attempts.iter().take(1).flat_map(|attempt| &attempt.shares);
-    let nodes: BTreeSet<&str> = shares.map(|share| share.node.as_str()).collect();
-    let mut worst = 0;
-    for (name, output) in &prepared.spec.outputs.0 {
-        // The others are where the user has them already.
-        if *output != Output::Default {
-            continue;
-        }
-        let mut found = Vec::new();
-        for node in &nodes {
-            let (root, path) = (v1::FileRoot::Output.into(), name.as_str().to_string());
-            let node = (*node).to_string();
-            let place = v1::FilePlace { job_id, root, path, node, ..v1::FilePlace::default() };
-            if !entries(session, &place).await?.is_empty() {
-                found.push(place);
-            }
-        }
-        let (at, is_alone) = (to.join(name.as_str()), found.len() == 1);
-        for place in found {
-            let at = if is_alone { at.clone() } else { at.join(&place.node) };
-            worst = worst.max(download::get(session, place, &at).await?);
-        }
-    }
-    Ok(worst)
 }
 
 /// A job that is followed.

@@ -1,7 +1,7 @@
 //! Copies files of this machine to a job that runs, or to a volume.
 
-use super::download::is_directory;
 use super::places::Place;
+use super::remote_files::is_directory;
 use crate::args::FilesPutArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;

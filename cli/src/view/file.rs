@@ -45,6 +45,8 @@ fn row(entry: &v1::FileEntry) -> Row {
             "kind": kind,
             "size_bytes": entry.size_bytes,
             "modified_wall_ms": at_ms,
+            "executable": entry.executable,
+            "link_target": Some(&entry.link_target).filter(|target| !target.is_empty()),
         }),
         name: entry.name.clone(),
         tones: Vec::new(),

@@ -13,6 +13,7 @@
 //! - The fields are declared in [`job`] and in the themes [`gang`], [`gpus`], [`run`],
 //!   [`storage`], [`policy`], [`retry`], [`mod@array`] and [`each`]; rules between fields are in
 //!   `rules`, and what may not be meant as it is written in `lints`.
+//! - [`producer`] reads inputs that name the output of another job.
 //! - A field is declared in one place, with name, type and default (`declare`). Reading, writing,
 //!   unknown keys and the printed whole follow from it.
 //!
@@ -47,6 +48,7 @@ pub mod job;
 pub mod placeholder;
 pub mod policy;
 pub mod problem;
+pub mod producer;
 pub mod retry;
 pub mod run;
 pub mod scalar;

@@ -442,7 +442,12 @@ impl<'n> Rules<'_, '_, 'n> {
         }
         for (id, input) in &self.job.inputs {
             let path = input.path.as_str();
-            if path.starts_with('/') || self.job.mounts.iter().any(|mount| mount.covers(path)) {
+            let is_mounted = self.job.mounts.iter().any(|mount| mount.covers(path));
+            if path.starts_with('/')
+                || is_mounted
+                || input.job.is_some()
+                || input.producer().is_some()
+            {
                 continue;
             }
             let at = self.map.get("inputs").and_then(|inputs| inputs.get(id.as_str()));

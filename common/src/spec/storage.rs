@@ -3,6 +3,7 @@
 use super::declare::{record, words};
 use super::json::Json;
 use super::problem::Issue;
+use super::producer::{Producer, check_input};
 use super::scalar::Count;
 use super::text::{AbsPath, AnyPath, Ident, Name, RelPath};
 use super::time::DurationMs;
@@ -159,9 +160,11 @@ impl NfsOptions {
 
 record! {
     /// A named input; its directory is in `YARD_INPUT_<ID>`.
-    pub struct Input short "path" {
-        /// Where it is; relative: on a mount of the job, or among the files of `code`.
+    pub struct Input short "path" check check_input {
+        /// A path, or `JOB:OUTPUT`. Relative: on a mount of the job, or among the files of `code`.
         path: AnyPath,
+        /// The job whose output it is; `path` then starts with the name of the output.
+        job: Option<Producer> = None,
         /// Whether each node copies it to its own disk.
         cache: bool = false,
         /// Whether the job also runs without it.
@@ -183,6 +186,14 @@ pub enum Output {
     },
     /// Exactly this directory, created when it is not there.
     Path(AnyPath),
+}
+
+impl Output {
+    /// Whether the cluster stores it, so that it can be downloaded or be another job's input.
+    #[must_use]
+    pub fn is_stored(&self) -> bool {
+        !matches!(self, Output::Under { .. } | Output::Path(_))
+    }
 }
 
 record! {

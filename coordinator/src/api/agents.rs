@@ -14,7 +14,7 @@ use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
 use yard_proto::internal::{self, renew_response};
 use yard_proto::wire::Payload;
-use yard_proto::{LinkCall, RELAY_TO};
+use yard_proto::{LinkCall, RELAY_TO, v1};
 use yard_runtime::identity::Principal;
 
 #[tonic::async_trait]
@@ -23,6 +23,7 @@ impl AgentService for Api {
     type DataStream = crate::sessions::Answers<internal::MemberData>;
     type RelayStream = crate::sessions::Answers<internal::RelayPiece>;
     type FetchTreeStream = crate::sessions::Answers<internal::TreePiece>;
+    type ReadInputStream = crate::sessions::Answers<v1::ReadFileResponse>;
     type ReachStream = crate::sessions::Answers<internal::RelayPiece>;
 
     async fn join(
@@ -103,6 +104,30 @@ impl AgentService for Api {
     ) -> Result<Response<Self::FetchTreeStream>, Status> {
         let node = ApiCaller::of(&request).node()?;
         Ok(Response::new(self.fetch_job_code(node, request.into_inner()).await?))
+    }
+
+    async fn describe_input(
+        &self,
+        request: Request<internal::InputPlace>,
+    ) -> Result<Response<internal::InputSources>, Status> {
+        let node = ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.input_sources(node, &request.into_inner())?))
+    }
+
+    async fn list_input(
+        &self,
+        request: Request<internal::ListInputRequest>,
+    ) -> Result<Response<v1::ListFilesResponse>, Status> {
+        let node = ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.list_input_files(node, request.into_inner()).await?))
+    }
+
+    async fn read_input(
+        &self,
+        request: Request<internal::ReadInputRequest>,
+    ) -> Result<Response<Self::ReadInputStream>, Status> {
+        let node = ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
     }
 
     async fn put_output(

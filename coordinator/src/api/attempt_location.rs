@@ -149,8 +149,9 @@ pub(super) fn share_on<'a>(
     location: &'a AttemptLocation,
     node: &str,
 ) -> Result<&'a ShareLocation, Refusal> {
+    // By the name that listings show: a removed node still has copies of its outputs.
     let named =
-        |share: &&ShareLocation| node.is_empty() || view.state.nodes.find(node) == Some(share.node);
+        |share: &&ShareLocation| node.is_empty() || name_of(&view.state, share.node) == node;
     location.shares.iter().find(named).ok_or_else(|| Refusal::no_such("node of this attempt", node))
 }
 

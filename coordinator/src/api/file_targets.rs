@@ -137,14 +137,14 @@ impl Api {
     /// Asks for files. A volume is on many nodes: of those that are not in touch, the next.
     pub(super) async fn ask_target(
         &self,
-        who: &ApiCaller,
+        view: &View,
         target: &Target,
         question: member_data::What,
     ) -> Result<Answer, Refusal> {
         let mut last = Refusal::unavailable("no node can be asked");
         for node in target.nodes.iter().take(TRIES) {
             let nothing = Box::pin(stream::pending());
-            match ask_on(self, *node, who.user().ok(), question.clone(), nothing).await {
+            match ask_on(self, *node, Some(view.user), question.clone(), nothing).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => last = error.into(),
             }

@@ -1,19 +1,23 @@
-//! Files of attempts and on volumes, from the agent of a node.
+//! Files of attempts and on volumes: from the agent of a node, else from the coordinators' copies.
 
 use super::Api;
 use super::attempt_location::{failed, strange};
 use super::auth::ApiCaller;
+use super::file_targets::Target;
 use super::log_replicas::is_away;
+use super::outputs::Stored;
+use super::read::View;
 use super::refusal::Refusal;
 use crate::sessions::{Answer, Answers};
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
+use yard_common::id::JobId;
 use yard_common::limits::PAGE_ROWS_MAX;
 use yard_proto::convert::page;
 use yard_proto::internal::agent_data::What;
-use yard_proto::internal::{FileListWant, FileWant, member_data};
+use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
 use yard_proto::v1;
 
 /// How long the next part of an answer may take, where all of it is there already.
@@ -29,41 +33,7 @@ impl Api {
         request: v1::ListFilesRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
         let view = self.view(who, request.page.as_ref()).await?;
-        let place = request.place.unwrap_or_default();
-        let target = self.file_target(&view, &place).await?;
-        let rows_max = page::rows_max(request.page.as_ref());
-        let attempt = target.attempt().filter(|_| place.root() == v1::FileRoot::Output);
-        if let Some((node, assignment)) = attempt.filter(|(node, _)| is_away(self, *node)) {
-            let mut entries = self.list_copied(node, assignment, &place.path).await?;
-            let after = page::after_name(request.page.as_ref());
-            entries.retain(|entry| entry.name.as_str() > after);
-            let more = entries.len() > rows_max;
-            entries.truncate(rows_max);
-            let next_key = entries.last().filter(|_| more).map(|last| last.name.clone());
-            return Ok(v1::ListFilesResponse { entries, page: Some(view.page_info(next_key)) });
-        }
-        let (assignment, volume) = target.fields();
-        let want = FileListWant {
-            assignment,
-            volume,
-            root: place.root,
-            path: place.path,
-            after_name: page::after_name(request.page.as_ref()).to_string(),
-            entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
-        };
-        let question = member_data::What::Files(want);
-        let mut answer = self.ask_target(who, &target, question).await?;
-        let list = match part_of(&mut answer, Some(FIRST)).await {
-            Ok(Some(What::Files(list))) => list,
-            Ok(Some(What::Error(error))) => return Err(failed(&error)),
-            Ok(Some(_) | None) => return Err(strange()),
-            Err(status) => return Err(broken(&status)),
-        };
-        let mut entries = list.entries;
-        entries.truncate(PAGE_ROWS_MAX);
-        let next_key = entries.last().filter(|_| list.more).map(|last| last.name.clone());
-        let page = Some(view.page_info(next_key));
-        Ok(v1::ListFilesResponse { entries, page })
+        self.list_place(&view, request.place.unwrap_or_default(), request.page).await
     }
 
     /// Reads a file.
@@ -73,39 +43,140 @@ impl Api {
         request: v1::ReadFileRequest,
     ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
         let view = self.view(who, None).await?;
-        let place = request.place.clone().unwrap_or_default();
-        let target = self.file_target(&view, &place).await?;
-        let attempt = target.attempt().filter(|_| place.root() == v1::FileRoot::Output);
-        if let Some((node, assignment)) = attempt.filter(|(node, _)| is_away(self, *node)) {
-            let copied = self.read_copied(node, assignment, &request).await?;
-            return Ok(self.while_admitted(who, target.job(), copied));
+        let place = request.place.as_ref().filter(|place| place.volume.is_empty());
+        let job = place.map(|place| JobId(place.job_id));
+        Ok(self.while_admitted(who, job, self.read_place(&view, request).await?))
+    }
+
+    /// Lists a directory for the user of a view.
+    pub(super) async fn list_place(
+        &self,
+        view: &View,
+        place: v1::FilePlace,
+        page: Option<v1::Page>,
+    ) -> Result<v1::ListFilesResponse, Refusal> {
+        let (after, rows_max) = (page::after_name(page.as_ref()), page::rows_max(page.as_ref()));
+        let paged = |entries| page_of(entries, after, rows_max);
+        let list = if is_code(&place) {
+            paged(self.list_stored(&Stored::code(view, &place)?).await?)
+        } else {
+            let target = self.file_target(view, &place).await?;
+            let (assignment, volume) = target.fields();
+            let want = FileListWant {
+                assignment,
+                volume,
+                root: place.root,
+                path: place.path.clone(),
+                after_name: after.to_string(),
+                entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
+            };
+            match self.copy_of(view, &target, &place) {
+                Some((copy, true)) => paged(self.list_stored(&copy).await?),
+                copy => match (self.list_on_node(view, &target, want).await, copy) {
+                    (Err(refusal), Some((copy, _))) if may_have_copy(&refusal) => {
+                        paged(self.list_stored(&copy).await.map_err(|_| refusal)?)
+                    }
+                    (listed, _) => listed?,
+                },
+            }
+        };
+        let mut entries = list.entries;
+        entries.truncate(PAGE_ROWS_MAX);
+        let next_key = entries.last().filter(|_| list.more).map(|last| last.name.clone());
+        Ok(v1::ListFilesResponse { entries, page: Some(view.page_info(next_key)) })
+    }
+
+    async fn list_on_node(
+        &self,
+        view: &View,
+        target: &Target,
+        want: FileListWant,
+    ) -> Result<FileList, Refusal> {
+        let mut answer = self.ask_target(view, target, member_data::What::Files(want)).await?;
+        match part_of(&mut answer, Some(FIRST)).await {
+            Ok(Some(What::Files(list))) => Ok(list),
+            Ok(Some(What::Error(error))) => Err(failed(&error)),
+            Ok(Some(_) | None) => Err(strange()),
+            Err(status) => Err(broken(&status)),
         }
-        if request.follow {
+    }
+
+    /// Reads a file for the user of a view.
+    pub(super) async fn read_place(
+        &self,
+        view: &View,
+        request: v1::ReadFileRequest,
+    ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
+        let v1::ReadFileRequest { offset, len, follow, .. } = request;
+        let place = request.place.unwrap_or_default();
+        if is_code(&place) {
+            return self.read_stored(&Stored::code(view, &place)?, offset, len).await;
+        }
+        let target = self.file_target(view, &place).await?;
+        let copy = match self.copy_of(view, &target, &place) {
+            Some((copy, true)) => return self.read_stored(&copy, offset, len).await,
+            copy => copy.filter(|_| !follow),
+        };
+        if follow {
             target.check_agent(&view.state)?;
         }
         let (assignment, volume) = target.fields();
-        let want = FileWant {
-            assignment,
-            volume,
-            follow: request.follow,
-            root: place.root,
-            path: place.path,
-            offset: request.offset,
-            len: request.len,
-        };
-        let answer = self.ask_target(who, &target, member_data::What::File(want)).await?;
-        // What is followed may stand still for days.
-        let patience = (!request.follow).then_some(FIRST);
-        let parts = parts(answer, patience, |what| match what {
+        let (root, path) = (place.root, place.path);
+        let want = FileWant { assignment, volume, follow, root, path, offset, len };
+        let asked = self.ask_target(view, &target, member_data::What::File(want)).await;
+        let piece = |what| match what {
             What::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
                 data: file.data,
                 size_bytes: file.size_bytes,
             }),
             _ => None,
-        });
-        Ok(self.while_admitted(who, target.job(), parts))
+        };
+        // What is followed may stand still for days.
+        let pieces = asked.map(|answer| parts(answer, (!follow).then_some(FIRST), piece));
+        let Some((copy, _)) = copy else { return pieces };
+        let mut pieces = match pieces {
+            Ok(pieces) => pieces,
+            Err(refusal) => return self.read_stored(&copy, offset, len).await.map_err(|_| refusal),
+        };
+        let first = pieces.next().await;
+        if matches!(&first, Some(Err(status)) if status.code() == Code::NotFound)
+            && let Ok(copied) = self.read_stored(&copy, offset, len).await
+        {
+            return Ok(copied);
+        }
+        Ok(Box::pin(stream::iter(first).chain(pieces)))
     }
+
+    /// The coordinators' copy of a place, if it is in an output, and whether its node is gone.
+    fn copy_of(
+        &self,
+        view: &View,
+        target: &Target,
+        place: &v1::FilePlace,
+    ) -> Option<(Stored, bool)> {
+        let (node, assignment) =
+            target.attempt().filter(|_| place.root() == v1::FileRoot::Output)?;
+        Some((Stored::output(view, node, assignment, &place.path), is_away(self, node)))
+    }
+}
+
+fn is_code(place: &v1::FilePlace) -> bool {
+    place.volume.is_empty() && place.root() == v1::FileRoot::Code
+}
+
+/// Whether a copy may have what the node did not deliver: the node is restarting, or its own files
+/// have expired.
+fn may_have_copy(refusal: &Refusal) -> bool {
+    refusal.is_unavailable() || refusal.is_not_found()
+}
+
+/// One page of sorted entries.
+fn page_of(mut entries: Vec<v1::FileEntry>, after: &str, rows_max: usize) -> FileList {
+    entries.retain(|entry| entry.name.as_str() > after);
+    let more = entries.len() > rows_max;
+    entries.truncate(rows_max);
+    FileList { entries, more }
 }
 
 /// The next part of an answer. An agent that says nothing for longer than this is given up.

@@ -21,6 +21,8 @@ mod file_targets;
 mod files;
 mod holders;
 mod images;
+mod input_binding;
+mod input_files;
 mod jobs;
 mod last_lines;
 mod leaving;

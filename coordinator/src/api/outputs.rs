@@ -1,11 +1,13 @@
-//! Calls about copies of what jobs leave: agents bring them, and whoever asks for the files of a
-//! node that is gone gets them.
+//! Files that coordinators store. Agents send copies of outputs, which are read when the node does
+//! not have them. The uploaded code of a job is read in the same way.
 //!
 //! **Invariant.** An agent brings outputs of attempts that ran on its own node, and of no others:
 //! an earlier attempt changes nothing of a later one.
 
 use super::Api;
+use super::attempt_location::name_of;
 use super::log_replicas::ranks_on;
+use super::read::View;
 use super::refusal::Refusal;
 use crate::packs::Label;
 use crate::sessions::Answers;
@@ -18,7 +20,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use tonic::{Code, Status, Streaming};
-use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId};
+use yard_common::ErrorCode;
+use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, PrincipalId};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, NAME_BYTES_MAX};
 use yard_proto::internal::{
     self, AssignmentRef, PutOutputRequest, PutOutputResponse, ReadOutputRequest,
@@ -26,6 +29,43 @@ use yard_proto::internal::{
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
 use yard_runtime::archive::{Content, Kind, Manifest, list_range};
+
+/// A path in a tree that coordinators store.
+pub(super) struct Stored {
+    request: ReadOutputRequest,
+    /// Relative to the tree.
+    path: String,
+    /// What is reported if no coordinator has the tree.
+    gone: String,
+}
+
+impl Stored {
+    /// A path among the outputs that an attempt wrote on a node.
+    pub(super) fn output(view: &View, node: NodeId, at: &AssignmentRef, path: &str) -> Stored {
+        let ((name, below), node_name) = (split(path), name_of(&view.state, node));
+        let gone = format!("node {node_name} is lost, and no coordinator has a copy of its {name}");
+        Stored { request: request(node, at, name), path: below.into(), gone }
+    }
+
+    /// A path in the uploaded code of a job.
+    pub(super) fn code(view: &View, place: &v1::FilePlace) -> Result<Stored, Refusal> {
+        let (id, job) = view.job(place.job_id)?;
+        if job.owner != view.user {
+            let message = format!("only the owner of job {id} may read its code");
+            return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
+        }
+        let none = || Refusal::plain(Code::NotFound, format!("job {id} has no uploaded code"));
+        let code_tree = job.plan.code.as_ref().ok_or_else(none)?.tree.to_vec().into();
+        let request =
+            ReadOutputRequest { code_tree, code_owner_id: job.owner.0, ..Default::default() };
+        let gone = format!("the code of job {id} has expired: no coordinator has it");
+        Ok(Stored { request, path: place.path.trim_matches('/').into(), gone })
+    }
+
+    fn gone(&self) -> Refusal {
+        Refusal::new(Code::NotFound, ErrorCode::NotFound, self.gone.clone())
+    }
+}
 
 impl Api {
     /// Takes what an agent brings.
@@ -66,13 +106,17 @@ impl Api {
             ..AssignmentRef::default()
         };
         let label = label(NodeId(request.node_id), &at, &request.name);
-        if label.name.is_empty() {
+        let code = request.code_tree.as_ref().try_into().ok();
+        if label.name.is_empty() && code.is_none() {
             let copies = self.outputs.copies(label).await.unwrap_or_default();
             let names = copies.iter().map(|copy| copy.name.clone()).collect();
             return ReadOutputResponse { names, data: Bytes::new(), copies };
         }
-        let reader = self.outputs.labelled(label).await.unwrap_or_default().map(Arc::new);
-        let data = match reader {
+        let reader = match code {
+            Some(tree) => self.packs.tree((PrincipalId(request.code_owner_id), tree)).await,
+            None => self.outputs.labelled(label).await,
+        };
+        let data = match reader.unwrap_or_default().map(Arc::new) {
             Some(reader) => reader.piece(&*self.env, request.offset).await.unwrap_or_default(),
             None => Bytes::new(),
         };
@@ -98,39 +142,31 @@ impl Api {
         answers.into_iter().filter(has_something).collect()
     }
 
-    /// Lists a directory of copies.
-    pub(super) async fn list_copied(
-        &self,
-        node: NodeId,
-        at: &AssignmentRef,
-        path: &str,
-    ) -> Result<Vec<FileEntry>, Refusal> {
-        let (name, below) = split(path);
-        if name.is_empty() {
-            let names = CopyReader::new(self, request(node, at, "")).read(0).await.names;
+    /// Lists a directory, sorted by name.
+    pub(super) async fn list_stored(&self, stored: &Stored) -> Result<Vec<FileEntry>, Refusal> {
+        let mut reader = CopyReader::new(self, stored.request.clone());
+        if stored.request.name.is_empty() && stored.request.code_tree.is_empty() {
             let directory = |name| FileEntry { name, kind: FileKind::Directory.into(), ..empty() };
-            return Ok(names.into_iter().map(directory).collect());
+            return Ok(reader.read(0).await.names.into_iter().map(directory).collect());
         }
-        let (_, manifest) = CopyReader::new(self, request(node, at, name)).list().await?;
-        entries(&manifest, below).ok_or_else(|| Refusal::no_such("directory", path))
+        let (_, manifest) = reader.list().await.ok_or_else(|| stored.gone())?;
+        entries(&manifest, &stored.path).ok_or_else(|| Refusal::no_such("directory", &stored.path))
     }
 
-    /// Reads a file of a copy.
-    pub(super) async fn read_copied(
+    /// Reads `len` bytes of a file; 0: to its end.
+    pub(super) async fn read_stored(
         &self,
-        node: NodeId,
-        at: &AssignmentRef,
-        wanted: &v1::ReadFileRequest,
+        stored: &Stored,
+        offset: u64,
+        len: u64,
     ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
-        let path = wanted.place.as_ref().map_or("", |place| place.path.as_str());
-        let (name, below) = split(path);
-        let mut reader = CopyReader::new(self, request(node, at, name));
-        let (begin, manifest) = reader.list().await?;
+        let mut reader = CopyReader::new(self, stored.request.clone());
+        let (begin, manifest) = reader.list().await.ok_or_else(|| stored.gone())?;
         let (content, file) =
-            find(&manifest, below).ok_or_else(|| Refusal::no_such("file", path))?;
-        let first = begin + file + wanted.offset.min(content.len);
+            find(&manifest, &stored.path).ok_or_else(|| Refusal::no_such("file", &stored.path))?;
+        let first = begin + file + offset.min(content.len);
         let end = begin + file + content.len;
-        let end = if wanted.len == 0 { end } else { end.min(first.saturating_add(wanted.len)) };
+        let end = if len == 0 { end } else { end.min(first.saturating_add(len)) };
         let (size_bytes, from) = (content.len, begin + file);
         Ok(Box::pin(stream::unfold(Some((first, reader)), move |reading| async move {
             let (at, mut reader) = reading?;
@@ -142,7 +178,7 @@ impl Api {
             let mut data = reader.read(at).await.data;
             data.truncate(usize::try_from(end - at).unwrap_or(usize::MAX));
             if data.is_empty() {
-                let message = "the copy is gone, as its node is";
+                let message = "the coordinators no longer have the file";
                 return Some((Err(Status::not_found(message)), None));
             }
             let next = at + data.len() as u64;
@@ -188,20 +224,17 @@ impl CopyReader {
         ReadOutputResponse::default()
     }
 
-    /// The list of the files, and where their contents begin behind it.
-    async fn list(&mut self) -> Result<(u64, Manifest), Refusal> {
-        let name = self.request.name.clone();
-        let gone = || Refusal::no_such("copy of the output", &name);
+    /// The list of the files, and where their contents begin after it; none: there is no copy.
+    async fn list(&mut self) -> Option<(u64, Manifest)> {
         let mut bytes = BytesMut::new();
         loop {
-            let range = list_range(&bytes, CODE_LIST_BYTES_MAX).map_err(|_| gone())?;
+            let range = list_range(&bytes, CODE_LIST_BYTES_MAX).ok()?;
             if let Some(Range { start, end }) = range.filter(|range| range.end <= bytes.len()) {
-                let manifest = Manifest::from_bytes(&bytes[start..end]).map_err(|_| gone())?;
-                return Ok((end as u64, manifest));
+                return Some((end as u64, Manifest::from_bytes(&bytes[start..end]).ok()?));
             }
             let data = self.read(bytes.len() as u64).await.data;
             if data.is_empty() {
-                return Err(gone());
+                return None;
             }
             bytes.extend_from_slice(&data);
         }
@@ -224,7 +257,7 @@ pub(super) fn request(node: NodeId, at: &AssignmentRef, name: &str) -> ReadOutpu
         attempt: at.attempt,
         node_id: node.0,
         name: name.into(),
-        offset: 0,
+        ..ReadOutputRequest::default()
     }
 }
 
@@ -250,15 +283,23 @@ fn entries(manifest: &Manifest, below: &str) -> Option<Vec<FileEntry>> {
     }
     let found = manifest.entries().iter().filter_map(|entry| {
         let path = path(&entry.path);
-        // Names that are no text are not listed: no path can say them.
-        let name = path.file_name()?.to_str()?.to_string();
-        let (kind, size_bytes) = match &entry.kind {
-            Kind::Directory => (FileKind::Directory, 0),
-            Kind::File { content, .. } => (FileKind::File, content.len),
-            Kind::Link(_) => (FileKind::Link, 0),
-        };
-        let is_in = path.parent() == Some(below);
-        is_in.then(|| FileEntry { name, kind: kind.into(), size_bytes, ..empty() })
+        let raw = path.file_name().filter(|_| path.parent() == Some(below))?;
+        let escaped = || raw.as_bytes().escape_ascii().to_string();
+        let name = raw.to_str().map_or_else(escaped, String::from);
+        let mut found = FileEntry { name, not_utf8: raw.to_str().is_none(), ..empty() };
+        match &entry.kind {
+            Kind::Directory => found.set_kind(FileKind::Directory),
+            Kind::File { content, executable } => {
+                found.set_kind(FileKind::File);
+                (found.size_bytes, found.executable) = (content.len, Some(*executable));
+            }
+            Kind::Link(target) => {
+                found.set_kind(FileKind::Link);
+                found.link_target = String::from_utf8(target.clone()).unwrap_or_default();
+                found.not_utf8 |= found.link_target.is_empty();
+            }
+        }
+        Some(found)
     });
     let mut found: Vec<FileEntry> = found.collect();
     found.sort_by(|a, b| a.name.cmp(&b.name));

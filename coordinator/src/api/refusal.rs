@@ -26,6 +26,11 @@ impl Refusal {
         self.0.code == Code::Unavailable
     }
 
+    /// Whether the object does not exist.
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.0.code == Code::NotFound
+    }
+
     /// A refusal with a stable code.
     pub(crate) fn new(code: Code, error: ErrorCode, message: impl Into<String>) -> Refusal {
         Refused::new(code, error, message).into()

@@ -3,6 +3,7 @@
 use super::Api;
 use super::auth::ApiCaller;
 use super::code::code_ref;
+use super::input_binding::Submission;
 use super::read::View;
 use super::refusal::Refusal;
 use super::secrets;
@@ -114,6 +115,7 @@ impl Api {
         let (format, dry_run) = (request.format(), request.dry_run);
         let request_id = request.request_id.clone();
         let mut read = self.read_job(request, long.as_ref()).await?;
+        self.bind(who, &mut read, Submission::New(&request_id)).await?;
         read.packages = self.packages_of(who, &read).await;
         let told = match format {
             // The canonical form: whoever made it has read the text of the user.
@@ -136,6 +138,19 @@ impl Api {
         };
         answer.warnings.extend(told.into_iter().map(warning));
         Ok(answer)
+    }
+
+    /// Binds the inputs that name other jobs.
+    async fn bind(
+        &self,
+        who: &ApiCaller,
+        read: &mut Read,
+        to: Submission<'_>,
+    ) -> Result<(), Refusal> {
+        if let Some(spec) = self.bind_inputs(who, (&read.spec, read.code.as_ref()), to).await? {
+            (read.canonical, read.spec) = (spec.to_json().into(), spec);
+        }
+        Ok(())
     }
 
     /// Only checks a job.
@@ -178,6 +193,7 @@ impl Api {
         let request_id = new.request_id.clone();
         let long = self.long_file(who, &new).await?;
         let mut read = self.read_job(new, long.as_ref()).await?;
+        self.bind(who, &mut read, Submission::Replace(request.job_id)).await?;
         read.packages = self.packages_of(who, &read).await;
         let id = convert::request_id(&request_id)?;
         let (job_id, revision) = (request.job_id, request.revision);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use yard_common::id::{JobId, PrincipalId};
 use yard_common::limits::CODE_LIST_BYTES_MAX;
 use yard_proto::internal::OutputCopy;
-use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::archive::{Content, Kind, Manifest};
 use yard_runtime::digest::Hash;
 
 /// The last use of a pack is written down again after so long.
@@ -116,10 +116,11 @@ impl Index {
         let copy = |(other, (tree, number)): (&Label, &(TreeId, u64))| {
             let (used_ms, list) = (self.packs.get(number)?.used_ms, self.list(folder, *tree)?);
             let list = Manifest::from_bytes(&list).ok()?;
+            let files = list.entries().iter().filter(|entry| entry.kind != Kind::Directory);
             Some(OutputCopy {
                 name: other.name.clone(),
                 size_bytes: list.bytes(),
-                files: u32::try_from(list.entries().len()).unwrap_or(u32::MAX),
+                files: u32::try_from(files.count()).unwrap_or(u32::MAX),
                 until_wall_ms: used_ms.saturating_add(super::PACK_LIFE_MS),
             })
         };

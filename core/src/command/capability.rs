@@ -32,6 +32,8 @@ pub const SECRETS: &str = "secrets";
 pub const MASK_SECRETS: &str = "secrets.mask";
 /// Agents that report it look for inputs before ranks start.
 pub const INPUTS: &str = "inputs";
+/// Agents that report it download inputs that are outputs of other jobs.
+pub const JOB_INPUTS: &str = "inputs.jobs";
 /// Agents that report it save what a job leaves before they tell of its end.
 pub const SAVE: &str = "save";
 /// Agents that report it follow files, take them, and show those on volumes.

@@ -4,6 +4,7 @@
 use super::CompileError;
 use minicbor::{Decode, Encode};
 use std::fmt;
+use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
@@ -75,6 +76,9 @@ pub struct InputSpec {
     /// Whether the job also runs without it.
     #[n(3)]
     pub optional: bool,
+    /// The job whose output it is; the path then starts with the name of the output.
+    #[n(4)]
+    pub job: Option<JobId>,
 }
 
 /// A directory that the job writes, and that outlives it.
@@ -197,6 +201,7 @@ pub(super) fn inputs(spec: &JobSpec) -> Vec<InputSpec> {
         path: input.path.as_str().into(),
         cached: input.cache,
         optional: input.optional,
+        job: input.job.as_ref().and_then(|producer| producer.id()),
     });
     inputs.collect()
 }

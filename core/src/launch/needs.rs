@@ -29,6 +29,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (!spec.inputs.is_empty(), capability::INPUTS),
+        (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),
     ];

@@ -10,8 +10,9 @@ use crate::mounts::ROOT as MOUNTS;
 use crate::paths::OUTPUTS;
 use crate::session::Shared;
 use crate::tree::look;
-use rustix::fs::{FileType, StatxFlags};
-use std::collections::BTreeSet;
+use rustix::fs::{FileType, StatxFlags, readlinkat};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -23,9 +24,12 @@ use tonic::Streaming;
 use yard_common::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::{FileData, FileList, FileListWant, FileWant, FileWriteWant, MemberData};
 use yard_proto::v1::{FileEntry, FileKind, FileRoot};
+use yard_runtime::download::relative_to_link;
 
 /// Between two looks at a file that is followed.
 const LOOK: Duration = Duration::from_millis(250);
+/// Bytes of link targets after which a page of a listing ends, so that it fits in one message.
+const LINK_BYTES_MAX: usize = 256 * 1024;
 
 /// The directory that a root stands for with the beginning of a path, who makes its entries, and
 /// the rest of the path.
@@ -55,6 +59,9 @@ fn root(
                 Ok((attempt_ref.outputs().join(name), Maker::Job, rest.into()))
             }
         },
+        FileRoot::Code => Err(DataError::not_allowed(
+            "the uploaded code cannot be changed; the copy of a running job is in scratch/code",
+        )),
         // It is where the job says. An agent that is root must not open what a job names.
         FileRoot::Unspecified => Err(DataError::not_allowed(
             "this version reads logs, outputs and the temporary directory of an attempt only",
@@ -77,13 +84,20 @@ pub(super) async fn list(
     let (at, maker, path) = root(&attempt, want.root(), &want.path)?;
     let listed = blocking(move || {
         let directory = Root::open(&at, maker)?.directory(&path)?;
-        entries(&directory, &want.after_name, want.entries_max as usize)
+        let mut list = entries(&directory, &want.after_name, want.entries_max as usize)?;
+        for entry in &mut list.entries {
+            // Jobs know their directories by absolute paths, and write such links.
+            if let Some(target) = relative_to_link(&at, path.as_ref(), entry.link_target.as_ref()) {
+                entry.link_target = target.to_string_lossy().into_owned();
+            }
+        }
+        Ok(list)
     });
     let listed = listed.await?;
     Ok(answers.send(Said::Files(listed)).await?)
 }
 
-/// The first entries behind a name. Names that are no text are not listed: no path can say them.
+/// The first entries whose names sort after `after`. Names that are not UTF-8 are escaped.
 pub(super) fn entries(
     directory: &File,
     after: &str,
@@ -92,28 +106,40 @@ pub(super) fn entries(
     let count_max = if count_max == 0 { FILE_ENTRIES_MAX } else { count_max.min(FILE_ENTRIES_MAX) };
     let failed = |error: std::io::Error| DataError::io(format!("it cannot be listed: {error}"));
     let at = path_of(directory);
-    let mut names = BTreeSet::new();
+    let mut names = BTreeMap::new();
     for (count, entry) in std::fs::read_dir(&at).map_err(failed)?.enumerate() {
         if count >= FILE_ENTRIES_SCAN_MAX {
             return Err(DataError::limit(format!("more than {FILE_ENTRIES_SCAN_MAX} entries")));
         }
-        let Ok(name) = entry.map_err(failed)?.file_name().into_string() else { continue };
+        let raw = entry.map_err(failed)?.file_name();
+        let escaped = || raw.as_encoded_bytes().escape_ascii().to_string();
+        let name = raw.to_str().map_or_else(escaped, String::from);
         if name.as_str() > after {
-            names.insert(name);
+            names.insert(name, raw);
             if names.len() > count_max + 1 {
                 names.pop_last();
             }
         }
     }
-    let more = names.len() > count_max;
-    // What was removed since is left out.
-    let entries = names.into_iter().take(count_max);
-    let entries = entries.filter_map(|name| entry(directory, name)).collect();
-    Ok(FileList { entries, more })
+    let is_cut = names.len() > count_max;
+    let (mut list, mut link_bytes) = (FileList::default(), 0);
+    for (name, raw) in names {
+        list.more = list.entries.len() >= count_max || link_bytes > LINK_BYTES_MAX;
+        if list.more {
+            break;
+        }
+        // An entry that was removed in the meantime is left out.
+        let Some(entry) = entry(directory, name, &raw) else { continue };
+        link_bytes += entry.link_target.len();
+        list.entries.push(entry);
+    }
+    // If entries were removed, the page is short, and names beyond it were still dropped.
+    list.more |= is_cut;
+    Ok(list)
 }
 
-fn entry(directory: &File, name: String) -> Option<FileEntry> {
-    let found = look(directory.as_fd(), &name, StatxFlags::BASIC_STATS).ok()?;
+fn entry(directory: &File, name: String, raw: &OsStr) -> Option<FileEntry> {
+    let found = look(directory.as_fd(), raw, StatxFlags::BASIC_STATS).ok()?;
     let kind = match FileType::from_raw_mode(found.stx_mode.into()) {
         FileType::RegularFile => FileKind::File,
         FileType::Directory => FileKind::Directory,
@@ -122,8 +148,15 @@ fn entry(directory: &File, name: String) -> Option<FileEntry> {
     };
     let seconds = u64::try_from(found.stx_mtime.tv_sec).unwrap_or(0);
     let millis = u64::from(found.stx_mtime.tv_nsec) / 1_000_000;
+    let target = match kind {
+        FileKind::Link => readlinkat(directory, raw, Vec::new()).ok()?.into_string().ok(),
+        _ => Some(String::new()),
+    };
     Some(FileEntry {
         name,
+        executable: (kind == FileKind::File).then_some(found.stx_mode & 0o111 != 0),
+        not_utf8: raw.to_str().is_none() || target.is_none(),
+        link_target: target.unwrap_or_default(),
         kind: kind.into(),
         size_bytes: found.stx_size,
         modified_wall_ms: seconds.saturating_mul(1_000).saturating_add(millis),

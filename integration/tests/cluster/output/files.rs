@@ -37,22 +37,22 @@ fn files_are_listed_printed_and_copied_and_go_on_where_they_broke() {
     for (before, goes_on) in [(&big[..100_000], true), ("something else", false)] {
         fs::write(&part, before).expect("a file can be written");
         let ran = cluster.yard(&["files", "get", &job, "scratch/d/big"]).ok();
-        assert_eq!(ran.err.contains("goes on behind"), goes_on, "{ran}");
+        assert_eq!(ran.err.contains("resumed after"), goes_on, "{ran}");
         assert_eq!(fs::read_to_string(&to).expect("it is there"), big);
         assert!(!part.exists());
     }
-    // A directory comes whole, but for links.
+    // A directory is downloaded with its links.
     // Asked again it goes on, and lies in no other place.
     let all = cluster.home.work().join("all");
     for _ in 0..2 {
         let ran = cluster.yard(&["files", "get", &job, "scratch", "all"]).ok();
-        ran.says(&["2 files", "left out: 1"]);
+        ran.says(&["3 files"]);
         assert!(!all.join("scratch").exists(), "{ran}");
     }
     cluster.yard(&["files", "get", &job, "scratch/d", "all/"]).ok();
     assert_eq!(fs::read_to_string(all.join("d/big")).expect("it is there"), big);
     assert_eq!(fs::read_to_string(all.join("f")).expect("it is there"), "small\n");
-    assert!(all.join("tmp").is_dir() && all.join("l").symlink_metadata().is_err());
+    assert!(all.join("tmp").is_dir() && all.join("l").is_symlink());
     cluster.yard(&["files", "get", &job, "scratch/d"]).ok();
     assert_eq!(fs::read_to_string(cluster.home.work().join("d/big")).expect("it is there"), big);
     cluster.yard(&["files", "get", &job, "scratch/none"]).exits(66);

@@ -1,6 +1,7 @@
 //! What ranks write: followed while everything but them dies, bounded, copied, and read as files.
 
 mod bounds;
+mod downloads;
 mod files;
 mod follow;
 mod log_export;

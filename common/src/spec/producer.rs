@@ -1,0 +1,142 @@
+//! The job whose output is an input of another job: `train` in `inputs: {model: "train:model"}`.
+
+use super::json::Json;
+use super::problem::Issue;
+use super::storage::Input;
+use super::text::Ident;
+use super::walk::{MapView, Scalar, Walk};
+use crate::ErrorCode;
+use crate::id::JobId;
+use crate::name::is_name;
+use std::fmt;
+
+/// A job, or one task of it, as the command line names it: `812`, `train`, `last`, `sweep[3]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Producer {
+    /// Which job.
+    pub job: ProducerJob,
+    /// The index of a task; `None`: all tasks.
+    pub task: Option<u32>,
+}
+
+/// How a job is named. The coordinator replaces the other forms by the id at submission.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProducerJob {
+    /// By id.
+    Id(JobId),
+    /// The submitter's most recent job is 1: `last`, `@2`.
+    Recent(u32),
+    /// The newest job with this name.
+    Name(String),
+}
+
+impl Producer {
+    fn read(text: &str) -> Option<Producer> {
+        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        let number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
+        let (job, task) = match text.split_once('[') {
+            Some((job, rest)) => (job, Some(number(rest.strip_suffix(']')?)?)),
+            None => (text, None),
+        };
+        let job = match job.strip_prefix('@') {
+            Some(count) => ProducerJob::Recent(number(count).filter(|count| *count > 0)?),
+            None if job == "last" => ProducerJob::Recent(1),
+            None if is_number(job) => ProducerJob::Id(JobId(job.parse().ok()?)),
+            None => ProducerJob::Name(is_name(job).then(|| job.to_string())?),
+        };
+        Some(Producer { job, task })
+    }
+
+    /// The id of the job, once the coordinator has resolved it.
+    #[must_use]
+    pub fn id(&self) -> Option<JobId> {
+        match self.job {
+            ProducerJob::Id(id) => Some(id),
+            ProducerJob::Recent(_) | ProducerJob::Name(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Producer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.job {
+            ProducerJob::Id(id) => write!(f, "{id}")?,
+            ProducerJob::Recent(1) => f.write_str("last")?,
+            ProducerJob::Recent(count) => write!(f, "@{count}")?,
+            ProducerJob::Name(name) => f.write_str(name)?,
+        }
+        self.task.map_or(Ok(()), |task| write!(f, "[{task}]"))
+    }
+}
+
+impl Scalar for Producer {
+    const WHAT: &'static str = "a job such as 812, train or sweep[3]";
+
+    fn parse(text: &str) -> Result<Producer, Issue> {
+        let fix = "write a job id, a job name or last, with [INDEX] for one task";
+        Producer::read(text).ok_or_else(|| Issue::new(ErrorCode::BadName, "this names no job", fix))
+    }
+
+    fn print(&self) -> Json {
+        Json::Text(self.to_string())
+    }
+}
+
+impl Input {
+    /// The job and the path among its outputs, from `job` or from the short form `JOB:OUTPUT/PATH`.
+    /// The short form can also be the name of a file; the coordinator decides that at submission.
+    #[must_use]
+    pub fn producer(&self) -> Option<(Producer, &str)> {
+        let path = self.path.as_str();
+        let (producer, path) = match &self.job {
+            Some(producer) => (producer.clone(), path),
+            None => {
+                path.split_once(':').and_then(|(job, path)| Some((Producer::read(job)?, path)))?
+            }
+        };
+        Ident::parse(output_and_path(path).0).is_ok().then_some((producer, path))
+    }
+}
+
+/// Splits `model/best.pt` into the name of an output and the path below it.
+#[must_use]
+pub fn output_and_path(path: &str) -> (&str, &str) {
+    path.split_once('/').unwrap_or((path, ""))
+}
+
+pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if input.job.is_some() && input.producer().is_none() {
+        let message = "with job, the path starts with the name of an output of that job";
+        let issue = Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt");
+        walk.report(map.at, input.path.to_string(), issue);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::spec::JobSpec;
+
+    fn producer(input: &str) -> Option<String> {
+        let spec = JobSpec::from_yaml(&format!("command: x\ninputs: {{m: {input}}}")).ok()?;
+        assert_eq!(JobSpec::from_json(&spec.to_json()).ok().as_ref(), Some(&spec));
+        let (producer, path) = spec.inputs.values().next()?.producer()?;
+        Some(format!("{producer} {path}"))
+    }
+
+    #[test]
+    fn an_input_names_a_job_and_its_output() {
+        for (input, expected) in [
+            ("'train:model'", "train model"),
+            ("'812[3]:run/best.pt'", "812[3] run/best.pt"),
+            ("'@1:model'", "last model"),
+            ("{job: 812, path: model}", "812 model"),
+        ] {
+            assert_eq!(producer(input).as_deref(), Some(expected), "{input}");
+        }
+        for other in
+            ["/data/a:b", "'s3://bucket/a'", "'8[1-2]:run'", "'train:'", "{job: 8, path: /model}"]
+        {
+            assert_eq!(producer(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Binds inputs such as `train:model` at submission: the job name becomes an id, the new job
+//! waits for that job, and everything that could not work is rejected.
+
+use super::Api;
+use super::auth::ApiCaller;
+use super::jobs::position;
+use super::read::View;
+use super::refusal::Refusal;
+use tonic::Code;
+use yard_common::ErrorCode;
+use yard_common::id::{JobId, WorkspaceId};
+use yard_common::limits::INPUT_TASKS_MAX;
+use yard_common::spec::policy::After;
+use yard_common::spec::producer::{Producer, ProducerJob, output_and_path};
+use yard_common::spec::storage::Input;
+use yard_common::spec::{JobFields, JobSpec};
+use yard_common::state::JobState;
+use yard_core::command::{Actor, Reply, Role};
+use yard_core::launch::CodeRef;
+use yard_core::state::{Job, Made};
+use yard_proto::convert;
+
+/// The request that brings a job file.
+#[derive(Clone, Copy)]
+pub(super) enum Submission<'a> {
+    /// A new job, with the id of the request.
+    New(&'a [u8]),
+    /// A replacement for this job.
+    Replace(u64),
+}
+
+impl Api {
+    /// The spec with its inputs bound; `None`: no input names a job.
+    pub(super) async fn bind_inputs(
+        &self,
+        who: &ApiCaller,
+        (spec, code): (&JobSpec, Option<&CodeRef>),
+        submission: Submission<'_>,
+    ) -> Result<Option<JobSpec>, Refusal> {
+        let is_candidate = |input: &Input| {
+            let path = input.path.as_str();
+            let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
+            input.job.is_some() || (output_and_path(path).0.contains(':') && !is_mounted)
+        };
+        if !spec.inputs.values().any(is_candidate) {
+            return Ok(None);
+        }
+        // Not a stale view: there, a name could still mean an older job.
+        let (view, before) = self.submitter(self.view(who, None).await?, submission)?;
+        let workspace = view.workspace(spec.workspace.as_str())?;
+        let uploaded = match code {
+            Some(code) => self.packs.list((view.user, code.tree)).await?,
+            None => None,
+        };
+        let uploaded = match uploaded {
+            Some(list) => self.manifest(list).await?,
+            None => Default::default(),
+        };
+        let mut fields: JobFields = (**spec).clone();
+        for (id, input) in fields.inputs.iter_mut().filter(|(_, input)| is_candidate(input)) {
+            let first = output_and_path(input.path.as_str()).0.as_bytes();
+            let is_uploaded = uploaded.entries().iter().any(|entry| entry.path == first);
+            if input.job.is_some() || !is_uploaded {
+                let binder =
+                    Binder { view: &view, workspace, before, field: format!("inputs.{id}") };
+                binder.bind(input, &mut fields.after)?;
+            }
+        }
+        JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
+    }
+
+    /// The view of the job's owner, and the job's id if it has one: only older jobs can be meant.
+    /// A request that is retried thus names the same jobs as at first, and never its own.
+    fn submitter(
+        &self,
+        view: View,
+        submission: Submission<'_>,
+    ) -> Result<(View, Option<JobId>), Refusal> {
+        match submission {
+            Submission::Replace(job) => {
+                let (id, owner) = view.job(job).map(|(id, job)| (id, job.owner))?;
+                Ok((self.view_of(view.state, owner), Some(id)))
+            }
+            Submission::New(request) => {
+                let request = convert::request_id(request).ok();
+                let known = request.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
+                let id = match known.map(|answer| &answer.made) {
+                    Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => Some(*id),
+                    Some(Made::Other(..)) | None => None,
+                };
+                Ok((view, id))
+            }
+        }
+    }
+}
+
+struct Binder<'a> {
+    view: &'a View,
+    workspace: WorkspaceId,
+    before: Option<JobId>,
+    field: String,
+}
+
+impl Binder<'_> {
+    fn bind(&self, input: &mut Input, after: &mut After) -> Result<(), Refusal> {
+        let Some((producer, path)) = input.producer() else {
+            if input.optional {
+                return Ok(());
+            }
+            return Err(self.invalid(&format!(
+                "{} is not among the job's files; an input is an absolute path, a path on a mount \
+                 or in code, or JOB:OUTPUT such as train:model or sweep[3]:model",
+                input.path
+            )));
+        };
+        if input.cache {
+            return Err(self.invalid("a job's output is always copied to the node; remove cache"));
+        }
+        let (id, job) = self.find(&producer)?;
+        self.check(id, job, producer.task, output_and_path(path).0)?;
+        if after.each.contains(&id) {
+            let problem = format!("job {id} is in after.each, and an input needs the whole job");
+            return Err(self.invalid(&format!("{problem}; move it to after.ok")));
+        }
+        let accepts_failure = after.any.contains(&id) || after.failed.contains(&id);
+        if !accepts_failure && job.state.is_terminal() && job.state != JobState::Succeeded {
+            return Err(self.invalid(&format!(
+                "job {id} did not succeed; to use its output anyway, add after: {{any: [{id}]}}"
+            )));
+        }
+        if !after.jobs().any(|other| other == id) {
+            after.ok.push(id);
+        }
+        let path = path.parse().map_err(|_| self.invalid("the path is not valid"))?;
+        (input.path, input.job) = (path, Some(Producer { job: ProducerJob::Id(id), ..producer }));
+        Ok(())
+    }
+
+    /// The job that is meant: the newest with a name, and one's own before those of others.
+    fn find(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
+        let View { state, user, .. } = self.view;
+        let is_older = |id: JobId| self.before.is_none_or(|before| id < before);
+        let older = || state.jobs.iter().filter(|(id, _)| is_older(*id));
+        let found = match &producer.job {
+            ProducerJob::Id(id) => state.jobs.get(*id).filter(|_| is_older(*id)).map(|j| (*id, j)),
+            ProducerJob::Recent(count) => {
+                let own: Vec<_> = older().filter(|(_, job)| job.owner == *user).collect();
+                own.len().checked_sub(*count as usize).and_then(|at| own.get(at).copied())
+            }
+            ProducerJob::Name(name) => older()
+                .filter(|(_, job)| job.workspace == self.workspace && *job.plan.name == **name)
+                .max_by_key(|(id, job)| (job.owner == *user, *id)),
+        };
+        found.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
+            let problem = format!("there is no job {producer} in this workspace");
+            self.invalid(&format!("{problem}; yard ls --all lists the jobs"))
+        })
+    }
+
+    /// Checks that the owner may read the output, and that the job will have it.
+    fn check(&self, id: JobId, job: &Job, task: Option<u32>, name: &str) -> Result<(), Refusal> {
+        if !self.view.owns_or_is(job, Role::Operator) {
+            let message = format!(
+                "{}: only the owner of job {id} and operators of its workspace may read its outputs",
+                self.field
+            );
+            return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
+        }
+        if let Some(task) = task.filter(|_| position(job, task, 0).is_err()) {
+            return Err(self.invalid(&format!("job {id} has no task {task}")));
+        }
+        if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {
+            let problem = format!("job {id} has more than {INPUT_TASKS_MAX} tasks");
+            return Err(self.invalid(&format!("{problem}; name one, as in {id}[0]:{name}")));
+        }
+        let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
+        match spec.outputs.0.iter().find(|(other, _)| other.as_str() == name) {
+            Some((_, output)) if output.is_stored() => Ok(()),
+            Some(_) => Err(self.invalid(&format!(
+                "job {id} writes {name} to a path of its own, which yard show {id} prints; use \
+                 that path as the input, with after: {id}"
+            ))),
+            None => {
+                let names: Vec<&str> = spec.outputs.0.keys().map(|name| name.as_str()).collect();
+                let names = if names.is_empty() { "none".into() } else { names.join(", ") };
+                Err(self.invalid(&format!("job {id} has no output {name}; its outputs: {names}")))
+            }
+        }
+    }
+
+    fn invalid(&self, problem: &str) -> Refusal {
+        Refusal::invalid(&self.field, problem)
+    }
+}

@@ -1,0 +1,181 @@
+//! Downloads from all nodes and tasks, and outputs as inputs of other jobs.
+
+use crate::world::{Cluster, await_true};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+const SMALL: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
+
+/// Each node writes a shard, an equal file and a different one. The first also writes links.
+const SHARDED: &str = r#"name: train
+nodes: 2
+outputs: [model, first]
+command: |
+  cd $YARD_OUTPUT_MODEL; mkdir ckpt
+  echo s$YARD_RANK > ckpt/shard$YARD_RANK; echo same > config; echo $YARD_RANK > log
+  [ $YARD_RANK = 0 ] || exit 0
+  ln -s ckpt/shard0 last; ln -s $PWD/config ckpt/absolute; ln -s /etc/passwd outside
+  echo 'echo ran' > run.sh; chmod +x run.sh; echo only > $YARD_OUTPUT_FIRST/f
+"#;
+
+fn write_job(cluster: &Cluster, name: &str, text: &str) {
+    fs::write(cluster.home.work().join(name), format!("{SMALL}{text}")).expect("there is space");
+}
+
+fn read(cluster: &Cluster, path: &str) -> String {
+    fs::read_to_string(cluster.home.work().join(path)).unwrap_or_default()
+}
+
+/// The nodes of the job `train`, in rank order.
+fn nodes_of_train(cluster: &Cluster) -> [String; 2] {
+    let first = cluster.yard(&["files", "cat", "train:model/log", "--node", "n1"]).ok().out;
+    if first == "0\n" { ["n1", "n2"] } else { ["n2", "n1"] }.map(String::from)
+}
+
+fn assert_merged(cluster: &Cluster, at: &str, second: &str) {
+    let of = |path: &str| read(cluster, &format!("{at}/{path}"));
+    let found = ["ckpt/shard0", "ckpt/shard1", "config", "log", "last"].map(of);
+    assert_eq!(found, ["s0\n", "s1\n", "same\n", "0\n", "s0\n"], "{at}");
+    assert_eq!([of(&format!("{second}/log")), of(&format!("{second}/config"))], ["1\n", ""]);
+    let at = cluster.home.work().join(at);
+    assert_eq!(at.join("ckpt/absolute").read_link().ok().as_deref(), Some(Path::new("../config")));
+    assert!(at.join("last").is_symlink() && !at.join("outside").is_symlink());
+    let is_executable = |name| at.join(name).metadata().unwrap().permissions().mode() & 0o100 != 0;
+    assert!(is_executable("run.sh") && !is_executable("config"));
+}
+
+#[test]
+fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
+    let cluster = Cluster::start(2);
+    write_job(&cluster, "job.yaml", SHARDED);
+    let ran = cluster.yard(&["run", "job.yaml", "--fetch=got"]).ok();
+    ran.says(&["log differs between nodes", "/etc/passwd"]);
+    let [first, second] = nodes_of_train(&cluster);
+    assert_merged(&cluster, "got/model", &second);
+    // The counts are those of `yard show`.
+    let shown = cluster.json(&["show", "train"]);
+    let rows = shown["outputs"].as_array().expect("it lists outputs");
+    let counts = rows.iter().filter(|row| row["name"] == "model");
+    let counts: Vec<String> = counts
+        .map(|row| format!("{} on {}", row["files"], row["node"].as_str().unwrap()))
+        .collect();
+    assert_eq!(counts, [format!("7 on {first}"), format!("3 on {second}")]);
+    ran.says(&[&counts.join(", ")]);
+
+    let files = |words: &[&str]| cluster.yard(&[&["files"], words].concat());
+    assert_eq!(files(&["cat", "train:model/ckpt/shard1"]).ok().out, "s1\n");
+    assert_eq!(files(&["cat", "train:model/last"]).ok().out, "s0\n");
+    assert_eq!(
+        files(&["ls", "train:model/ckpt", "-o", "name"]).ok().out,
+        "absolute\nshard0\nshard1\n"
+    );
+    files(&["get", "train:model", "split", "--per-node"]).ok();
+    assert_eq!(read(&cluster, &format!("split/{second}/config")), "same\n");
+    assert_eq!(read(&cluster, "split/config"), "");
+
+    cluster.kill("n1");
+    cluster.kill("n2");
+    await_true("the copies are read", || files(&["get", "train:model", "copy"]).run().code == 0);
+    assert_merged(&cluster, "copy", &second);
+}
+
+#[test]
+fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
+    let cluster = Cluster::start(2);
+    // The second node's part is too large to be copied.
+    let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
+                   [ $YARD_RANK = 0 ] || truncate -s 300M big";
+    let job = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");
+    write_job(&cluster, "job.yaml", &job);
+    cluster.yard(&["run", "job.yaml"]).ok();
+    let [_, second] = nodes_of_train(&cluster);
+    cluster.kill(&second);
+    await_true("it is lost", || cluster.json(&["node", "show", &second])["state"] == "Lost");
+    let lost = format!("node {second} is lost");
+    cluster.yard(&["files", "get", "train:model"]).exits(1).says(&[&lost, "bad\\xff"]);
+    assert_eq!(read(&cluster, "model/log"), "0\n");
+    cluster.yard(&["files", "ls", "train:model"]).exits(1).says(&[&lost]);
+    write_job(&cluster, "next.yaml", "inputs: {m: 'train:model'}\ncommand: echo started\n");
+    let ran = cluster.yard(&["run", "next.yaml"]).exits(125);
+    ran.says(&["inputs.m", "incomplete", &lost]);
+    assert!(!ran.out.contains("started"), "{ran}");
+}
+
+#[test]
+fn one_command_reads_all_tasks_of_a_sweep() {
+    let cluster = Cluster::start(1);
+    let command = "command: echo $YARD_PARAM_LR | tee $YARD_OUTPUT_RUN/lr\n";
+    let job = format!("name: trials\noutputs: [run]\nsweep: {{lr: [5, 6, 7]}}\n{command}");
+    write_job(&cluster, "job.yaml", &job);
+    cluster.yard(&["run", "job.yaml", "--fetch"]).ok();
+    let of = |at: &str| [0, 1, 2].map(|task| read(&cluster, &format!("{at}/{task}/lr"))).concat();
+    assert_eq!(of("run"), "5\n6\n7\n");
+    cluster.yard(&["files", "get", "trials[0,2]:run", "some"]).ok();
+    assert_eq!(of("some"), "5\n7\n");
+    assert_eq!(cluster.yard(&["files", "cat", "trials[1-2]:run/lr"]).ok().out, "6\n7\n");
+    let logs = cluster.yard(&["logs", "trials[0-1]"]).ok();
+    assert_eq!(logs.out, "5\n6\n");
+    logs.says(&["[1] <=="]);
+
+    let inputs = "inputs: {all: 'trials:run', one: 'trials[1]:run/lr'}\n";
+    write_job(
+        &cluster,
+        "next.yaml",
+        &format!("{inputs}command: cat $YARD_INPUT_ALL/*/lr $YARD_INPUT_ONE"),
+    );
+    assert_eq!(cluster.yard(&["run", "next.yaml"]).ok().out, "5\n6\n7\n6\n");
+
+    cluster.submit(&["job.yaml", "--hold"]);
+    cluster.yard(&["files", "get", "last:run", "none"]).exits(1).says(&["3 of 3 tasks"]);
+}
+
+#[test]
+fn an_output_is_the_input_of_a_job_that_waits_for_it() {
+    let cluster = Cluster::start(2);
+    write_job(&cluster, "job.yaml", SHARDED);
+    let train = cluster.submit(&["job.yaml", "--hold"]).to_string();
+    let inputs = "inputs: {m: 'train:model', no: {path: 'train:model/none', optional: true}}\n";
+    let command =
+        "command: cd $YARD_INPUT_M; cat ckpt/shard* last; sh run.sh; echo \"[$YARD_INPUT_NO]\"";
+    write_job(&cluster, "next.yaml", &format!("{inputs}{command}"));
+    let next = cluster.submit(&["next.yaml"]);
+    for (input, cause) in [
+        ("'nobody:model'", "no job nobody"),
+        ("'train:modle'", "its outputs: first, model"),
+        ("'train[4]:model'", "no task 4"),
+        ("{path: 'train:model', cache: true}", "remove cache"),
+        ("'s3://bucket/model'", "JOB:OUTPUT"),
+    ] {
+        let set = format!("inputs={{m: {input}}}");
+        let ran = cluster.yard(&["submit", "--code", ".", "--set", &set, "--", "true"]).run();
+        assert_ne!(ran.code, 0, "{ran}");
+        ran.says(&["inputs.m", cause]);
+    }
+    cluster.yard(&["release", &train]).ok();
+    assert_eq!(cluster.wait(next), 0, "{}", cluster.yard(&["why", &next.to_string()]).run());
+    assert_eq!(cluster.yard(&["logs", &next.to_string()]).ok().out, "s0\ns1\ns0\nran\n[]\n");
+    cluster.yard(&["logs", &next.to_string(), "--prepare"]).ok().says(&["log differs"]);
+
+    // A file of the code keeps its meaning, even if it is named like an output.
+    fs::write(cluster.home.work().join("train:model"), "file\n").expect("there is space");
+    write_job(
+        &cluster,
+        "old.yaml",
+        "code: .\ninputs: {m: 'train:model'}\ncommand: cat $YARD_INPUT_M",
+    );
+    assert_eq!(cluster.yard(&["run", "old.yaml"]).ok().out, "file\n");
+}
+
+#[test]
+fn the_code_of_a_finished_job_is_downloaded() {
+    let cluster = Cluster::start(1);
+    let source = cluster.home.work().join("project");
+    fs::create_dir_all(source.join("lib")).expect("a directory can be made");
+    fs::write(source.join("lib/a.py"), "first").expect("there is space");
+    cluster.yard(&["run", "--code", "project", "--", "true"]).ok();
+    fs::write(source.join("lib/a.py"), "second").expect("there is space");
+    assert!(cluster.yard(&["files", "ls", "last", "-o", "name"]).ok().out.contains("code\n"));
+    cluster.yard(&["files", "get", "last:code", "then"]).ok();
+    assert_eq!(read(&cluster, "then/lib/a.py"), "first");
+}

@@ -1,0 +1,156 @@
+//! Downloads a directory that is spread over the nodes of an attempt, and merges it into one tree.
+//! `yard files get`, `yard run --fetch` and inputs that name another job's output all use it.
+//!
+//! - `locate` finds a path on the nodes, and follows symlinks that stay inside the root.
+//! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
+//! - `merge` decides where each entry goes, and `target` writes to the local disk.
+//!
+//! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
+//! written outside the target directory, and no symlink that is created leads out of it. Every
+//! entry that is not delivered is named in the [`Report`].
+
+mod links;
+mod locate;
+mod merge;
+mod scan;
+mod target;
+
+pub use links::relative_to_link;
+pub use locate::{Located, locate};
+pub use merge::download;
+pub use target::download_file;
+
+use bytes::Bytes;
+use futures_util::stream::LocalBoxStream;
+use std::io;
+use std::path::PathBuf;
+
+/// A root directory, such as an output, that exists on one or more nodes. Paths are relative to
+/// the root, and nodes are positions in [`Remote::nodes`].
+pub trait Remote {
+    /// Why a call failed.
+    type Error: RemoteError;
+
+    /// The names of the nodes, in rank order. There is at least one.
+    fn nodes(&self) -> &[String];
+
+    /// Lists at most `count_max` entries of a directory whose names sort after `after`.
+    fn list(
+        &self,
+        node: usize,
+        path: &str,
+        after: &str,
+        count_max: u32,
+    ) -> impl Future<Output = Result<Page, Self::Error>>;
+
+    /// Reads a file from an offset to its end.
+    fn read(
+        &self,
+        node: usize,
+        path: &str,
+        offset: u64,
+    ) -> LocalBoxStream<'_, Result<Bytes, Self::Error>>;
+}
+
+/// What a download must know about a failed call.
+pub trait RemoteError {
+    /// Whether the path does not exist.
+    fn is_not_found(&self) -> bool;
+    /// Whether the node cannot be reached, so that calls for its other files would fail too.
+    fn is_unreachable(&self) -> bool;
+    /// The cause, for people.
+    fn cause(&self) -> &str;
+}
+
+/// A part of a directory listing, sorted by name.
+#[derive(Clone, Debug, Default)]
+pub struct Page {
+    /// Names and what they are.
+    pub entries: Vec<(String, Kind)>,
+    /// Whether more entries follow.
+    pub more: bool,
+}
+
+/// What a directory entry is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A directory.
+    Directory,
+    /// A regular file.
+    File {
+        /// Its size in bytes.
+        len: u64,
+        /// `None`: an older agent or coordinator does not report it.
+        executable: Option<bool>,
+    },
+    /// A symlink and its target. Empty: an older agent or coordinator does not report it.
+    Link(String),
+    /// A socket, a named pipe or a device.
+    Special,
+    /// Its name or link target is not valid UTF-8, so the API cannot address it.
+    NotUtf8,
+}
+
+/// How a directory is written.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options {
+    /// The files are an input of a job: readable by all whatever the umask, and not flushed.
+    pub for_job: bool,
+    /// The free space in bytes; a larger download is refused before it starts. `None`: unchecked.
+    pub bytes_max: Option<u64>,
+}
+
+/// The result of a download.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Files and symlinks that were delivered. A file that is equal on several nodes counts once.
+    pub files: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+    /// Files and symlinks that each node has.
+    pub by_node: Vec<(String, u64)>,
+    /// What the user should know, although no data is missing. One line each.
+    pub notes: Vec<String>,
+    /// Data that was not delivered, with the cause. One line each.
+    pub missing: Vec<String>,
+}
+
+/// Why a download failed as a whole.
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError<E> {
+    /// No node could answer.
+    #[error("the files cannot be read")]
+    Remote(E),
+    /// No node has the path.
+    #[error("{0}")]
+    NotFound(String),
+    /// The path leaves the root, or is neither a file nor a directory.
+    #[error("{0}")]
+    NotAllowed(String),
+    /// There are too many files.
+    #[error("{0}")]
+    TooMany(String),
+    /// The files need more than [`Options::bytes_max`].
+    #[error("{0}")]
+    NoSpace(String),
+    /// The local disk.
+    #[error("cannot write {}", .0.display())]
+    Local(PathBuf, #[source] io::Error),
+}
+
+/// A path below a directory; either may be empty.
+#[must_use]
+pub fn join(directory: &str, path: &str) -> String {
+    match (directory, path) {
+        ("", one) | (one, "") => one.to_string(),
+        _ => format!("{directory}/{path}"),
+    }
+}
+
+/// The directory that holds a path, and the name within it.
+fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,186 @@
+//! Downloads from nodes that are described by lines of text, to a real disk.
+
+use super::*;
+use futures_util::{StreamExt, stream};
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+
+/// Entries of each node: `dir/`, `file=content`, `executable*=content`, `link>target`. A node with
+/// the entry `gone` does not answer, and a file with the content `denied` cannot be read.
+struct Nodes {
+    names: Vec<String>,
+    entries: Vec<Vec<&'static str>>,
+}
+
+#[derive(Debug)]
+struct Failed(&'static str);
+
+impl RemoteError for Failed {
+    fn is_not_found(&self) -> bool {
+        false
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.0 == "gone"
+    }
+
+    fn cause(&self) -> &str {
+        self.0
+    }
+}
+
+fn nodes(lines: &[&'static str]) -> Nodes {
+    let names = (1..=lines.len()).map(|number| format!("n{number}")).collect();
+    Nodes { names, entries: lines.iter().map(|line| line.split(' ').collect()).collect() }
+}
+
+fn parse(entry: &str) -> (&str, Kind, &str) {
+    if let Some((path, content)) = entry.split_once('=') {
+        let kind = Kind::File { len: content.len() as u64, executable: Some(path.ends_with('*')) };
+        return (path.trim_end_matches('*'), kind, content);
+    }
+    match entry.split_once('>') {
+        Some((path, target)) => (path, Kind::Link(target.into()), ""),
+        None => (entry.trim_end_matches('/'), Kind::Directory, ""),
+    }
+}
+
+impl Remote for Nodes {
+    type Error = Failed;
+
+    fn nodes(&self) -> &[String] {
+        &self.names
+    }
+
+    async fn list(&self, node: usize, path: &str, after: &str, _: u32) -> Result<Page, Failed> {
+        if self.entries[node] == ["gone"] {
+            return Err(Failed("gone"));
+        }
+        let all = self.entries[node].iter().map(|entry| parse(entry));
+        let inside = all.filter(|(at, ..)| split(at).0 == path && split(at).1 > after);
+        let mut entries: Vec<_> = inside.map(|(at, kind, _)| (split(at).1.into(), kind)).collect();
+        entries.sort_by(|a: &(String, Kind), b| a.0.cmp(&b.0));
+        // Short pages, so that every test pages.
+        let more = entries.len() > 2;
+        entries.truncate(2);
+        Ok(Page { entries, more })
+    }
+
+    fn read(
+        &self,
+        node: usize,
+        path: &str,
+        from: u64,
+    ) -> LocalBoxStream<'_, Result<Bytes, Failed>> {
+        let found = self.entries[node].iter().map(|entry| parse(entry)).find(|one| one.0 == path);
+        let piece = match found.unwrap().2 {
+            "denied" => Err(Failed("denied")),
+            content => Ok(Bytes::from(content.get(from as usize..).unwrap_or("").to_string())),
+        };
+        stream::iter([piece]).boxed_local()
+    }
+}
+
+async fn get(remote: &Nodes, path: &str, to: &Path) -> Report {
+    download(remote, &locate(remote, path).await.unwrap(), to, Options::default()).await.unwrap()
+}
+
+/// The files and links below a directory, in the notation of [`Nodes`].
+fn tree(root: &Path) -> String {
+    let (mut found, mut open) = (Vec::new(), vec![root.to_path_buf()]);
+    while let Some(at) = open.pop() {
+        let (shown, metadata) = (at.strip_prefix(root).unwrap().display(), at.symlink_metadata());
+        let metadata = metadata.unwrap();
+        if metadata.is_symlink() {
+            found.push(format!("{shown}>{}", fs::read_link(&at).unwrap().display()));
+        } else if metadata.is_dir() {
+            open.extend(fs::read_dir(&at).unwrap().map(|entry| entry.unwrap().path()));
+        } else {
+            let mark = if metadata.permissions().mode() & 0o100 == 0 { "" } else { "*" };
+            found.push(format!("{shown}{mark}={}", fs::read_to_string(&at).unwrap()));
+        }
+    }
+    found.sort();
+    found.join(" ")
+}
+
+#[tokio::test]
+async fn nodes_are_merged_and_equal_files_are_stored_once() {
+    let to = tempfile::tempdir().unwrap();
+    let remote = nodes(&["c/ c/s0=a cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"]);
+    let report = get(&remote, "", to.path()).await;
+    assert_eq!(tree(to.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
+    let by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
+    assert_eq!(report, Report { files: 5, bytes: 4, by_node, ..Report::default() });
+}
+
+#[tokio::test]
+async fn every_version_of_a_colliding_name_is_kept() {
+    let to = tempfile::tempdir().unwrap();
+    let remote = nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
+    let report = get(&remote, "", to.path()).await;
+    let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
+                    n2_/x/in=c s=d x=file";
+    assert_eq!(tree(to.path()), expected);
+    assert_eq!((report.files, report.notes.len(), report.missing.len()), (8, 3, 0));
+}
+
+#[tokio::test]
+async fn whatever_is_not_delivered_is_named() {
+    let to = tempfile::tempdir().unwrap();
+    let remote = nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
+    let report = get(&remote, "", to.path()).await;
+    assert_eq!(tree(to.path()), "a=1");
+    let names = |lines: &[String]| -> Vec<String> {
+        lines.iter().map(|line| line.split(" of node").next().unwrap().into()).collect()
+    };
+    assert_eq!(names(&report.missing), ["the files", "old", "secret"]);
+    assert_eq!(names(&report.notes), ["out", "up"]);
+    let error = locate(&remote, "b").await.unwrap_err().to_string();
+    assert_eq!(error, "there is no b; not searched: the files of node n2: gone");
+}
+
+#[tokio::test]
+async fn links_to_files_outside_a_subdirectory_become_files() {
+    let to = tempfile::tempdir().unwrap();
+    let remote = nodes(&["blobs/ blobs/1=w snap/ snap/w>../blobs/1 snap/d>../blobs main>snap o>o"]);
+    let report = get(&remote, "main", to.path()).await;
+    assert_eq!((tree(to.path()), report.missing.len()), ("w=w".into(), 1));
+    assert_eq!(locate(&remote, "main/w").await.unwrap().path, "blobs/1");
+    assert!(matches!(locate(&remote, "o").await, Err(DownloadError::NotAllowed(_))));
+}
+
+#[tokio::test]
+async fn no_link_leads_a_write_out_of_the_target() {
+    let place = tempfile::tempdir().unwrap();
+    let (to, outside) = (place.path().join("to"), place.path().join("outside"));
+    fs::create_dir_all(&to).unwrap();
+    fs::create_dir_all(&outside).unwrap();
+    fs::write(outside.join("kept"), "kept").unwrap();
+    for (link, target) in [("d", ""), ("f", "kept"), ("g.part", "kept")] {
+        symlink(outside.join(target), to.join(link)).unwrap();
+    }
+    let report = get(&nodes(&["d/ d/kept=new f=new g=new here>. up>here/.. ../"]), "", &to).await;
+    assert_eq!(tree(&outside), "kept=kept");
+    assert_eq!(tree(&to), "d/kept=new f=new g=new here>.");
+    assert_eq!((report.notes.len(), report.missing.len()), (1, 1));
+}
+
+#[tokio::test]
+async fn a_file_named_like_a_partial_download_survives() {
+    let to = tempfile::tempdir().unwrap();
+    get(&nodes(&["w=1 w.part=2 w.part.part=3"]), "", to.path()).await;
+    assert_eq!(tree(to.path()), "w.part.part=3 w.part=2 w=1");
+}
+
+#[tokio::test]
+async fn a_download_larger_than_the_free_space_is_refused() {
+    let to = tempfile::tempdir().unwrap();
+    let remote = nodes(&["a=123"]);
+    let root = locate(&remote, "").await.unwrap();
+    for (free, fits) in [(2, false), (3, true)] {
+        let options = Options { for_job: true, bytes_max: Some(free) };
+        assert_eq!(download(&remote, &root, to.path(), options).await.is_ok(), fits);
+    }
+}
