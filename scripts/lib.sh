@@ -117,6 +117,17 @@ need_frameworks() {
   fi
 }
 
+# need_training: PyTorch 2 for CPUs with the Hugging Face Trainer and Lightning, in $YARD_TRAINING.
+need_training() {
+  export YARD_TRAINING="${YARD_TRAINING:-$PWD/target/training}"
+  if "$YARD_TRAINING/bin/python3" -c 'import accelerate, lightning, transformers' 2>/dev/null; then
+    return
+  fi
+  command -v micromamba >/dev/null || die "PyTorch 2 comes from conda-forge: install micromamba"
+  micromamba create --quiet --yes --prefix "$YARD_TRAINING" --channel conda-forge \
+    python=3.12 pytorch-cpu=2.13 transformers=5.17 accelerate=1.13 lightning=2.6
+}
+
 # need_uv: the installer of Python packages that nodes may have, in target/uv.
 need_uv() {
   [ -x target/uv/bin/uv ] || {

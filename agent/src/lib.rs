@@ -21,6 +21,8 @@
 //!   are the volumes of jobs (docs/adr/0038); [`code`] makes files of what was brought, and the
 //!   other way round, as the job's user. [`packages`] makes environments of Python packages,
 //!   [`inputs`] looks for what jobs read, and `cache` keeps both for the next jobs.
+//! - [`checkpoints`] chooses the checkpoint that an attempt resumes from, and reports new ones
+//!   (docs/adr/0054).
 //! - [`images`] fetches and mounts the root file systems of jobs (docs/adr/0050); [`helper`] is
 //!   what their processes ask of their shim, also from within one.
 //! - `file_server` serves directories of this node to the others (docs/adr/0043).
@@ -51,6 +53,7 @@
 
 mod cache;
 pub mod cgroup;
+pub mod checkpoints;
 pub mod cloud;
 pub mod code;
 mod disk;

@@ -100,6 +100,7 @@ fn helper() -> Option<ExitCode> {
     Some(match name.to_str()? {
         "shim-dial" => yard_agent::helper::call::dial(words),
         "mpi-watch" => yard_agent::shim::mpi_watch_main(words),
+        "checkpoint-files" => yard_agent::checkpoints::main(words),
         "pmix-server" => yard_agent::pmix::main(words),
         "deliver" => yard_agent::log_export::main(words),
         "look" => yard_agent::path_checks::main(words),

@@ -314,3 +314,22 @@ fn below_its_level_a_job_does_without_or_is_refused() {
     let report = lab.report_of(NodeId(0), AllocationId(0), checkpoint(1, false));
     assert_eq!(requires(&report), RECOVERY_SINCE);
 }
+
+#[test]
+fn the_previous_checkpoint_and_the_node_are_kept_from_level_10() {
+    for level in [IMAGES_SINCE, RESULTS_SINCE] {
+        let mut gang = Gang::of(Lab::at_level(level), saving(gang(2, 1)));
+        for step in [3, 5, 5] {
+            gang.lab.report(gang.nodes[1], gang.id, checkpoint(step, false));
+        }
+        let last = gang.lab.state.jobs[gang.job].checkpoint_of(0).unwrap();
+        let step = |found: Option<(Box<str>, u64)>| found.map(|(_, step)| step);
+        let kept = (last.node, step(last.previous.clone()));
+        if level < RESULTS_SINCE {
+            assert_eq!(kept, (None, None));
+            continue;
+        }
+        assert_eq!(kept, (Some(gang.nodes[1]), Some(3)));
+        assert_eq!(step(last.fallback_for("/other", 4)), Some(3), "the job could not use step 5");
+    }
+}

@@ -5,7 +5,7 @@ mod call;
 use call::{Refusal, Report};
 use std::process::ExitCode;
 
-const USAGE: &str = "yard report --checkpoint URI --step N [--wait], or yard report --progress";
+const USAGE: &str = "yard report (--checkpoint URI --step N | --progress) [--wait]";
 
 fn main() -> ExitCode {
     let mut words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
@@ -47,7 +47,7 @@ fn report(mut words: impl Iterator<Item = String>) -> Result<(), Refusal> {
         }
     }
     let checkpoint = uri.as_deref().zip(step);
-    if uri.is_some() == progress || uri.is_some() && step.is_none() || progress && waits {
+    if uri.is_some() == progress || uri.is_some() && step.is_none() {
         return Err(usage("these flags are no report".into()));
     }
     call::report(Report { checkpoint, progress, waits })

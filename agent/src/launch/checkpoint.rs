@@ -1,20 +1,134 @@
-//! How a job is asked for a checkpoint: by a file that it looks for, and by a signal if it names
-//! one.
+//! Checkpoints in a sandbox: their directory, the programs that examine it, and how a job is asked
+//! for one (by a file that it polls, and by a signal if it names one).
 
+use super::task::{Process, text};
+use super::{PrepareError, Sandbox};
+use crate::checkpoints::{Order, Resume};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, unlinkat};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use yard_common::id::{AttemptNumber, TaskIndex};
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_core::launch::Checkpoint;
 
 /// The file, in the scratch directory of the assignment.
 const FILE: &str = "checkpoint-request";
+/// The order of `checkpoint-files resume` in the shim's directory, which it replaces by its result.
+const RESUME: &str = "resume";
+/// Bytes that are read of that result.
+const RESUME_BYTES_MAX: u64 = 64 * 1024;
 
 /// Where the job looks for the file.
 pub(super) fn path(scratch: &Path) -> PathBuf {
     scratch.join(FILE)
+}
+
+impl Sandbox {
+    /// `$YARD_CHECKPOINT_DIR`.
+    pub(crate) fn checkpoint_directory(
+        &self,
+        checkpoint: &Checkpoint,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> PathBuf {
+        let root = Path::new(&*checkpoint.dir);
+        self.attempt_checkpoints(task, attempt).unwrap_or_else(|| match checkpoint.per_task {
+            true => root.join(format!("task-{}", self.orders.assignment.shown(task))),
+            false => root.into(),
+        })
+    }
+
+    /// The program that chooses the checkpoint to resume from; none: there is nothing to check.
+    pub(crate) fn resume_chooser(&self) -> Result<Option<Process>, PrepareError> {
+        let (_, attempt) = self.first_task()?;
+        let is_needed = |own: &&Checkpoint| {
+            own.format.is_some()
+                || own.per_task
+                || own.checks_sharing
+                || own.reports && attempt.0 > 1
+        };
+        let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
+        checkpoint.map(|own| self.checkpoint_program(own, RESUME)).transpose()
+    }
+
+    /// Takes over the result of that program, if it ran.
+    pub(crate) fn adopt_resume(&mut self) -> Result<(), PrepareError> {
+        let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
+        let path = self.home.join(RESUME);
+        let result = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file.and_then(|file| io::read_to_string(file.take(RESUME_BYTES_MAX))),
+        };
+        let result = result.and_then(|text| Ok(serde_json::from_str::<Resume>(&text)?));
+        let resume = result.map_err(|source| PrepareError::Scratch { path, source })?;
+        (checkpoint.resume, checkpoint.previous) = (resume.from, resume.previous);
+        let notes = resume.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
+        self.notes.extend(notes);
+        Ok(())
+    }
+
+    /// The program that runs next to the ranks; none: this node needs none.
+    pub(crate) fn checkpoint_watcher(&self) -> Result<Option<Process>, PrepareError> {
+        let is_first = self.orders.assignment.node_rank == 0;
+        let is_needed =
+            |own: &&Checkpoint| is_first && (own.format.is_some() || own.checks_sharing);
+        let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
+        checkpoint.map(|own| self.checkpoint_program(own, "watch")).transpose()
+    }
+
+    fn checkpoint_program(&self, own: &Checkpoint, verb: &str) -> Result<Process, PrepareError> {
+        let ((task, attempt), assignment) = (self.first_task()?, &self.orders.assignment);
+        let order = Order {
+            root: own.dir.to_string(),
+            directory: self.checkpoint_directory(own, task, attempt).to_string_lossy().into(),
+            format: own.format.clone(),
+            published: own.published,
+            task: format!("{}.{task}", assignment.job),
+            attempt: attempt.0,
+            nodes: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
+            node_rank: assignment.node_rank as usize,
+            checks_sharing: own.checks_sharing,
+            last: own.resume.clone(),
+            previous: own.previous.clone(),
+            reported_by: own.reported_by.clone(),
+        };
+        let bytes = minicbor::to_vec(&order).expect("writing to memory does not fail");
+        let (path, mut options) = (self.home.join(verb), File::options());
+        let file =
+            options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
+        let input = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
+        // It reports as `yard report` does.
+        let variables = vec![
+            text(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
+            text(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
+            text(&super::mark(&self.orders.settings, &crate::paths::tag(self.orders.id)))?,
+        ];
+        let tool = self.own_tool(&["yard", "checkpoint-files", verb])?;
+        Ok(Process { input, variables, directory: Some(c"/".into()), ..tool })
+    }
+
+    /// `checkpoint.resume_flag` and its value; none: the job has no such flag, or no checkpoint.
+    pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
+        let checkpoint = self.launch.checkpoint.as_ref()?;
+        let (flag, (path, _)) = checkpoint.resume_flag.as_ref().zip(checkpoint.resume.as_ref())?;
+        Some(match flag.ends_with('=') {
+            true => vec![format!("{flag}{path}")],
+            false => vec![flag.to_string(), path.to_string()],
+        })
+    }
+
+    /// Adds the notes about checkpoints to the first lines of a rank's standard error.
+    pub(super) fn add_checkpoint_notes(&self, remark: &mut Option<String>) {
+        for note in self.notes.iter().filter(|note| note.starts_with(CHECKPOINT_NOTE_PREFIX)) {
+            remark.get_or_insert_default().push_str(&format!("yard: {note}\n"));
+        }
+    }
 }
 
 /// How the ranks of one assignment are asked.

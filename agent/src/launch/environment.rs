@@ -106,12 +106,14 @@ impl Sandbox {
         set(all, "YARD_LOG_DIR", &logs);
         set(all, "AZ_BATCHAI_STDOUTERR_DIR", &logs);
         if let Some(checkpoint) = &self.launch.checkpoint {
-            let own = self.attempt_checkpoints(task.task, task.attempt);
-            let directory = own.as_deref().unwrap_or(Path::new(&*checkpoint.dir));
+            let directory = self.checkpoint_directory(checkpoint, task.task, task.attempt);
             set(all, "YARD_CHECKPOINT_DIR", directory.display());
             let (from, step) = checkpoint.resume.clone().unwrap_or_default();
             set(all, "YARD_RESUME_FROM", from);
             set(all, "YARD_RESUME_STEP", step);
+            let (previous, step) = checkpoint.previous.clone().unwrap_or_default();
+            set(all, "YARD_RESUME_PREVIOUS", previous);
+            set(all, "YARD_RESUME_PREVIOUS_STEP", step);
             let request = checkpoint::path(&self.scratch);
             set(all, "YARD_CHECKPOINT_REQUEST", request.display());
         }

@@ -216,6 +216,9 @@ impl Sandbox {
             let node = &self.orders.settings.node;
             first.remark = virtual_env::remark(&self.launch.env, outside, node);
         }
+        if let Some(process) = processes.first_mut() {
+            self.add_checkpoint_notes(&mut process.remark);
+        }
         Ok(TaskPlan {
             part,
             processes,

@@ -25,6 +25,7 @@ mod kind;
 mod server;
 mod table;
 mod told;
+mod uploads;
 mod volume;
 mod watch;
 
@@ -32,6 +33,7 @@ pub use bind::main as bind_main;
 pub(crate) use bind::{Bind, Binds, Failure, MISTAKE, Source};
 pub(crate) use kind::{KINDS, kind_of};
 pub(crate) use told::{Watched, away, with_away};
+pub(crate) use uploads::Uploads;
 pub use volume::main as volume_main;
 pub(crate) use volume::{Order, Task, Wanted};
 pub(crate) use watch::{Volumes, Watcher};

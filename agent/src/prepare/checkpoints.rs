@@ -1,12 +1,12 @@
-//! What a job with checkpoints finds: `yard` to report them with, and where they are published, the
-//! directory of its attempt.
+//! Prepares a job with checkpoints: `yard` to report them with, their directory, and the checkpoint
+//! to resume from.
 
 use super::{Step, StepProgram, scripts};
 use crate::launch::{PrepareError, Sandbox};
 use crate::mounts::MISTAKE;
-use std::path::PathBuf;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_DIR_MS;
+use yard_core::launch::Checkpoint;
 
 const FIX: &str = "yard: checkpoint.dir must be a place where the user of the job may write";
 
@@ -32,13 +32,14 @@ impl Step for Checkpoints {
     /// As the job's user, with its volumes, and where storage that hangs holds up nobody.
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
-        // What ranks made themselves in an image would go with the attempt.
-        let of_image =
-            sandbox.launch.checkpoint.as_ref().filter(|_| sandbox.launch.image.is_some());
-        let of_image = of_image.map(|checkpoint| PathBuf::from(&*checkpoint.dir));
-        let Some(path) = sandbox.attempt_checkpoints(task, attempt).or(of_image) else {
+        // Otherwise the job creates it. In an image it would be deleted with the attempt.
+        let is_needed = |own: &&Checkpoint| {
+            own.published || own.format.is_some() || sandbox.launch.image.is_some()
+        };
+        let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(is_needed) else {
             return Ok(None);
         };
+        let path = sandbox.checkpoint_directory(checkpoint, task, attempt);
         // A path that is refused is the job's mistake. Storage that hangs is none: the attempt is
         // tried again, as for a volume.
         let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {MISTAKE}; }}");
@@ -51,5 +52,40 @@ impl Step for Checkpoints {
             step: PrepareStep::Mount,
             explains: true,
         }))
+    }
+}
+
+/// Chooses the checkpoint to resume from. It follows the job's `prepare`, which may fetch one.
+pub(super) struct ChooseResume;
+
+impl Step for ChooseResume {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        // It may have to copy a checkpoint.
+        let timeout_ms = sandbox.launch.prepare_ms.unwrap_or(0).max(CHECKPOINT_DIR_MS);
+        Ok(sandbox.resume_chooser()?.map(|process| StepProgram {
+            process,
+            name: "the program that chooses the checkpoint",
+            timeout_ms,
+            late: format!("checkpoint.dir was not checked within {} s", timeout_ms / 1_000),
+            step: PrepareStep::Mount,
+            explains: true,
+        }))
+    }
+}
+
+/// Passes that checkpoint to the ranks.
+pub(super) struct AdoptResume;
+
+impl Step for AdoptResume {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        sandbox.adopt_resume()
     }
 }

@@ -69,6 +69,8 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &image::Mount,
     &image::Mounted,
     &command::Command,
+    &checkpoints::ChooseResume,
+    &checkpoints::AdoptResume,
     &network_check::TorchProbe,
     &network_check::NetworkCheck,
     &network_check::AllReduce,

@@ -19,6 +19,7 @@
 mod agent_commands;
 mod background_processes;
 mod checkpoint;
+mod checkpoint_watcher;
 mod connections;
 mod event_batch;
 mod exec_sessions;

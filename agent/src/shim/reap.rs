@@ -65,7 +65,10 @@ impl Shim {
     /// launcher was after: we inherit it when the program ends. A daemon that fails is to blame,
     /// as the launcher may wait for it forever.
     fn other_ended(&mut self, pid: i32, status: WaitStatus) {
-        if self.mpi_watch_ended(pid, status) || self.rank_server_ended(pid, status) {
+        if self.mpi_watch_ended(pid, status)
+            || self.checkpoint_watcher_ended(pid, status)
+            || self.rank_server_ended(pid, status)
+        {
             return;
         }
         self.exec_sessions.on_ended(pid, status);
@@ -120,6 +123,7 @@ impl Shim {
         let serves = self.rank_server.as_ref().is_some_and(|server| server.is(pid));
         looks
             || serves
+            || self.reports.watcher.is(pid)
             || process::stat(pid).is_some_and(|fact| self.exec_sessions.has_session(fact.session))
     }
 
@@ -142,6 +146,9 @@ impl Shim {
             return Ok(());
         }
         running.mpi_watch.end();
+        if !self.is_killing && self.reports.watcher.finish() {
+            return Ok(());
+        }
         if self.rank_server.as_mut().is_some_and(RankServer::dismiss) {
             // It takes away what ranks have left, and is gone in a moment.
             return Ok(());

@@ -4,17 +4,23 @@
 //! and its last one is told before its end. The last one is also in a file, for an agent that comes
 //! after this shim has died.
 
+use super::checkpoint_watcher::CheckpointWatcher;
 use super::message::{FromShim, JobReport, RshReply};
 use super::run::Shim;
 use super::{CHECKPOINT, log};
-use crate::sys;
+use crate::mounts::Uploads;
 use crate::wire::Wire;
+use crate::{process, sys};
 use std::path::{Component, Path};
-use yard_common::limits::{CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAITERS_MAX};
+use yard_common::limits::{
+    CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
+};
 use yard_core::agent::CheckpointReport;
 
 /// Progress is told so many times within a notice at most: enough to keep it from running out.
 const PROGRESS_PER_NOTICE: u64 = 4;
+/// How often pending uploads are checked.
+const UPLOAD_POLL_MS: u64 = 100;
 
 /// What is on its way from a job to its agent.
 #[derive(Debug, Default)]
@@ -30,6 +36,21 @@ pub(super) struct Reports {
     /// When progress was told last.
     progress_ms: Option<u64>,
     waiters: Vec<Waiter>,
+    /// Reports that wait for a write-back volume, in the order of their arrival.
+    uploading: Vec<Uploading>,
+    /// The process that reports for a job with `checkpoint.format`.
+    pub(super) watcher: CheckpointWatcher,
+}
+
+/// A report that is accepted once the files written before it are uploaded. Its process waits
+/// meanwhile, so that the job neither deletes an older checkpoint nor exits.
+#[derive(Debug)]
+struct Uploading {
+    /// None: the process has its answer, because it must close a file first.
+    wire: Option<Wire>,
+    report: JobReport,
+    uploads: Uploads,
+    until_ms: u64,
 }
 
 /// A process that waits for the answer to its report.
@@ -109,22 +130,79 @@ fn answer(mut wire: Wire, problem: Option<String>) {
     let _ = wire.send(&RshReply { code: i32::from(problem.is_some()), problem });
 }
 
+/// Refuses a report. If its process has been answered already, only the log says so.
+fn refuse(wire: Option<Wire>, problem: String) {
+    match wire {
+        Some(wire) => answer(wire, Some(problem)),
+        None => log(format_args!("a checkpoint report was refused: {problem}")),
+    }
+}
+
 impl Shim {
     /// A process of the job reports.
     pub(super) fn on_report(&mut self, wire: Wire, report: &JobReport) {
         // Those that gave up waiting make room, and those that go on speaking would fill memory.
         let waits = |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_begun();
         self.reports.waiters.retain_mut(|waiter| waits(&mut waiter.wire));
-        match self.take_report(report) {
-            Ok(Some(taken)) => {
-                let published = if report.waits { taken.number } else { 0 };
-                self.reports.waiters.push(Waiter {
-                    wire,
-                    published,
-                    awaits_signal: taken.answers_stop,
-                });
+        let path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
+        let needs_upload = path.map_or(report.waits, Path::is_absolute);
+        let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
+        let pids = || process::descendants(std::process::id() as i32);
+        let uploads = sandbox.map(|sandbox| Uploads::find(&sandbox.home, path, pids));
+        let mut uploads = uploads.unwrap_or_default();
+        if uploads.are_done() {
+            return self.accept_report(Some(wire), report);
+        }
+        if self.reports.uploading.len() >= CHECKPOINT_WAITERS_MAX {
+            let max = CHECKPOINT_WAITERS_MAX;
+            return refuse(
+                Some(wire),
+                format!("{max} reports wait for uploads; report less often"),
+            );
+        }
+        let wire = match &uploads.still_open {
+            Some(open) if report.waits => {
+                let open = open.display();
+                let problem =
+                    format!("{open} is still open, so it is not uploaded; close it first");
+                return refuse(Some(wire), problem);
             }
-            taken => answer(wire, taken.err()),
+            Some(_) => {
+                answer(wire, None);
+                None
+            }
+            None => Some(wire),
+        };
+        let (report, until_ms) = (report.clone(), sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX);
+        self.reports.uploading.push(Uploading { wire, report, uploads, until_ms });
+    }
+
+    fn accept_report(&mut self, wire: Option<Wire>, report: &JobReport) {
+        match (self.take_report(report), wire) {
+            (Ok(Some(taken)), Some(wire)) => {
+                let published = if report.waits { taken.number } else { 0 };
+                let awaits_signal = taken.answers_stop;
+                self.reports.waiters.push(Waiter { wire, published, awaits_signal });
+            }
+            (Ok(_), wire) => wire.into_iter().for_each(|wire| answer(wire, None)),
+            (Err(problem), wire) => refuse(wire, problem),
+        }
+    }
+
+    /// Accepts the reports whose files have been uploaded.
+    fn serve_uploads(&mut self, now_ms: u64) {
+        for mut one in std::mem::take(&mut self.reports.uploading) {
+            if self.running.is_none() || one.uploads.are_done() {
+                self.accept_report(one.wire, &one.report);
+            } else if now_ms >= one.until_ms {
+                let minutes = CHECKPOINT_WAIT_MS_MAX / 60_000;
+                let problem = format!("the volume has not uploaded the files in {minutes} minutes");
+                refuse(one.wire, problem);
+            } else {
+                // A stop waits for the upload as it does for the save.
+                self.reports.has_progress = true;
+                self.reports.uploading.push(one);
+            }
         }
     }
 
@@ -152,7 +230,8 @@ impl Shim {
         let task = sandbox.orders.chain.tasks().nth(running.position as usize);
         let own = task.and_then(|(task, attempt)| sandbox.attempt_checkpoints(task, attempt));
         // A job that has made no step since says so by the checkpoint that it began with.
-        let is_resumed = checkpoint.resume.as_ref().is_some_and(|(from, _)| *from == uri);
+        let mut given = checkpoint.resume.iter().chain(&checkpoint.previous);
+        let is_resumed = given.any(|(from, _)| *from == uri);
         check_uri(&uri, own.as_deref().filter(|_| !is_resumed))?;
         let last = self.journal.checkpoint.as_ref();
         if let Some(last) = last.filter(|last| last.step > step) {
@@ -190,12 +269,15 @@ impl Shim {
 
     /// When something is told by itself.
     pub(super) fn reports_due_ms(&self) -> Option<u64> {
-        self.checkpoint_told_ms().into_iter().chain(self.progress_told_ms()).min()
+        let uploads = self.reports.uploading.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
+        let due = [self.checkpoint_told_ms(), self.progress_told_ms(), uploads];
+        due.into_iter().chain([self.reports.watcher.due_ms()]).flatten().min()
     }
 
     /// Tells the agent what is due, and answers those whose wait is over.
     pub(super) fn serve_reports(&mut self) {
         let now_ms = sys::boot_ms();
+        self.serve_uploads(now_ms);
         if self.checkpoint_told_ms().is_some_and(|at_ms| now_ms >= at_ms) {
             self.tell_checkpoint();
         }

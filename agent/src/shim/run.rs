@@ -162,6 +162,7 @@ impl Shim {
             self.watch_connections(false);
             self.serve_reports();
             self.go_on()?;
+            self.start_checkpoint_watcher();
             self.look_at_output();
             self.make_durable()?;
             self.journal.tell_events(self.running.is_some() || self.may_start());

@@ -17,6 +17,7 @@ fn main() -> ExitCode {
         Some("shim") => yard_agent::shim::main(arguments.map(OsString::from)),
         Some("shim-dial") => yard_agent::helper::call::dial(arguments),
         Some("mpi-watch") => yard_agent::shim::mpi_watch_main(arguments),
+        Some("checkpoint-files") => yard_agent::checkpoints::main(arguments),
         Some("pmix-server") => yard_agent::pmix::main(arguments),
         Some("deliver") => yard_agent::log_export::main(arguments),
         Some("mount-volume") => yard_agent::mounts::volume_main(arguments),

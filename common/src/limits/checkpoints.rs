@@ -14,3 +14,11 @@ pub const CHECKPOINT_PAUSE_MS: u64 = 1_000;
 pub const CHECKPOINT_WAITERS_MAX: usize = 256;
 /// How long it may take to make the directory of an attempt's checkpoints, in milliseconds.
 pub const CHECKPOINT_DIR_MS: u64 = 60_000;
+/// Levels of subdirectories that are searched for checkpoints, or for the files of one.
+pub const CHECKPOINT_DEPTH_MAX: usize = 4;
+/// Directory entries after which that search enters no more subdirectories.
+pub const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
+/// Notes about its checkpoints that an attempt starts with. Further ones are dropped.
+pub const CHECKPOINT_NOTES_MAX: usize = 8;
+/// How those notes begin in the log of the prepare steps, where `yard why` finds them.
+pub const CHECKPOINT_NOTE_PREFIX: &str = "checkpoint: ";

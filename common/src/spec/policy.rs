@@ -1,10 +1,14 @@
 //! What becomes of a job over time: order, waiting, failing, stopping, telling.
 
+mod checkpoint_format;
+
+pub use checkpoint_format::{CheckpointFormat, StepPattern};
+
 use super::declare::{record, words};
 use super::json::Json;
 use super::problem::Issue;
 use super::scalar::parse_integer;
-use super::text::{AbsPath, Name};
+use super::text::{AbsPath, Name, Word};
 use super::time::DurationMs;
 use super::tree::{At, Node, Value};
 use super::walk::{Detail, MapView, Outline, Part, Scalar, Walk, long_form};
@@ -200,16 +204,38 @@ record! {
         /// A signal beside the request file; none: the file only.
         signal: Option<Signal> = None,
         /// How long a stop waits for one, and how long before the time limit one is asked for.
-        notice: DurationMs = DurationMs::seconds(120),
+        notice: DurationMs = Checkpoint::NOTICE,
         /// How often one is asked for; none: when it is needed.
         every: Option<DurationMs> = None,
         /// How long a stop waits at most while the job reports progress.
         max_grace: DurationMs = Checkpoint::MAX_GRACE,
+        /// How nodes recognize complete checkpoints; none: the job reports them.
+        format: Option<CheckpointFormat> = None,
+        /// An option that is appended to the command with the checkpoint, if there is one.
+        resume_flag: Option<Word> = None,
+        /// Whether each task of an array has its own directory; none: it has, if the cluster can.
+        per_task: Option<bool> = None,
     }
 }
 
 impl Checkpoint {
     const MAX_GRACE: DurationMs = DurationMs::minutes(10);
+    const NOTICE: DurationMs = DurationMs::seconds(120);
+
+    /// How long a stop waits for a checkpoint, in milliseconds. A program with a format saves on
+    /// its own schedule, so by default a stop does not wait for it.
+    #[must_use]
+    pub fn notice_ms(&self) -> u64 {
+        let ignores_requests =
+            self.format.is_some() && self.signal.is_none() && self.every.is_none();
+        if ignores_requests && self.notice == Checkpoint::NOTICE { 0 } else { self.notice.ms() }
+    }
+
+    /// Whether it has a field that nodes and coordinators below feature level 10 do not know.
+    #[must_use]
+    pub fn needs_resume_support(&self) -> bool {
+        self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()
+    }
 
     /// Whether it asks for something that nodes which take no reports would leave undone.
     #[must_use]
@@ -222,6 +248,17 @@ impl Checkpoint {
 
 fn check_checkpoint(value: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
     not_zero("every", value.every, map, walk);
+    let conflicts = [
+        ("format", value.format.is_some(), "the program would not find its checkpoints"),
+        ("per_task", value.per_task == Some(false), "tasks cannot share one"),
+    ];
+    for (key, is_set, why) in conflicts {
+        let is_conflict = is_set && value.mode == CheckpointMode::Published;
+        let Some(node) = map.get(key).filter(|_| is_conflict) else { continue };
+        let message = format!("mode: published gives each attempt its own directory, so {why}");
+        let issue = Issue::new(ErrorCode::Conflict, message, "remove checkpoint.mode");
+        walk.within(key, |walk| walk.refuse(node, issue));
+    }
 }
 
 /// Reports a duration of zero where that has no meaning.

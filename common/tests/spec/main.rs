@@ -97,7 +97,20 @@ fn the_schema_is_a_job_and_has_every_field_with_its_meaning() {
     assert_eq!(good(&schema), good("command: python3 train.py"));
     // With the fields of mappings that the job does not have.
     for (field, inner) in [
-        ("checkpoint", &["dir", "mode", "signal", "notice", "every", "max_grace"][..]),
+        (
+            "checkpoint",
+            &[
+                "dir",
+                "mode",
+                "signal",
+                "notice",
+                "every",
+                "max_grace",
+                "format",
+                "resume_flag",
+                "per_task",
+            ][..],
+        ),
         ("array", &["indices", "max_running", "max_failures", "each"]),
         ("  gpus", &["count", "model", "memory", "visible", "ids"]),
         ("mounts", &["- name", "nfs", "path", "options"]),

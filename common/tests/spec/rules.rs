@@ -116,6 +116,12 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("{command: a, time_limit: 3 fortnights}", BadUnit, "time_limit"),
     ("{command: a, time_limit: 1m, checkpoint: {dir: /c}}", Conflict, "checkpoint"),
     ("{command: a, checkpoint: {}}", FieldMissing, "checkpoint.dir"),
+    ("{command: a, checkpoint: {dir: /c, format: hf}}", UnknownValue, "checkpoint.format"),
+    (
+        "{command: a, checkpoint: {dir: /c, mode: published, format: s*}}",
+        Conflict,
+        "checkpoint.format",
+    ),
     ("{command: a, isolation: {lease: 0s}}", OutOfRange, "isolation.lease"),
     ("{command: a, retry: {on: {exited: {75: 10001}}}}", OutOfRange, "retry.on.exited.75"),
     (

@@ -1,5 +1,9 @@
 //! Checkpoints on request, asked of all machines of a job that runs.
 
+mod notes;
+
+pub(super) use notes::warnings as note;
+
 use super::Api;
 use super::attempt_location::{name_of, strange, whichever_runs};
 use super::auth::ApiCaller;
@@ -10,10 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use yard_common::id::{NodeId, TaskRange};
 use yard_common::limits::MISSING_NODES_MAX;
-use yard_common::spec::JobSpec;
-use yard_common::spec::policy::CheckpointMode;
 use yard_core::command::Interaction;
-use yard_core::job::{IsolationClass, JobPlan};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant, member_data};
 use yard_proto::v1;
@@ -82,22 +83,4 @@ impl Api {
             _ => Err(strange()),
         }
     }
-}
-
-/// What is told of a job whose attempts share one directory of checkpoints, and may overlap.
-pub(super) fn note(spec: &JobSpec, plan: &JobPlan) -> Option<v1::Warning> {
-    let checkpoint = spec.checkpoint.as_ref().filter(|own| own.mode == CheckpointMode::Simple)?;
-    let may_overlap = plan.isolation.class == IsolationClass::Fenced;
-    // Below that level there is no other mode to advise.
-    (may_overlap && plan.checkpoint.is_some()).then(|| v1::Warning {
-        field: "checkpoint.dir".into(),
-        message: format!(
-            "all attempts write to {}, and one on a machine that is cut off may still do so when \
-             the next has begun",
-            checkpoint.dir.as_str()
-        ),
-        fix: "checkpoint.mode: published gives each a directory of its own; isolation: strict \
-              lets none overlap"
-            .into(),
-    })
 }

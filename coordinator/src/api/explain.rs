@@ -100,6 +100,11 @@ impl Api {
             progress.mounts = self.mounts_away(&view.state, &status);
             progress.unheard = unheard(&view.state, &status, now_ms);
         }
+        let notes = self.checkpoint_remarks(&view.state, (id, job), (task, &status), &explanation);
+        let notes = notes.await;
+        // The stderr of the first rank has them too.
+        explanation.remarks.retain(|remark| !notes.contains(remark));
+        explanation.remarks.extend(notes);
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: told,

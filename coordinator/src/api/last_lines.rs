@@ -58,7 +58,7 @@ impl Api {
     }
 
     /// The last lines of stderr of a rank, or of what its machine wrote before the ranks.
-    async fn lines_of(
+    pub(super) async fn lines_of(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,

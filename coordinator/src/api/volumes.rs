@@ -214,7 +214,9 @@ pub(super) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Ve
     let note = |Kept { field, path, .. }| v1::Warning {
         field,
         message: format!("{path} lies in a store of objects, where a rename copies the whole file"),
-        fix: "write each checkpoint under its own name, and a small file last that names it".into(),
+        fix: "write each checkpoint under its own name. If several nodes write parts of it, run \
+              `yard report --progress --wait` on each of them before one reports it"
+            .into(),
     };
     copies.map(note).collect()
 }

@@ -6,6 +6,7 @@
 
 use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
+use crate::command::RESULTS_SINCE;
 use crate::event::Event;
 use crate::mutant;
 use crate::state::{Checkpoint, State};
@@ -17,6 +18,7 @@ impl State {
     pub(super) fn checkpoint_reported(
         &mut self,
         context: &mut Context,
+        node: NodeId,
         id: AllocationId,
         report: &CheckpointReport,
     ) {
@@ -32,7 +34,7 @@ impl State {
         if last.is_some_and(|last| last.attempt == attempt && last.step > report.step) {
             return;
         }
-        self.publish(context, job, (task, attempt), report);
+        self.publish(context, node, job, (task, attempt), report);
         self.on_checkpoint(context, id, report);
     }
 
@@ -66,20 +68,23 @@ impl State {
         let left = left.filter(|left| self.jobs.get(left.job).is_some());
         let left = left.and_then(|left| Some((left.job, left.chain.tasks().next()?)));
         if let Some((job, attempt)) = left.filter(|_| mutant!("late_checkpoint_published")) {
-            self.publish(context, job, attempt, report);
+            self.publish(context, node, job, attempt, report);
         }
     }
 
     fn publish(
         &mut self,
         context: &mut Context,
+        node: NodeId,
         job: JobId,
         (task, attempt): (TaskIndex, AttemptNumber),
         report: &CheckpointReport,
     ) {
         let (uri, step, at) = (report.uri.clone(), report.step, self.clock);
         let all = self.jobs[job].checkpoints.get_or_insert_default();
-        all.insert(task, Checkpoint { uri, step, attempt, at });
+        let node = (self.feature_level >= RESULTS_SINCE).then_some(node);
+        let previous = node.and(all.get(&task)).and_then(|last| last.fallback_for(&uri, step));
+        all.insert(task, Checkpoint { uri, step, attempt, at, node, previous });
         context.events.push(Event::Checkpoint { job, task, attempt, step });
     }
 

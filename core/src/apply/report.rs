@@ -67,7 +67,7 @@ impl State {
                 self.share_silent(context, id, share, Some(*for_ms));
             }
             ReportKind::Active => self.share_silent(context, id, share, None),
-            ReportKind::Checkpoint(report) => self.checkpoint_reported(context, id, report),
+            ReportKind::Checkpoint(report) => self.checkpoint_reported(context, node, id, report),
             ReportKind::CheckpointProgress => self.checkpoint_progressed(context, id),
         }
     }

@@ -106,7 +106,7 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             context.packages.as_ref(),
         ),
         checkpoint: spec.checkpoint.as_ref().map(|checkpoint| CheckpointPolicy {
-            notice_ms: checkpoint.notice.ms(),
+            notice_ms: checkpoint.notice_ms(),
             max_grace_ms: checkpoint.max_grace.ms(),
         }),
         sizing,

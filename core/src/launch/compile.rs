@@ -16,6 +16,7 @@ use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::policy::{self, SignalName, StopTo};
 use yard_common::spec::run::{self, Launch};
 use yard_common::spec::scalar::Limit;
+use yard_common::spec::text::Text;
 use yard_common::{Bytes, ExitCause};
 
 /// Why there is no launch spec.
@@ -55,7 +56,7 @@ pub fn compile(
         (launcher.wire)(spec, gang);
     variables.extend(shared::variables(spec, gang));
     let program_of_rank = instead.unwrap_or_else(|| {
-        let Program { words, script } = program(spec, command, &spec.args);
+        let Program { words, script } = rank_program(spec, command);
         Program { words: front.into_iter().chain(words).collect(), script }
     });
     let fixed = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
@@ -106,6 +107,18 @@ pub fn compile(
     })
 }
 
+/// The command of the ranks. With `checkpoint.resume_flag` it must accept further arguments, which
+/// the node appends once it has chosen the checkpoint.
+fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
+    let flag = spec.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume_flag.as_ref());
+    let Some(flag) = flag.and_then(|flag| flag.as_str().parse::<Text>().ok()) else {
+        return program(spec, command, &spec.args);
+    };
+    let mut with_flag = program(spec, command, &[&spec.args[..], &[flag]].concat());
+    with_flag.words.pop();
+    with_flag
+}
+
 /// Agents ask this of ends of processes alone, and might not know a newer cause of another kind.
 fn expected(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
@@ -144,12 +157,18 @@ fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
     Checkpoint {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(number),
-        notice_ms: checkpoint.notice.ms(),
+        notice_ms: checkpoint.notice_ms(),
         every_ms: checkpoint.every.map(|every| every.ms()),
         published: checkpoint.mode == policy::CheckpointMode::Published,
+        format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
+        resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
         // The state knows these.
         reports: false,
         resume: None,
+        previous: None,
+        reported_by: None,
+        per_task: false,
+        checks_sharing: false,
     }
 }
 

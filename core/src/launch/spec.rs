@@ -375,6 +375,26 @@ pub struct Checkpoint {
     /// Where the last checkpoint of the task is, and its step; none: it has reported none.
     #[n(6)]
     pub resume: Option<(Box<str>, u64)>,
+    /// The checkpoint before that one, and its step.
+    #[n(7)]
+    pub previous: Option<(Box<str>, u64)>,
+    /// The name of the node that reported the last checkpoint.
+    #[n(8)]
+    pub reported_by: Option<Box<str>>,
+    /// `checkpoint.format`; none: the job reports its checkpoints itself.
+    #[n(9)]
+    pub format: Option<Box<str>>,
+    /// An option that is appended to the command of the ranks, with the checkpoint to resume from.
+    #[n(10)]
+    pub resume_flag: Option<Box<str>>,
+    /// Whether each task has its own directory below `dir` in simple mode.
+    #[n(11)]
+    #[cbor(default)]
+    pub per_task: bool,
+    /// Whether the attempt has several nodes, all of which can check that they share `dir`.
+    #[n(12)]
+    #[cbor(default)]
+    pub checks_sharing: bool,
 }
 
 /// What becomes of output.

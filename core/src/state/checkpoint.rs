@@ -3,7 +3,7 @@
 use super::Job;
 use crate::command::Stamp;
 use minicbor::{Decode, Encode};
-use yard_common::id::{AttemptNumber, TaskIndex};
+use yard_common::id::{AttemptNumber, NodeId, TaskIndex};
 
 /// The last checkpoint of a task: where its next attempt goes on.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -20,6 +20,12 @@ pub struct Checkpoint {
     /// When it was committed.
     #[n(3)]
     pub at: Stamp,
+    /// The node that reported it; none below feature level 10.
+    #[n(4)]
+    pub node: Option<NodeId>,
+    /// The checkpoint to fall back to, and its step; none below feature level 10.
+    #[n(5)]
+    pub previous: Option<(Box<str>, u64)>,
 }
 
 /// The times of a stop that waits for a checkpoint, or has a bound. All are in `cluster_ms`.
@@ -45,6 +51,16 @@ pub struct CheckpointWait {
     /// No longer than until then, whatever it reports.
     #[n(1)]
     pub until_max_ms: u64,
+}
+
+impl Checkpoint {
+    /// The checkpoint to fall back to once a new one replaces this one. A job that went back behind
+    /// this one could not use it.
+    #[must_use]
+    pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {
+        let known = [Some((self.uri.clone(), self.step)), self.previous.clone()];
+        known.into_iter().flatten().find(|(other, at)| **other != *uri && *at < step)
+    }
 }
 
 impl StopTimes {

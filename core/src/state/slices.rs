@@ -61,6 +61,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (FeatureLevel(7), 37),
     (FeatureLevel(8), 40),
     (FeatureLevel(9), 40),
+    (FeatureLevel(10), 40),
 ];
 
 /// How the state is hashed at a feature level.

@@ -34,8 +34,9 @@ fn script(lines: &str) -> String {
 /// The jobs of the manual that count steps: in the shell, and in Python.
 fn examples() -> [String; 2] {
     let page = fs::read_to_string(root().join("docs/checkpoints.md")).expect("it is there");
-    let mut all = blocks(&page).into_iter().map(|(_, block)| block);
-    [(); 2].map(|()| all.next().expect("the page begins with two"))
+    let mut all =
+        blocks(&page).into_iter().map(|(_, block)| block).filter(|block| block.contains("--step"));
+    [(); 2].map(|()| all.next().expect("the page has two"))
 }
 
 /// The steps that an attempt has made.

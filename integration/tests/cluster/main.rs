@@ -16,6 +16,7 @@ mod calls;
 mod chance;
 mod checkpoint;
 mod checkpoint_reports;
+mod checkpoint_resume;
 mod code;
 mod coordinator;
 mod coordinator_disk;

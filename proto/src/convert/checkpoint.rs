@@ -4,7 +4,8 @@ use super::task::TaskIndices;
 use crate::v1;
 use yard_common::id::TaskIndex;
 use yard_common::limits::SUMMARY_RUNS_MAX;
-use yard_core::state::Job;
+use yard_core::launch::LaunchSpec;
+use yard_core::state::{Allocation, Job, Share, State};
 
 /// That of one task.
 pub(super) fn of_task(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
@@ -22,4 +23,33 @@ pub(super) fn latest(job: &Job) -> Option<v1::Checkpoint> {
     let all = job.checkpoints.as_ref()?.iter().take(SUMMARY_RUNS_MAX);
     let (task, _) = all.max_by_key(|(_, last)| last.at.cluster_ms)?;
     of_task(job, *task)
+}
+
+/// Adds what the state knows of an attempt's checkpoints to its launch spec.
+pub(super) fn with_state(
+    mut launch: LaunchSpec,
+    state: &State,
+    job: &Job,
+    allocation: &Allocation,
+) -> LaunchSpec {
+    let Some(own) = &mut launch.checkpoint else { return launch };
+    own.reports = job.plan.checkpoint.is_some();
+    let mut needs = job.plan.shape.place.needs.iter().flatten();
+    own.per_task = needs.any(|name| **name == *"checkpoint.tasks");
+    let can_check = |share: &Share| {
+        let node = state.nodes.get(share.node);
+        node.is_some_and(|node| node.facts.can("checkpoint.resume"))
+    };
+    own.checks_sharing = allocation.shares.len() > 1 && allocation.shares.iter().all(can_check);
+    // Tasks that report checkpoints form no chains.
+    if let Some(last) =
+        allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task))
+    {
+        own.resume = Some((last.uri.clone(), last.step));
+        own.previous = last.previous.clone();
+        own.reported_by = last.node.map(|id| {
+            state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.to_string()).into()
+        });
+    }
+    launch
 }

@@ -80,8 +80,9 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         ),
         owner: named(owner.map(|owner| &*owner.name)),
         unix_login: named(owner.and_then(|owner| owner.unix.as_deref())),
-        launch: launch(text, &gang, place, &sources, (job, &allocation.chain), of_pool.collect())
+        launch: launch(text, &gang, place, &sources, job, of_pool.collect())
             .map(|launch| with_image(launch, state, id))
+            .map(|launch| super::checkpoint::with_state(launch, state, job, allocation))
             .and_then(|launch| launch.to_payload().ok())
             .unwrap_or_default(),
         spec: text.earlier.clone(),
@@ -117,7 +118,7 @@ fn launch(
     gang: &[GangNode],
     place: launch::Gang<'_>,
     sources: &Sources<'_>,
-    (job, chain): (&Job, &Chain),
+    job: &Job,
     of_pool: Vec<(WorkspaceId, MountSpec)>,
 ) -> Option<LaunchSpec> {
     let nodes = gang.iter().map(|node| launch::GangNode {
@@ -128,16 +129,8 @@ fn launch(
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
     let gang = launch::Gang { nodes: &nodes, ..place };
     let launch = text.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
-    // Tasks that report checkpoints form no chains.
-    let last = chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
-    let checkpoint = |own| launch::Checkpoint {
-        reports: job.plan.checkpoint.is_some(),
-        resume: last.map(|last| (last.uri.clone(), last.step)),
-        ..own
-    };
     launch.map(|launch| LaunchSpec {
         locality: job.plan.locality.clone(),
-        checkpoint: launch.checkpoint.clone().map(checkpoint),
         ..launch::with_pool(launch, of_pool)
     })
 }

@@ -74,6 +74,12 @@ pub(in crate::mounts) fn sweep(paths: &Paths) {
     }
 }
 
+/// Where rclone records which files of the volume in this directory are uploaded. With other
+/// clients the path does not exist.
+pub(in crate::mounts) fn upload_states(volume: &Path) -> PathBuf {
+    volume.join(LINK).join(STATES)
+}
+
 /// Waits until a server has all files of a job: no process is left that could close one.
 pub(in crate::mounts) fn flush(volume: Volume<'_>) {
     let Ok(at) = fs::read_link(volume.file(LINK)) else { return };

@@ -25,7 +25,7 @@ mod ssh;
 #[cfg(test)]
 mod tests;
 
-pub(super) use cache::{flush, remove as remove_cache, sweep};
+pub(super) use cache::{flush, remove as remove_cache, sweep, upload_states};
 
 use super::bind::Failure;
 use super::volume::{Volume, Wanted, last_words};

@@ -7,6 +7,7 @@ mod gluster;
 mod mounted;
 mod ssh;
 mod stores;
+mod write_back;
 
 use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};

@@ -1,0 +1,255 @@
+//! Finds the checkpoints of a format in a directory, and decides which of them are complete.
+
+use super::integrity::{self, Pickle};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::fs;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use yard_common::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
+use yard_common::spec::policy::CheckpointFormat;
+
+/// The file that Lightning overwrites at each save.
+pub(super) const LAST: &str = "last.ckpt";
+/// Bytes that are read of the index of a sharded model.
+const INDEX_BYTES_MAX: u64 = 64 << 20;
+
+/// A file or directory that is named like a checkpoint. A file that changes is a new candidate.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Candidate {
+    /// None: the step is stored inside.
+    pub(super) step: Option<u64>,
+    modified: Option<SystemTime>,
+    pub(super) path: PathBuf,
+}
+
+/// A checkpoint that training can resume from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Complete {
+    pub(super) path: PathBuf,
+    pub(super) step: u64,
+}
+
+/// The newest checkpoints of a directory.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// The best one first.
+    pub(super) complete: Vec<Complete>,
+    /// Those that a program might choose instead of the best one, each with its defect.
+    pub(super) incomplete: Vec<(PathBuf, String)>,
+}
+
+impl Complete {
+    /// The best checkpoint has the greatest key. A run that resumes from a `last*.ckpt` keeps
+    /// writing to that file; one that resumes from its twin may start a new one.
+    pub(super) fn key(&self) -> (u64, bool, bool) {
+        (self.step, name(&self.path) == LAST, name(&self.path).starts_with("last"))
+    }
+}
+
+pub(super) fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// Examines checkpoints from the newest on, until two are complete.
+pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
+    let mut scan = Scan::default();
+    for candidate in candidates(format, directory)? {
+        let is_older = candidate.step.is_some() && !scan.complete.is_empty();
+        if is_older && scan.complete.len() > 1 {
+            break;
+        }
+        match examine(format, &candidate) {
+            Ok(complete) => scan.complete.extend(complete),
+            Err(_) if is_older => {}
+            Err(defect) => scan.incomplete.push((candidate.path, defect)),
+        }
+    }
+    scan.complete.sort_by_key(|one| Reverse(one.key()));
+    Ok(scan)
+}
+
+/// Lists what is named like a checkpoint, the newest first.
+pub(super) fn candidates(
+    format: &CheckpointFormat,
+    directory: &Path,
+) -> io::Result<Vec<Candidate>> {
+    let mut found = Vec::new();
+    let mut add = |path: PathBuf, step: Option<u64>| {
+        let modified = step.is_none().then(|| path.metadata().ok()?.modified().ok()).flatten();
+        found.push(Candidate { step, modified, path });
+    };
+    walk(directory, |path| {
+        let step = match format {
+            CheckpointFormat::HuggingFace => {
+                let digits = name(path).strip_prefix("checkpoint-");
+                digits.and_then(|digits| digits.parse().ok()).filter(|_| path.is_dir())
+            }
+            CheckpointFormat::Pattern(pattern) => pattern.step_of(name(path)),
+            CheckpointFormat::Lightning if name(path).ends_with(".ckpt") => {
+                add(path.into(), None);
+                return false;
+            }
+            // By default they are in lightning_logs/version_N/checkpoints.
+            CheckpointFormat::Lightning => return !name(path).starts_with('.'),
+        };
+        step.into_iter().for_each(|step| add(path.into(), Some(step)));
+        false
+    })?;
+    found.sort_by(|a, b| b.cmp(a));
+    Ok(found)
+}
+
+/// Visits the entries of a directory breadth first, and enters the subdirectories for which
+/// `visit` returns true. Only the top level is never cut short.
+fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
+    let (mut queue, mut count) = (VecDeque::from([(directory.to_path_buf(), 0)]), 0);
+    while let Some((directory, depth)) = queue.pop_front() {
+        let entries = match fs::read_dir(directory) {
+            Err(error) if depth > 0 && is_out_of_reach(&error) => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            count += 1;
+            if depth > 0 && count > CHECKPOINT_ENTRIES_MAX {
+                return Ok(());
+            }
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            if visit(&entry.path()) && is_directory && depth < CHECKPOINT_DEPTH_MAX {
+                queue.push_back((entry.path(), depth + 1));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A subdirectory was removed meanwhile, or is private like `lost+found`.
+fn is_out_of_reach(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
+}
+
+/// The files of a checkpoint, which may be one file itself.
+pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
+    if !checkpoint.is_dir() {
+        return Ok(vec![checkpoint.into()]);
+    }
+    let mut files = Vec::new();
+    walk(checkpoint, |path| {
+        files.extend((!path.is_dir()).then(|| path.to_path_buf()));
+        true
+    })?;
+    Ok(files)
+}
+
+/// None: the candidate is intact, but holds only weights.
+///
+/// # Errors
+/// Why it is incomplete.
+pub(super) fn examine(
+    format: &CheckpointFormat,
+    candidate: &Candidate,
+) -> Result<Option<Complete>, String> {
+    let path = &candidate.path;
+    match format {
+        CheckpointFormat::HuggingFace => check_trainer_files(path)?,
+        CheckpointFormat::Pattern(pattern) => {
+            pattern.marker().map_or(Ok(()), |marker| require(path, marker))?;
+        }
+        // DeepSpeed writes `latest` last, and sharded FSDP `meta.pt`.
+        CheckpointFormat::Lightning if path.is_dir() => {
+            require(path, "latest").or_else(|_| require(path, "meta.pt"))?;
+        }
+        CheckpointFormat::Lightning => {}
+    }
+    for file in files(path).map_err(|error| format!("it cannot be listed: {error}"))? {
+        match integrity::is_complete(&file) {
+            Ok(true) => {}
+            Ok(false) => return Err(format!("{} is truncated", name(&file))),
+            Err(error) => return Err(format!("{} cannot be read: {error}", name(&file))),
+        }
+    }
+    let step = candidate.step.map_or_else(|| lightning_step(path), |step| Ok(Some(step)))?;
+    Ok(step.map(|step| Complete { path: path.clone(), step }))
+}
+
+fn require(checkpoint: &Path, file: &str) -> Result<(), String> {
+    if checkpoint.join(file).exists() { Ok(()) } else { Err(format!("{file} is missing")) }
+}
+
+/// `global_step` of a Lightning checkpoint. None: it has no optimizer state.
+fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
+    let in_name = || {
+        let (_, rest) = name(path).split_once("step=")?;
+        rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    };
+    if path.is_dir() {
+        let stored = Pickle::read(&path.join("meta.pt")).ok();
+        let stored = stored.and_then(|pickle| pickle.integer("global_step"));
+        return Ok(Some(stored.or_else(in_name).unwrap_or(0)));
+    }
+    let pickle = Pickle::read(path).map_err(|error| format!("it cannot be read: {error}"))?;
+    let step = pickle.integer("global_step").or_else(in_name);
+    let step = step.ok_or("it has no global_step")?;
+    Ok((!pickle.lacks("optimizer_states")).then_some(step))
+}
+
+/// Rank 0 of the Trainer writes the model, `optimizer.pt`, `scheduler.pt` and finally
+/// `trainer_state.json`. Every rank writes its RNG state after its shards, and no barrier follows,
+/// so `trainer_state.json` says nothing about other ranks. A volume that uploads files in the
+/// background keeps no order at all.
+fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
+    require(checkpoint, "trainer_state.json")?;
+    let entries = fs::read_dir(checkpoint).map_err(|error| format!("it cannot be listed: {error}"));
+    let names: Vec<String> =
+        entries?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let has = |part: &str| names.iter().any(|name| name.contains(part));
+    if has("checkpoint-is-incomplete.txt") {
+        return Err("the Trainer marked it as incomplete".into());
+    }
+    let is_deepspeed = has("global_step");
+    if !(is_deepspeed || has(".safetensors") || has("_model") || has("adapter")) {
+        // Some trainers keep each adapter or module in a subdirectory.
+        names
+            .iter()
+            .find(|name| checkpoint.join(name).is_dir())
+            .ok_or("the model weights are missing")?;
+    }
+    for index in names.iter().filter(|name| name.ends_with(".index.json")) {
+        shards(&checkpoint.join(index)).iter().try_for_each(|shard| require(checkpoint, shard))?;
+    }
+    // With `save_only_model` there is none of these.
+    if !(has("rng_state") || has("optimizer") || has("scheduler") || is_deepspeed) {
+        return Ok(());
+    }
+    if !is_deepspeed {
+        require(checkpoint, "scheduler.pt")?;
+        has("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
+    }
+    if has("rng_state.pth") {
+        return Ok(());
+    }
+    // The world size of the run that saved it: the job may have been resized since, and a launcher
+    // may start any number of workers.
+    let arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
+    let world_size = arguments.and_then(|pickle| pickle.integer("num_processes"));
+    let present = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
+    let ranks = world_size.unwrap_or(present).max(2);
+    (0..ranks).try_for_each(|rank| require(checkpoint, &format!("rng_state_{rank}.pth")))
+}
+
+/// The files that the index of a sharded model names.
+fn shards(index: &Path) -> Vec<String> {
+    #[derive(serde::Deserialize)]
+    struct Index {
+        weight_map: BTreeMap<String, String>,
+    }
+    let file = integrity::open(index).map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
+    let index = file.ok().and_then(|file| serde_json::from_reader::<_, Index>(file).ok());
+    let mut shards: Vec<String> =
+        index.into_iter().flat_map(|index| index.weight_map.into_values()).collect();
+    shards.sort_unstable();
+    shards.dedup();
+    shards
+}

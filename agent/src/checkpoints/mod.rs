@@ -1,0 +1,115 @@
+//! The checkpoint directory of a task (docs/adr/0054): the program `yard checkpoint-files`.
+//!
+//! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
+//! - `watch` runs next to the ranks of the first node, and reports new checkpoints.
+//! - `sharing` checks that all nodes see the same directory.
+//! - `layout` knows the formats of checkpoints, and `integrity` those of single files.
+//!
+//! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
+//! that the job controls, or that may hang. It deletes only its own marker files.
+
+mod integrity;
+mod layout;
+mod resume;
+mod sharing;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+pub(crate) use watch::{FINISH_SIGNAL, NODES_DISAGREE};
+
+use crate::cache::take_order;
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::process::ExitCode;
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::spec::policy::CheckpointFormat;
+
+/// The path or URI of a checkpoint, and its step.
+pub(crate) type Location = (Box<str>, u64);
+
+/// The input of the program.
+#[derive(Clone, Debug, Default, Encode, Decode)]
+pub(crate) struct Order {
+    /// `checkpoint.dir`.
+    #[n(0)]
+    pub(crate) root: String,
+    /// `$YARD_CHECKPOINT_DIR`: the root, or a directory below it.
+    #[n(1)]
+    pub(crate) directory: String,
+    #[n(2)]
+    pub(crate) format: Option<Box<str>>,
+    /// Whether each attempt has its own directory.
+    #[n(3)]
+    pub(crate) published: bool,
+    /// Identifies the task among all that may use the root.
+    #[n(4)]
+    pub(crate) task: String,
+    #[n(5)]
+    pub(crate) attempt: u32,
+    /// The names of the attempt's nodes.
+    #[n(6)]
+    pub(crate) nodes: Vec<String>,
+    /// The position of this node among them.
+    #[n(7)]
+    pub(crate) node_rank: usize,
+    /// Whether all nodes write a marker file.
+    #[n(8)]
+    pub(crate) checks_sharing: bool,
+    /// The last published checkpoint. For `watch`, the one that `resume` chose.
+    #[n(9)]
+    pub(crate) last: Option<Location>,
+    /// The checkpoint before it.
+    #[n(10)]
+    pub(crate) previous: Option<Location>,
+    /// The node that reported the last checkpoint.
+    #[n(11)]
+    pub(crate) reported_by: Option<Box<str>>,
+}
+
+/// The result of `resume`.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Resume {
+    /// `$YARD_RESUME_FROM`.
+    pub(crate) from: Option<Location>,
+    /// `$YARD_RESUME_PREVIOUS`.
+    pub(crate) previous: Option<Location>,
+    /// Lines for the user.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Order {
+    fn directory(&self) -> &Path {
+        Path::new(&self.directory)
+    }
+
+    fn format(&self) -> Option<CheckpointFormat> {
+        self.format.as_ref()?.parse().ok()
+    }
+
+    fn node(&self) -> &str {
+        self.nodes.get(self.node_rank).map_or("", String::as_str)
+    }
+}
+
+/// Runs the program with the arguments after its name. The order is its standard input.
+#[must_use]
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let failure = match (arguments.next().as_deref(), take_order::<Order>()) {
+        (Some("watch"), Ok((order, _))) => return watch::run(&order),
+        (Some("resume"), Ok((order, mut answer))) => {
+            let answered = resume::prepare(&order).and_then(|resume| {
+                let line = serde_json::to_string(&resume).expect("texts and numbers are JSON");
+                answer
+                    .add(&line)
+                    .map_err(|error| format!("cannot store the result: {error}").into())
+            });
+            let Err(failure) = answered else { return ExitCode::SUCCESS };
+            failure
+        }
+        _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
+    };
+    eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.why);
+    if failure.is_of_job { crate::mounts::MISTAKE.into() } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,213 @@
+//! Chooses the checkpoint that an attempt resumes from, before its ranks start.
+//!
+//! Every node chooses by the same rules. Only the first node changes the directory, so that a
+//! program that searches the directory itself finds the same checkpoint.
+
+use super::layout::{self, Complete, LAST, Scan, name};
+use super::{Location, Order, Resume, sharing};
+use crate::mounts::Failure;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use yard_common::limits::CHECKPOINT_NOTES_MAX;
+use yard_common::spec::policy::CheckpointFormat;
+
+/// Where checkpoints are moved that must not be loaded. No framework searches it.
+const SET_ASIDE: &str = ".set-aside";
+/// How long a FUSE client may show a file that another node has moved.
+const STALE_LISTING: Duration = Duration::from_secs(15);
+
+/// Chooses the checkpoint, and prepares the directory.
+pub(super) fn prepare(order: &Order) -> Result<Resume, Failure> {
+    let mut notes = Vec::new();
+    if order.directory != order.root && !order.published {
+        // In simple mode, a directory that cannot be created is for the job to report.
+        let _ = fs::create_dir_all(order.directory());
+        notes.extend(shared_files_note(order));
+    }
+    let mut resume = match order.format() {
+        Some(format) => from_directory(order, &format)?,
+        None => from_reports(order)?,
+    };
+    resume.notes.splice(0..0, notes);
+    resume.notes.truncate(CHECKPOINT_NOTES_MAX);
+    sharing::write_marker(order, &resume.from);
+    Ok(resume)
+}
+
+/// An array may have been written for one directory that all of its tasks share.
+fn shared_files_note(order: &Order) -> Option<String> {
+    let entries = fs::read_dir(&order.root).ok().filter(|_| order.node_rank == 0)?;
+    let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let other = names.find(|name| !name.starts_with("task-") && !name.starts_with('.'))?;
+    Some(format!(
+        "this task has its own directory, {}, and does not use {}/{other}; to share one directory \
+         between all tasks, set checkpoint.per_task: false",
+        order.directory, order.root
+    ))
+}
+
+/// The job reports its checkpoints itself.
+fn from_reports(order: &Order) -> Result<Resume, Failure> {
+    let exists = |(uri, _): &Location| {
+        let is_missing = |error: io::Error| error.kind() == ErrorKind::NotFound;
+        !uri.starts_with('/') || !fs::metadata(&**uri).is_err_and(is_missing)
+    };
+    let previous = order.previous.clone().filter(exists);
+    let Some(last) = order.last.as_ref().filter(|last| !exists(last)) else {
+        let notes = unreported_note(order).into_iter().collect();
+        return Ok(Resume { from: order.last.clone(), previous, notes });
+    };
+    let problem = format!("{} does not exist on node {}", describe(order, last), order.node());
+    let Some((path, step)) = &previous else { return Err(cannot_resume(order, &problem)) };
+    let notes = vec![format!("{problem}; resuming from the previous one, {path} (step {step})")];
+    Ok(Resume { from: previous, previous: None, notes })
+}
+
+fn describe(order: &Order, (path, step): &Location) -> String {
+    let node = order.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
+    format!("the last checkpoint, {path} (step {step}{}),", node.unwrap_or_default())
+}
+
+fn cannot_resume(order: &Order, problem: &str) -> Failure {
+    let fix = match order.reported_by.as_deref() == Some(order.node()) {
+        true => "Restore it from a backup, or submit the job again to start from the beginning",
+        false => "Put checkpoint.dir on storage that all nodes share, and submit the job again",
+    };
+    Failure { why: format!("cannot resume: {problem}. {fix}"), is_of_job: true }
+}
+
+/// Earlier attempts may have saved checkpoints that the job did not report.
+fn unreported_note(order: &Order) -> Option<String> {
+    if order.last.is_some() || order.attempt < 2 || order.node_rank > 0 {
+        return None;
+    }
+    if !order.published {
+        let scan = layout::scan(&CheckpointFormat::HuggingFace, order.directory()).ok()?;
+        let (path, defect) = scan.incomplete.first().filter(|_| !scan.complete.is_empty())?;
+        return Some(format!(
+            "{} is incomplete ({defect}), and the program may fail to load it; set \
+             checkpoint.format: huggingface to resume from the last complete checkpoint",
+            path.display()
+        ));
+    }
+    let (attempt, path) = (1..order.attempt).rev().find_map(|attempt| {
+        let path = order.directory().with_file_name(format!("attempt-{attempt}"));
+        fs::read_dir(&path).ok()?.next().map(|_| (attempt, path))
+    })?;
+    Some(format!(
+        "attempt {} starts from the beginning: attempt {attempt} wrote files to {} but reported no \
+         checkpoint. Replace checkpoint.mode with checkpoint.format, or call `yard report`",
+        order.attempt,
+        path.display()
+    ))
+}
+
+/// The directory decides: a node may die between a save and its report.
+fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Failure> {
+    let scan = layout::scan(format, order.directory());
+    let scan = scan.map_err(|error| format!("cannot list {}: {error}", order.directory))?;
+    if let Some(last) = order.last.as_ref().filter(|_| scan.complete.is_empty()) {
+        let defect = scan.incomplete.iter().find(|(path, _)| path == Path::new(&*last.0));
+        let state =
+            defect.map_or("does not exist".into(), |(_, why)| format!("is damaged ({why})"));
+        let (last, node) = (describe(order, last), order.node());
+        let problem = format!("{last} {state} on node {node}, and no other one is complete");
+        return Err(cannot_resume(order, &problem));
+    }
+    let stale_last = stale_last(format, &scan);
+    let mut notes = Vec::new();
+    if order.node_rank == 0 {
+        notes = repair(order, &scan, stale_last.as_deref())?;
+    } else if sharing::is_on_fuse(order.directory()) {
+        await_repair(&scan);
+    }
+    let location = |path: &Path, step| (path.to_string_lossy().into(), step);
+    let best = scan.complete.first();
+    let from = best.map(|best| location(stale_last.as_deref().unwrap_or(&best.path), best.step));
+    let is_older = |one: &&Complete| {
+        best.is_some_and(|best| one.step < best.step) && stale_last.as_ref() != Some(&one.path)
+    };
+    let previous = scan.complete.iter().find(is_older).map(|one| location(&one.path, one.step));
+    if order.node_rank == 0 {
+        notes.splice(0..0, start_note(order, format, from.as_ref()));
+    }
+    Ok(Resume { from, previous, notes })
+}
+
+fn start_note(order: &Order, format: &CheckpointFormat, from: Option<&Location>) -> Option<String> {
+    let Order { attempt, directory, .. } = order;
+    let Some((path, step)) = from else {
+        return (*attempt > 1).then(|| {
+            format!(
+                "attempt {attempt} starts from the beginning: {directory} has no complete \
+                 checkpoint of the format {format}. Check that the program saves there"
+            )
+        });
+    };
+    let remark = match &order.last {
+        _ if *attempt == 1 => {
+            "; it is from an earlier job, so use another checkpoint.dir to start afresh".into()
+        }
+        Some(last) if last.1 > *step => format!("; {} is not usable", describe(order, last)),
+        Some(_) | None => String::new(),
+    };
+    Some(format!("attempt {attempt} resumes from {path} (step {step}){remark}"))
+}
+
+/// The `last.ckpt` next to the best checkpoint, if it is incomplete or older. Scripts load that
+/// name, so it has to become a copy of the best one.
+fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
+    let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
+    let last = best.path.with_file_name(LAST);
+    let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last);
+    let is_older = scan.complete.iter().any(|one| one.path == last && one.step < best.step);
+    ((is_incomplete || is_older) && best.path.is_file()).then_some(last)
+}
+
+/// Moves incomplete checkpoints away, and restores `last.ckpt`. Returns what was done.
+fn repair(order: &Order, scan: &Scan, stale_last: Option<&Path>) -> Result<Vec<String>, String> {
+    let mut notes = Vec::new();
+    if let Some((last, best)) = stale_last.zip(scan.complete.first()) {
+        // A link would not do: Lightning overwrites the file in place when $TMPDIR is on another
+        // file system. The copy comes first, so that a crash here leaves a last.ckpt to repair.
+        let copy = last.with_file_name(".last.ckpt.part");
+        let failed = |error| format!("cannot restore {}: {error}", last.display());
+        fs::copy(&best.path, &copy)
+            .and_then(|_| fs::File::open(&copy)?.sync_all())
+            .map_err(failed)?;
+        let moved = set_aside(order, last)?;
+        fs::rename(&copy, last).map_err(failed)?;
+        notes.push(format!(
+            "{LAST} was incomplete or outdated, and is now a copy of {}; the old file is {}",
+            name(&best.path),
+            moved.display()
+        ));
+    }
+    for (path, defect) in scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last) {
+        let moved = set_aside(order, path)?;
+        let (name, moved) = (name(path), moved.display());
+        notes.push(format!("{name} is incomplete ({defect}), and was moved to {moved}"));
+    }
+    Ok(notes)
+}
+
+/// Returns the new path, which replaces nothing.
+fn set_aside(order: &Order, path: &Path) -> Result<PathBuf, String> {
+    let directory = order.directory().join(SET_ASIDE);
+    let name = |number: u32| directory.join(format!("{}.{number}", name(path)));
+    let free = (1..u32::MAX).map(name).find(|path| path.symlink_metadata().is_err());
+    let to = free.unwrap_or_default();
+    let moved = fs::create_dir_all(&directory).and_then(|()| fs::rename(path, &to));
+    let failed = |error| format!("cannot move {} to {}: {error}", path.display(), to.display());
+    moved.map_err(failed).map(|()| to.clone())
+}
+
+/// Waits until this node's cached listing shows that the first node has moved the checkpoints.
+fn await_repair(scan: &Scan) {
+    let end = Instant::now() + STALE_LISTING;
+    while Instant::now() < end && scan.incomplete.iter().any(|(path, _)| path.exists()) {
+        std::thread::sleep(Duration::from_millis(250));
+    }
+}

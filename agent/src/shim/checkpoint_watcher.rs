@@ -1,0 +1,105 @@
+//! The process that watches the checkpoint directory next to the ranks of the first node
+//! ([`crate::checkpoints`]). If it dies, the job keeps running: the next attempt scans the
+//! directory itself.
+
+use super::log;
+use super::run::Shim;
+use super::task::start_on;
+use crate::checkpoints::{FINISH_SIGNAL, NODES_DISAGREE};
+use crate::launch::{Process, Sandbox, open_output};
+use crate::mounts::MISTAKE;
+use crate::process;
+use crate::sys::{self, SessionKind, WaitStatus};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use yard_common::ExitCause;
+use yard_common::cause::PrepareStep;
+
+/// How long the watcher has for its last scan after the ranks have exited.
+const FINISH_MS: u64 = 3_000;
+/// How often it is signalled meanwhile. It misses a signal that arrives while it starts.
+const SIGNAL_EVERY_MS: u64 = 20;
+
+/// The state of the watcher. A task with checkpoints has an assignment to itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum CheckpointWatcher {
+    #[default]
+    NotStarted,
+    Running(i32),
+    Finishing {
+        pid: i32,
+        until_ms: u64,
+    },
+    Ended,
+}
+
+impl CheckpointWatcher {
+    /// Whether this is its process.
+    pub(super) fn is(self, other: i32) -> bool {
+        matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == other)
+    }
+
+    /// The ranks have exited. Returns whether the end of the task has to wait for the last scan.
+    pub(super) fn finish(&mut self) -> bool {
+        let now_ms = sys::boot_ms();
+        if let Self::Running(pid) = *self {
+            *self = Self::Finishing { pid, until_ms: now_ms + FINISH_MS };
+        }
+        let Self::Finishing { pid, until_ms } = *self else { return false };
+        process::send(pid, FINISH_SIGNAL as i32);
+        now_ms < until_ms
+    }
+
+    /// When [`CheckpointWatcher::finish`] has to be called again.
+    pub(super) fn due_ms(self) -> Option<u64> {
+        matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + SIGNAL_EVERY_MS)
+    }
+}
+
+impl Shim {
+    /// Starts the watcher once the ranks run, if the job needs one on this node.
+    pub(super) fn start_checkpoint_watcher(&mut self) {
+        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running) else { return };
+        if self.reports.watcher != CheckpointWatcher::NotStarted {
+            return;
+        }
+        let started = start(sandbox, running.plan.processes.first()).unwrap_or_else(|error| {
+            log(format_args!("cannot start the checkpoint watcher: {error}"));
+            None
+        });
+        self.reports.watcher = started.map_or(CheckpointWatcher::Ended, CheckpointWatcher::Running);
+    }
+
+    /// A process was reaped. Returns whether it is the watcher, which may fail the attempt.
+    pub(super) fn checkpoint_watcher_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
+        if !self.reports.watcher.is(pid) {
+            return false;
+        }
+        self.reports.watcher = CheckpointWatcher::Ended;
+        let failures = [(MISTAKE, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
+        for (code, step) in failures {
+            if status == WaitStatus::Exited(code.into()) {
+                self.rank_failed(ExitCause::PrepareFailed(step), None);
+            }
+        }
+        true
+    }
+}
+
+fn start(sandbox: &Sandbox, first_rank: Option<&Process>) -> io::Result<Option<i32>> {
+    let Some(watcher) = sandbox.checkpoint_watcher().map_err(io::Error::other)? else {
+        return Ok(None);
+    };
+    let notes = open_output(&watcher.streams[1], sandbox.owner())?;
+    // A log that is kept in parts has one writer.
+    let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_holes) {
+        Some(rank) => open_output(&rank.streams[1], sandbox.owner())?,
+        None => File::options().write(true).open("/dev/null")?,
+    };
+    let order = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
+    let stdio = [order.as_fd(), notes.as_fd(), warnings.as_fd()];
+    // No deadline: the ranks have just started under the lease, and the fence covers both.
+    let started = start_on(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
+    started.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
+}

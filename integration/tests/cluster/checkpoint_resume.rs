@@ -1,0 +1,114 @@
+//! Which checkpoint an attempt resumes from, and which directory it gets.
+
+use crate::multi_host::hosts::Hosts;
+use crate::world::{Cluster, await_true};
+use std::fs;
+use std::path::Path;
+
+/// A job that is retried once after it fails.
+fn job(dir: &Path, checkpoint: &str, rest: &str, script: &str) -> String {
+    let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
+    format!(
+        "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
+         checkpoint: {{dir: {}, {checkpoint}}}\n{rest}\ncommand: |\n{lines}",
+        dir.display()
+    )
+}
+
+fn submit(cluster: &Cluster, file: &str) -> u64 {
+    fs::write(cluster.home.work().join("job.yaml"), file).expect("there is room");
+    cluster.submit(&["job.yaml"])
+}
+
+fn output(cluster: &Cluster, verb: &str, job: u64) -> String {
+    cluster.yard(&[verb, &job.to_string()]).ok().out
+}
+
+#[test]
+fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
+    let cluster = Cluster::start_patient(2);
+    let dir = cluster.home.path("ck");
+    let script = r#"cd $YARD_CHECKPOINT_DIR
+        echo "$# $* previous=$YARD_RESUME_PREVIOUS_STEP" $(ls)
+        if [ $YARD_ATTEMPT = 2 ]; then exit; fi
+        if [ $YARD_RANK = 1 ]; then exec sleep 1000; fi
+        mkdir s-1 s-2 s-3
+        echo '{}' | tee s-1/done.json > s-2/done.json
+        echo '{"half' > s-3/done.json
+        exec sleep 1000"#;
+    let fields = "format: s-*/done.json, resume_flag: --from";
+    let id = submit(&cluster, &job(&dir, fields, "nodes: 2", script));
+    await_true("the node reports it", || cluster.job(id)["checkpoint"]["step"] == 2);
+    assert!(output(&cluster, "logs", id).contains("0  previous=0"), "no flag without a path");
+    // The default notice is longer than a test waits.
+    cluster.yard(&["suspend", &id.to_string()]).ok();
+    await_true("it has stopped", || cluster.json(&["why", &id.to_string()])["progress"].is_null());
+    cluster.yard(&["resume", &id.to_string()]).ok();
+    assert_eq!(cluster.wait(id), 0);
+    let logs = cluster.yard(&["logs", &id.to_string()]).ok();
+    let line = format!("2 --from {}/s-2 previous=1 s-1 s-2\n", dir.display());
+    assert_eq!(logs.out.matches(&line).count(), 2, "{logs}");
+    let note = "s-3 is incomplete (done.json is truncated), and was moved to";
+    logs.says(&[note]);
+    assert!(output(&cluster, "why", id).contains(note));
+    assert!(dir.join(".set-aside/s-3.1/done.json").exists());
+}
+
+#[test]
+fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
+    let cluster = Cluster::start_patient(1);
+    let dir = cluster.home.path("ck");
+    let published = |script: &str| submit(&cluster, &job(&dir, "mode: published", "", script));
+    let corrupt = published(
+        "if [ $YARD_ATTEMPT = 2 ]; then exec cat $YARD_RESUME_FROM $YARD_RESUME_PREVIOUS; fi
+        cd $YARD_CHECKPOINT_DIR
+        echo good > s1; yard report --checkpoint s1 --step 1 --wait
+        echo bad > s2; yard report --checkpoint s2 --step 2 --wait; exit 1",
+    );
+    let unreported = published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
+    assert_eq!([corrupt, unreported].map(|id| cluster.wait(id)), [0, 0]);
+    assert_eq!(output(&cluster, "logs", corrupt), "bad\ngood\n");
+    let why = output(&cluster, "why", unreported);
+    assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
+}
+
+#[test]
+fn tasks_of_a_sweep_share_a_directory_only_on_request() {
+    let cluster = Cluster::start_patient(1);
+    let script = "mkdir -p $YARD_CHECKPOINT_DIR\ntouch $YARD_CHECKPOINT_DIR/lr$YARD_PARAM_LR";
+    for (name, fields, files) in [
+        ("own", "mode: simple", ["task-0/lr1", "task-1/lr2"]),
+        ("shared", "per_task: false", ["lr1", "lr2"]),
+    ] {
+        let dir = cluster.home.path(name);
+        let id = submit(&cluster, &job(&dir, fields, "sweep: {lr: [1, 2]}", script));
+        assert_eq!(cluster.wait(id), 0);
+        assert!(files.iter().all(|file| dir.join(file).exists()), "{name}");
+    }
+}
+
+#[test]
+fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start() {
+    let mut hosts = Hosts::start(2);
+    // Each host has its own.
+    let dir = Path::new("/dev/shm/ck");
+    let problem = "/dev/shm/ck is not shared: node n";
+    let refused = hosts.run(&job(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
+    refused.exits(125).says(&[problem, "PrepareFailed(Setup)"]);
+    hosts.run(&job(dir, "mode: published", "nodes: 2", "true")).ok().says(&[problem]);
+
+    let script = "cd $YARD_CHECKPOINT_DIR; echo $YARD_NODE_NAME > $YARD_NODE_NAME
+        yard report --checkpoint $YARD_NODE_NAME --step 1; sleep 1000";
+    let file = job(dir, "mode: published", "", script);
+    fs::write(hosts.home.work().join("job.yaml"), file).expect("there is room");
+    let id = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
+    let shown = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).ok().json();
+    await_true("it has reported", || shown(&hosts)["checkpoint"]["step"] == 1);
+    let is_on_n1 = shown(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|it| it.ends_with("n1"));
+    let (first, second) = if is_on_n1 { (1, 2) } else { (2, 1) };
+    hosts.switch_off(first);
+    await_true("it has failed", || shown(&hosts)["state"] == "Failed");
+    let why = hosts.yard(&["why", &id]).ok().out;
+    let problem = format!("saved on node n{first}), does not exist on node n{second}");
+    assert!(why.contains(&problem), "{why}");
+}

@@ -1,0 +1,72 @@
+//! Checkpoints on a volume that uploads files after they are closed.
+
+use crate::multi_host::hosts::{Hosts, USER};
+use crate::world::await_true;
+use crate::world::network::Network;
+use std::fs;
+use std::process::{Child, Command};
+
+/// As much of Google Cloud Storage as rclone needs to mount an empty bucket and upload to it. It
+/// creates a file for each object that it has received.
+const SERVER: &str = r#"
+import http.server, json, pathlib, re, sys
+place = pathlib.Path(sys.argv[2])
+class Store(http.server.BaseHTTPRequestHandler):
+    def reply(self, code, value):
+        self.send_response(code)
+        self.end_headers()
+        self.wfile.write(json.dumps(value).encode())
+    def do_GET(self):
+        self.reply(404 if "/o/" in self.path else 200, {})
+    def do_POST(self):
+        body = b""
+        while size := int(self.rfile.readline(), 16):
+            body += self.rfile.read(size + 2)[:-2]
+        self.rfile.readline()
+        name = re.search(rb'"name":"([^"]*)"', body)[1].decode()
+        (place / name.rsplit("/")[-1]).touch()
+        self.reply(200, {"name": name, "size": "8", "updated": "2024-01-01T00:00:00Z"})
+    def log_message(self, *_): pass
+server = http.server.ThreadingHTTPServer((sys.argv[1], 9024), Store)
+(place / "listening").touch()
+server.serve_forever()
+"#;
+
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
+    let (hosts, address) = (Hosts::start(1), Network::address(USER));
+    let received = hosts.home.path("received");
+    fs::create_dir(&received).expect("there is room");
+    let mut command = Command::new("python3");
+    command.args(["-c", SERVER, &address]).arg(&received);
+    let _server = Server(command.spawn().expect("Python is installed"));
+    await_true("the server listens", || received.join("listening").exists());
+    let endpoint = format!("endpoint=http://{address}:9024");
+    hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).ok();
+    let job = format!(
+        "resources: {{cpus: 0.1, memory: 64MiB}}
+retry: none
+mounts: [{{name: bucket, path: /data}}]
+checkpoint: {{dir: /data/ck, mode: published}}
+command: |
+  cd $YARD_CHECKPOINT_DIR
+  exec 3> /data/log; echo started >&3
+  echo weights > s1; yard report --checkpoint s1 --step 1 --wait; ls {0} | grep ^s
+  echo weights > s2; yard report --progress --wait; ls {0} | grep ^s2
+  exec 4> s3; printf 'weights\\n' >&4; yard report --checkpoint s3 --step 3 --wait; echo $?
+",
+        received.display()
+    );
+    let ran = hosts.run(&job).ok();
+    assert_eq!(ran.out, "s1\ns2\n1\n", "{ran}");
+    ran.says(&["s3 is still open"]);
+}
