@@ -49,6 +49,10 @@ fn the_jobs_of_the_example_are_right() {
         let path = root().join("examples/digits").join(name).display().to_string();
         home.yard(&["submit", "--dry-run", &path]).ok();
     }
+    for name in ["huggingface", "lightning"] {
+        let path = root().join("examples").join(name).join("job.yaml").display().to_string();
+        home.yard(&["submit", "--dry-run", "--strict", &path]).ok();
+    }
 }
 
 #[test]
