@@ -4,7 +4,8 @@
 //! lines, and nothing is sent. What is sent is the canonical form. What a cluster can do, only the
 //! cluster knows: so a job is read once, and may be checked twice.
 
-use crate::args::{FieldFlags, JobSource};
+use crate::args::JobSource;
+use crate::code::Generated;
 use crate::failure::Failure;
 use crate::input;
 use crate::problems;
@@ -15,14 +16,20 @@ use yard_common::decode;
 use yard_common::image::{Local, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
+use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
 
 mod advice;
+mod flags;
 mod inherit;
+mod rows;
 mod script;
+mod terminal;
 
+use flags::{apply_flags, split};
 use inherit::Inherited;
+pub(crate) use rows::ROWS_DIRECTORY;
 
 /// What sets the fields that a job takes along from where it is submitted.
 const HERE: &str = "where it is submitted";
@@ -51,6 +58,10 @@ pub(crate) struct Unchecked {
     submit_dir: String,
     /// Whether the command line says which files travel with it, and not the job file.
     is_code_from_here: bool,
+    /// The rows of `--rows-per-task`.
+    grouped: rows::Grouped,
+    /// With `--pty`: the command that the job runs while its own runs on the terminal.
+    holder: Option<Vec<String>>,
 }
 
 /// A job that is ready to be sent.
@@ -68,6 +79,10 @@ pub(crate) struct Prepared {
     pub(crate) warnings: Vec<String>,
     /// The directory whose files travel with it; none: none do.
     pub(crate) code: Option<PathBuf>,
+    /// Files that are added to its upload.
+    pub(crate) generated: Generated,
+    /// With `--pty`: the program that runs on the terminal.
+    pub(crate) on_terminal: Vec<String>,
     /// Variables that it has got here, and would not have with an image.
     pub(crate) env_of_machine: Vec<String>,
     /// What it was made of.
@@ -132,6 +147,11 @@ fn assemble(
     if let Some(path) = rows_of(source, &draft)? {
         draft.set_rows(&rows(&path)?, &path.display().to_string());
     }
+    if source.rows_per_task.is_some() && !draft.has_path("array.each") {
+        let message = format!("{} needs rows to group", rows::FLAG);
+        return Err(Failure::usage(message, "add --each FILE"));
+    }
+    let grouped = source.rows_per_task.map(|count| rows::group(&mut draft, count));
     let words: Vec<&str> = source.words.iter().map(String::as_str).collect();
     match (content.is_some(), words.is_empty()) {
         (_, true) => {}
@@ -142,7 +162,18 @@ fn assemble(
     let (context, submit_dir) = Default::default();
     let is_code_from_here =
         source.fields.code.is_some() || source.set.iter().any(|set| set.starts_with("code="));
-    Ok(Unchecked { draft, text, is_script, file_name, context, submit_dir, is_code_from_here })
+    let (grouped, holder) = (grouped.unwrap_or_default(), None);
+    Ok(Unchecked {
+        draft,
+        text,
+        is_script,
+        file_name,
+        context,
+        submit_dir,
+        is_code_from_here,
+        grouped,
+        holder,
+    })
 }
 
 /// Words are executed as they are. One word alone with space in it is a line that was quoted as a
@@ -200,13 +231,25 @@ impl Unchecked {
         if self.draft.text("workdir").is_none() && !self.draft.has("code") {
             self.submit_dir = context.directory()?.to_string();
         }
+        if self.grouped.tasks > 0 && !self.draft.has("code") {
+            self.upload_rows_alone();
+        }
         self.context = context;
         Ok(self)
     }
 
+    /// The text of a shell script that a command names, if this machine has it.
+    fn script(&self, spec: &JobSpec, code: Option<&Path>, path: &str) -> Option<String> {
+        let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
+        let path = code.unwrap_or(Path::new(&self.submit_dir)).join(workdir).join(path);
+        let bytes = path.is_file().then(|| input::read(&path, JOB_FILE_BYTES_MAX).ok())??;
+        decode::text(&bytes).ok().map(Cow::into_owned)
+    }
+
     /// The directory whose files travel with a job: a path of a job file counts from that file.
     fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Failure> {
-        let Some(path) = spec.code.as_ref().map(|path| path.as_str()) else { return Ok(None) };
+        let path = spec.code.as_ref().map(|path| path.as_str());
+        let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = with_home(path) {
             return Ok(Some(path.into()));
         }
@@ -321,7 +364,12 @@ impl Unchecked {
             spec = self.validated(&draft, features)?;
         }
         let advice = advice::advice(&spec, self.is_script)?;
-        let found = draft.warnings();
+        self.check_groups(&spec)?;
+        let found = draft.warnings_with(&|path| self.script(&spec, code.as_deref(), path));
+        let on_terminal = self.swap_command(&mut draft, &spec)?;
+        if !on_terminal.is_empty() {
+            spec = self.validated(&draft, features)?;
+        }
         let warnings = found.iter().map(ToString::to_string);
         Ok(Prepared {
             resolved: draft.print_resolved(&spec),
@@ -329,6 +377,8 @@ impl Unchecked {
             file_name: self.file_name.clone(),
             submit_dir: self.submit_dir.clone(),
             code,
+            generated: self.grouped.files.clone(),
+            on_terminal,
             env_of_machine,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
@@ -342,8 +392,10 @@ impl Unchecked {
     }
 
     /// See [`Draft::notes`].
-    pub(crate) fn notes(&self) -> &[String] {
-        self.draft.notes()
+    pub(crate) fn notes(&self) -> impl Iterator<Item = &String> {
+        // With groups, no task has a parameter.
+        let applies = |note: &&String| self.grouped.tasks == 0 || !note.contains(PARAM_PREFIX);
+        self.draft.notes().iter().filter(applies).chain(&self.grouped.note)
     }
 
     fn validated(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Failure> {
@@ -376,45 +428,6 @@ fn told(found: &Problems, file: Option<&str>, text: Option<&str>) -> Failure {
     };
     let hint = "nothing was submitted; `yard schema` prints every field";
     Failure::usage(format!("{count} {noun} in the job\n\n{list}{more}"), hint)
-}
-
-/// Sets the fields that have flags of their own.
-fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), Failure> {
-    let fields: [(&str, &str, &Option<String>); 14] = [
-        ("name", "--name", &flags.name),
-        ("queue", "--queue", &flags.queue),
-        ("pool", "--pool", &flags.pool),
-        ("priority", "--priority", &flags.priority),
-        ("time_limit", "--time-limit", &flags.time_limit),
-        ("nodes", "--nodes", &flags.nodes),
-        ("ranks_per_node", "--ranks-per-node", &flags.ranks_per_node),
-        ("resources.gpus", "--gpus", &flags.gpus),
-        ("resources.cpus", "--cpus", &flags.cpus),
-        ("resources.memory", "--memory", &flags.memory),
-        ("launch", "--launch", &flags.launch),
-        ("workdir", "--workdir", &flags.workdir),
-        ("code", "--code", &flags.code),
-        ("image.ref", "--image", &flags.image),
-    ];
-    for (path, flag, value) in fields {
-        if let Some(value) = value {
-            draft.set(path, value, flag);
-        }
-    }
-    if flags.hold {
-        draft.set("hold", "true", "--hold");
-    }
-    for assignment in &flags.env {
-        let (name, value) = split(assignment, "--env")?;
-        draft.set(&format!("env.{name}"), value, "--env");
-    }
-    Ok(())
-}
-
-fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Failure> {
-    let hint = format!("write {flag} NAME=VALUE");
-    let bad = || Failure::usage(format!("{flag} {assignment:?} has no ="), hint);
-    assignment.split_once('=').ok_or_else(bad)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Verbs about jobs.
 
 use clap::{ArgGroup, Args};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::str::FromStr;
 use yard_common::spec::policy::Priority;
@@ -25,6 +26,9 @@ pub(crate) struct JobSource {
     /// A task for each row of a file: a table whose first line names the parameters, or JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) each: Option<PathBuf>,
+    /// With --each, give each task this many rows, in a file below $YARD_INPUT_ROWS
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) rows_per_task: Option<NonZeroUsize>,
     /// Start once this job has succeeded: its id, name, or `last`; may be repeated
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub(crate) after: Vec<String>,
@@ -33,7 +37,7 @@ pub(crate) struct JobSource {
     /// Take warnings as errors
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Check and print the job with every default, and submit nothing
+    /// Print the job with every default and the files that --code uploads; submit nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -81,9 +85,21 @@ pub(crate) struct FieldFlags {
     /// Where ranks start
     #[arg(long, value_name = "PATH")]
     pub(crate) workdir: Option<String>,
-    /// A directory of this machine whose files travel with the job, as they are now
+    /// Upload this directory and run the job in it. To edit a file of a running job:
+    /// yard files put FILE JOB:scratch/code/
     #[arg(long, value_name = "DIR")]
     pub(crate) code: Option<String>,
+    /// Install the Python packages that this file of the code lists, such as requirements.txt
+    #[arg(long, value_name = "FILE")]
+    pub(crate) python: Option<String>,
+    /// Keep an output: NAME for the directory $YARD_OUTPUT_<NAME>, or ./PATH or NAME=PATH for a
+    /// path below the working directory; may be repeated
+    #[arg(long, value_name = "OUTPUT", value_delimiter = ',')]
+    pub(crate) outputs: Vec<String>,
+    /// Set an environment variable to the value of a secret from `yard secret set`, such as
+    /// HF_TOKEN=hub; may be repeated
+    #[arg(long, value_name = "VARIABLE=SECRET")]
+    pub(crate) secret: Vec<String>,
     /// The container image that its ranks run in: python:3.12, docker-archive:FILE, FILE.sqsh
     #[arg(long, value_name = "REF")]
     pub(crate) image: Option<String>,
@@ -96,8 +112,8 @@ pub(crate) struct FieldFlags {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) submit: JobSource,
-    /// Give the command this terminal, as with --pty -- bash; it ends with the terminal
-    #[arg(long, conflicts_with_all = ["file", "array", "each", "dry_run"])]
+    /// Run the command or script on this terminal, for a shell or debugger: --pty -- bash
+    #[arg(long, conflicts_with_all = ["array", "each", "dry_run"])]
     pub(crate) pty: bool,
     /// Download the outputs of all nodes and tasks when the job finishes: here, or --fetch=DIR
     #[arg(
@@ -378,6 +394,9 @@ pub(crate) struct RetryArgs {
     /// Of an array or a sweep, only the tasks that failed
     #[arg(long)]
     pub(crate) failed: bool,
+    /// Upload this directory, and run it instead of the job's original code
+    #[arg(long, value_name = "DIR")]
+    pub(crate) code: Option<PathBuf>,
     /// Start once this job has succeeded; may be repeated
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub(crate) after: Vec<String>,

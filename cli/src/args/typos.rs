@@ -7,13 +7,15 @@ use crate::text::quoted;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 use std::ffi::OsString;
+use yard_common::ErrorCode;
+use yard_common::spec::{Draft, Features};
 
 /// What chats, mails and web pages make of `-` and `--`.
 const DASHES: [char; 7] =
     ['\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2014}', '\u{2015}', '\u{2212}'];
 
 /// Flags of Slurm, Docker and launchers, and what says the same of a job here.
-const FOREIGN: [(&str, &str); 26] = [
+const FOREIGN: [(&str, &str); 29] = [
     ("-N", "--nodes"),
     ("-J", "--name"),
     ("--job-name", "--name"),
@@ -40,6 +42,9 @@ const FOREIGN: [(&str, &str); 26] = [
     ("-e", "--env"),
     ("--export", "--env"),
     ("-it", "--pty"),
+    ("--secrets", "--secret"),
+    ("--requirements", "--python"),
+    ("--pip", "--python"),
 ];
 /// Those that count over all machines or for each process there, and for each machine here.
 const PER_MACHINE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
@@ -151,6 +156,9 @@ pub(crate) fn advice(
     error: &clap::Error,
     is_file: impl Fn(&str) -> bool,
 ) -> Option<Failure> {
+    if let Some(failure) = output_format(words, error) {
+        return Some(failure);
+    }
     let (ErrorKind::UnknownArgument, Some(ContextValue::String(unknown))) =
         (error.kind(), error.get(ContextKind::InvalidArg))
     else {
@@ -178,6 +186,10 @@ pub(crate) fn advice(
     {
         return Some(failure);
     }
+    // An unknown flag before any program or file is no part of a command.
+    if submits && refused.is_some_and(|refused| first.is_none_or(|first| refused < first)) {
+        return as_field(unknown);
+    }
     let is_like_ours = error.get(ContextKind::SuggestedArg).is_some();
     if !is_whole || !submits && verb != "exec" {
         return None;
@@ -195,6 +207,27 @@ pub(crate) fn advice(
     let mut meant = words.to_vec();
     meant.insert(begins, "--".into());
     Some(Failure::usage(format!("{unknown} is not expected here: {message}"), line(&meant)))
+}
+
+/// `--output model` was meant to declare an output, but the flag selects a format.
+fn output_format(words: &[String], error: &clap::Error) -> Option<Failure> {
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let value = error.get(ContextKind::InvalidValue)?.to_string();
+    let submits = || matches!(kinds(&whole(), words).1.as_str(), "run" | "submit");
+    let message = format!("--output selects a format, such as json or yaml, and {value} is none");
+    let hint = format!("write --outputs {}, or put the program's flags after --", quoted(&value));
+    (flag.starts_with("--output ") && submits()).then(|| Failure::usage(message, hint))
+}
+
+/// The advice for an unknown flag that is named after a field of the job file.
+fn as_field(flag: &str) -> Option<Failure> {
+    let field = flag.strip_prefix("--")?.replace('-', "_");
+    let mut draft = Draft::empty();
+    draft.set(&field, "x", flag);
+    let problems = draft.validate(&Features::all()).err().unwrap_or_default();
+    let is_field = problems.list().iter().all(|it| it.code != ErrorCode::UnknownField);
+    let message = format!("there is no flag {flag}, but the job file has the field {field}");
+    is_field.then(|| Failure::usage(message, format!("write --set {field}=VALUE")))
 }
 
 /// The line with flags of other programs by their names here.
@@ -310,6 +343,10 @@ mod tests {
             ("yard run -J a -p gpu -- x -N 2", "yard run --name a --queue gpu -- x -N 2"),
             ("yard run --time_limit 2h --dry_run -- x --a_b", "fine"),
             ("yard run --name=a_b -- x", "fine"),
+            ("yard run --requirements r.txt -- x", "yard run --python r.txt -- x"),
+            ("yard run --inherit-env A x", "write --set inherit_env=VALUE"),
+            ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
+            ("yard run --frobnicate A x", "usage"),
             // What looks like one of ours is told by the parser.
             ("yard submit --node 2 -- x", "usage"),
             ("yard ls --al-users", "usage"),

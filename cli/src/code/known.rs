@@ -85,20 +85,29 @@ impl Known {
     pub(super) fn save(self) {
         let Some(at) = self.at else { return };
         let bytes = minicbor::to_vec(Stored { files: self.now }).unwrap_or_default();
-        let beside = at.with_extension(format!("{}", std::process::id()));
-        let written = at.parent().map_or(Ok(()), std::fs::create_dir_all);
-        let written = written.and_then(|()| std::fs::write(&beside, bytes));
-        if written.and_then(|()| std::fs::rename(&beside, &at)).is_err() {
-            let _ = std::fs::remove_file(&beside);
-        }
+        replace(&at, &bytes);
     }
+}
+
+/// Replaces a file of the cache atomically, or leaves it as it is.
+pub(super) fn replace(at: &Path, bytes: &[u8]) {
+    let beside = at.with_extension(format!("{}", std::process::id()));
+    let written = at.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let written = written.and_then(|()| std::fs::write(&beside, bytes));
+    if written.and_then(|()| std::fs::rename(&beside, at)).is_err() {
+        let _ = std::fs::remove_file(&beside);
+    }
+}
+
+/// The cache directory of this program.
+pub(super) fn cache() -> Option<PathBuf> {
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    Some(set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")))?.join("yard"))
 }
 
 /// Where hashes of a directory are kept.
 pub(super) fn place(root: &Path) -> Option<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let cache = set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")))?;
     let mut name = yard_runtime::digest::Sha256::default();
     name.update(root.as_os_str().as_encoded_bytes());
-    Some(cache.join("yard/code").join(yard_runtime::digest::hex(&name.finish())))
+    Some(cache()?.join("code").join(yard_runtime::digest::hex(&name.finish())))
 }

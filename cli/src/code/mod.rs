@@ -1,9 +1,22 @@
-//! The files that travel with a job: which they are, and how they come to the cluster.
+//! Uploads the code of a job.
+//!
+//! - `select` chooses the files, using `ignore_file` and `git`.
+//! - `scan` builds their manifest, with cached hashes from `known`; `credentials` finds secrets.
+//! - `report` lists uploaded and excluded files; `record` keeps the exclusions for `yard why`.
 
+mod credentials;
+mod git;
+mod ignore_file;
 mod known;
+mod record;
+mod report;
 mod scan;
+mod select;
 
-pub(crate) use scan::{Shipped, scan};
+pub(crate) use record::UploadRecord;
+pub(crate) use scan::{Generated, Shipped, bundle, scan};
+#[cfg(test)]
+pub(crate) use select::Excluded;
 
 use crate::failure::{Failure, chain, exit};
 use crate::output::say;
@@ -14,6 +27,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 use yard_client::{ClientError, UploadInputs};
+use yard_proto::v1;
 use yard_runtime::archive::{self, ArchiveError};
 use yard_runtime::digest::Hash;
 
@@ -24,8 +38,26 @@ const AGAIN: Duration = Duration::from_millis(500);
 /// From so many bytes on people are told that there is something to wait for.
 const TOLD_BYTES: u64 = 16 << 20;
 
-/// Uploads what the cluster lacks.
-pub(crate) async fn upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Failure> {
+/// Submits a job, and first uploads the files of `shipped` that the cluster lacks. The outer error
+/// is that of the upload.
+pub(crate) async fn submit(
+    session: &Session,
+    mut request: v1::SubmitRequest,
+    shipped: Option<&Arc<Shipped>>,
+) -> Result<Result<v1::SubmitResponse, ClientError>, Failure> {
+    let Some(shipped) = shipped else { return Ok(session.client.submit(request).await) };
+    request.code = Some(shipped.code.clone());
+    if !request.dry_run {
+        UploadRecord::save(shipped);
+    }
+    match session.client.submit(request.clone()).await {
+        Err(error) if is_missing(&error) => upload(session, shipped).await?,
+        answer => return Ok(answer),
+    }
+    Ok(session.client.submit(request).await)
+}
+
+async fn upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Failure> {
     let mut tries = 1;
     loop {
         match try_upload(session, shipped).await {
@@ -52,7 +84,8 @@ async fn try_upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Fai
     let (inputs, shipped) = (upload.inputs(), Arc::clone(shipped));
     let write = move || {
         let is_wanted = |content: &archive::Content| wanted.contains(&content.sha256);
-        archive::write(&shipped.root, &shipped.manifest, is_wanted, &mut Pieces(inputs))
+        let Shipped { root, manifest, generated, .. } = &*shipped;
+        archive::write_with(root, manifest, generated, is_wanted, &mut Pieces(inputs))
     };
     let written = tokio::task::spawn_blocking(write).await;
     let written = written.map_err(|error| Failure::local(&error, ""))?;
@@ -83,6 +116,6 @@ impl Write for Pieces {
 }
 
 /// Whether a job was refused since its files are not there.
-pub(crate) fn is_missing(error: &ClientError) -> bool {
+fn is_missing(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.code.as_deref() == Some("Y2016"))
 }

@@ -1,7 +1,7 @@
 //! `inherit_env`: variables of the submitter's shell, which become variables of the job.
 
 use yard_common::spec::run::InheritEnv;
-use yard_common::spec::text::{EnvName, Text};
+use yard_common::spec::text::{EnvName, EnvPattern, Text};
 
 /// What says where somebody works, or whose session it is: it means nothing on another machine.
 const OF_SESSION: [&str; 14] = [
@@ -53,22 +53,35 @@ pub(super) struct Inherited {
 
 /// What a job asks for, of the variables of a shell.
 pub(super) fn inherited(asked: &InheritEnv, shell: &[(String, String)]) -> Inherited {
-    match asked {
-        InheritEnv::Names(names) => {
-            let is_named = |name: &str| names.iter().any(|one| one.as_str() == name);
-            let variables = shell.iter().filter(|(name, _)| is_named(name)).cloned().collect();
-            Inherited { variables, warning: None }
-        }
-        InheritEnv::All => {
-            let all = shell.iter().filter(|(name, value)| is_of_job(name, value)).cloned();
-            let (secrets, variables): (Vec<_>, Vec<_>) =
-                all.partition(|(name, value)| may_be_secret(name, value));
-            Inherited { variables, warning: warning(&secrets) }
+    let patterns: Vec<&str> = match asked {
+        InheritEnv::Names(names) => names.iter().map(EnvPattern::as_str).collect(),
+        InheritEnv::All => vec!["*"],
+    };
+    let (mut variables, mut secrets) = (Vec::new(), Vec::new());
+    for variable @ (name, value) in shell {
+        let is_matched = patterns.iter().any(|pattern| matches(pattern, name));
+        if patterns.contains(&name.as_str()) {
+            variables.push(variable.clone());
+        } else if is_matched && is_of_job(name, value) {
+            let list = if may_be_secret(name, value) { &mut secrets } else { &mut variables };
+            list.push(variable.clone());
         }
     }
+    Inherited { variables, warning: warning(&secrets) }
 }
 
-/// Whether `all` means it too. Functions of shells and names of our own are no variables of jobs.
+/// Whether a name matches a pattern, in which `*` stands for any characters.
+fn matches(pattern: &str, name: &str) -> bool {
+    let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
+    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let inner = name.strip_prefix(first).and_then(|name| name.strip_suffix(last));
+    let found = inner.and_then(|inner| {
+        middle.split('*').try_fold(inner, |inner, part| Some(inner.split_once(part)?.1))
+    });
+    found.is_some()
+}
+
+/// Whether `all` and patterns may select a variable. Shell functions and our own names are not.
 fn is_of_job(name: &str, value: &str) -> bool {
     let of_session = OF_SESSION.contains(&name)
         || OF_RANK.contains(&name)
@@ -102,8 +115,8 @@ fn warning(secrets: &[(String, String)]) -> Option<String> {
     };
     (!names.is_empty()).then(|| {
         format!(
-            "inherit_env: all leaves out {}{more}, which may be secret: whoever sees the job sees \
-             its variables. Name those that it needs",
+            "inherit_env: left out {}{more}, which may be secret: anyone who can see a job can \
+             read its variables\n  fix: pass them with --secret, or list their full names",
             names.join(", ")
         )
     })
@@ -153,5 +166,13 @@ mod tests {
         let asked = ["HF_TOKEN", "PATH", "MISSING"].map(|name| name.parse().unwrap());
         let found = inherited(&InheritEnv::Names(asked.to_vec()), &shell());
         assert_eq!((names(&found), found.warning), ("PATH HF_TOKEN".to_string(), None));
+    }
+
+    #[test]
+    fn patterns_select_variables_but_no_secrets() {
+        let asked = ["HF_*", "*_LIB*_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
+        let found = inherited(&InheritEnv::Names(asked.to_vec()), &shell());
+        assert_eq!(names(&found), "LD_LIBRARY_PATH HF_ENDPOINT");
+        assert!(found.warning.unwrap().contains("left out HF_TOKEN, which"));
     }
 }

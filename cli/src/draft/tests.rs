@@ -300,3 +300,85 @@ fn one_word_with_spaces_is_a_line_for_the_shell() {
     let prepared = job(&source(Some("job.yaml"), &["a b"]), "command: x\n");
     assert!(json(&prepared).contains(r#""args":["a b"]"#), "{}", json(&prepared));
 }
+
+#[test]
+fn flags_add_outputs_packages_and_secrets_to_the_file() {
+    let mut source = source(Some("job.yaml"), &[]);
+    source.fields.outputs = ["logs", "ck=/data/ck", "/runs/best-model/"].map(String::from).into();
+    source.fields.python = Some("requirements.txt".into());
+    source.fields.secret = vec!["HF_TOKEN=hub".into()];
+    for outputs in ["[model]", "model", "{model: {}}"] {
+        let prepared = job(&source, &format!("command: x\ncode: .\noutputs: {outputs}"));
+        for part in [
+            r#""best_model":{"path":"/runs/best-model"},"ck":{"path":"/data/ck"},"logs":{}"#,
+            r#""model":{}"#,
+            r#""python":"requirements.txt""#,
+            r#""HF_TOKEN":{"secret":"hub","as":"env"}"#,
+        ] {
+            assert!(json(&prepared).contains(part), "{part} is not in {}", json(&prepared));
+        }
+        assert_eq!(prepared.warnings, [""; 0]);
+    }
+    let script = "#YARD --secret A=hub\n#YARD --outputs a\n#YARD --outputs b=/b\nx";
+    let text = json(&job(&self::source(Some("a.sh"), &[]), script));
+    assert!(text.contains(r#""as":"env""#) && text.contains(r#""a":{},"b":{"path""#), "{text}");
+
+    source.fields.secret = vec!["X".into()];
+    source.fields.outputs = vec!["/a/out".into(), "/b/out".into()];
+    let failure = checked(&source, Some(b"command: x\ncode: .")).unwrap_err();
+    for part in ["--secret VARIABLE=SECRET", "two outputs are named out"] {
+        assert!(failure.message.contains(part), "{}", failure.message);
+    }
+}
+
+#[test]
+fn a_single_output_needs_no_brackets() {
+    let mut source = source(None, &["train", "${YARD_OUTPUT_MODEL}"]);
+    source.set = vec!["outputs=model".into()];
+    assert!(json(&checked(&source, None).unwrap()).contains(r#""outputs":{"model":{}}"#));
+}
+
+#[test]
+fn dots_in_parameter_names_become_underscores() {
+    let mut source = source(Some("job.yaml"), &[]);
+    let command = "command: [train, '${YARD_PARAM_MODEL_LR}']";
+    let sweep = job(&source, &format!("{command}\nsweep: {{model.lr: [1, 2]}}"));
+    assert_eq!(sweep.spec.parameters(1), [("model_lr", "2".into())]);
+    let clash = format!("{command}\nsweep: {{model.lr: [1], model_lr: [2]}}");
+    assert!(checked(&source, Some(clash.as_bytes())).is_err());
+    source.each = Some("p.csv".into());
+    let table = |text: &str| checked_with(&source, Some(command.as_bytes()), |_| Ok(text.into()));
+    assert_eq!(table("model.lr\n0.1\n").unwrap().spec.parameters(0)[0].0, "model_lr");
+    let without_names = table("cat.jpg,cat\ndog.png,dog\n").unwrap_err();
+    assert!(without_names.message.contains("cat.jpg names no parameter"));
+}
+
+#[test]
+fn grouped_rows_become_one_file_for_each_task() {
+    let mut source = source(None, &["score", "${YARD_INPUT_ROWS}"]);
+    (source.each, source.rows_per_task) = (Some("p.csv".into()), 2.try_into().ok());
+    let grouped = |source: &JobSource| {
+        let read = assemble(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
+        read.within(SubmitContext::at("/nowhere/ann"))?.check(&Features::all())
+    };
+    let prepared = grouped(&source).unwrap();
+    assert_eq!((prepared.spec.task_count(), prepared.generated.len()), (Some(2), 2));
+    assert_eq!(prepared.generated[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
+    assert!(prepared.code.is_none() && json(&prepared).contains(r#""workdir":"/nowhere/ann""#));
+    source.array = Some("2".into());
+    assert!(grouped(&source).unwrap_err().message.contains("the tasks 0 to 1"));
+}
+
+#[test]
+fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
+    let script = "#!/bin/bash\npython3 train.py\necho done\n";
+    assert!(
+        job(&source(Some("a.sh"), &[]), script).warnings[0].contains("`python3 train.py` fails")
+    );
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("a.sh"), script).unwrap();
+    let read = assemble(&source(None, &["bash", "a.sh"]), None, no_rows).unwrap();
+    let here = SubmitContext::at(directory.path().to_str().unwrap());
+    let prepared = read.within(here).unwrap().check(&Features::all()).unwrap();
+    assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);
+}

@@ -2,6 +2,7 @@
 
 use super::exec_pipes;
 use crate::args::{ExecArgs, ForwardArgs, Global, JobSource};
+use crate::draft::Prepared;
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::{OutputWriter, Pipe};
@@ -205,29 +206,13 @@ async fn type_on(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
 
 /// A job whose one rank has the terminal of this process.
 pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Result<u8, Failure> {
-    if source.words.is_empty() || source.file.is_some() {
-        let hint = "yard run --pty -- bash; resources are flags, such as --gpus 1";
-        return Err(Failure::usage("--pty takes a command, and no job file", hint));
-    }
     if !terminal::is_there() {
         let hint = "leave --pty out: `yard run` shows the output as it comes";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
-    let mut held = source.clone();
-    let is_launcher = |set: &String| set.starts_with("launch=");
-    if held.fields.launch.is_some() || held.set.iter().any(is_launcher) {
-        let hint = "leave --launch out; start the others from the terminal, with YARD_HOSTS";
-        return Err(Failure::usage("--pty is of one process, on the first node", hint));
-    }
-    // Nobody would tell the other ranks of a gang that the terminal is closed.
-    held.fields.launch = Some("custom".into());
-    held.words = ["/bin/sh", "-c", HOLDS].map(String::from).into();
-    if held.fields.name.is_none() && !held.set.iter().any(|set| set.starts_with("name=")) {
-        held.fields.name = name_of(&source.words[0]);
-    }
-    let prepared = super::submit::prepare(global, &held).await?;
+    let (prepared, program) = prepare_holder(global, source).await?;
     let session = Session::open(global).await?;
-    let answer = super::submit::send(&session, &held, &prepared).await?;
+    let answer = super::submit::send(&session, source, &prepared).await?;
     let job = answer.job_id;
     say(&format!("job {job} ({}) is submitted", prepared.spec.name()));
     let mut interrupts = super::run::interrupts()?;
@@ -244,7 +229,7 @@ pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Resu
     }
     drop(interrupts);
     let attaches = ["/bin/sh", "-c", ATTACHES, "yard"].map(String::from);
-    let words = attaches.into_iter().chain(source.words.iter().cloned()).collect();
+    let words = attaches.into_iter().chain(program).collect();
     let place = v1::RankPlace { job_id: job, ..v1::RankPlace::default() };
     let ended = beside(&session.client, place, words, true).await;
     if ended.is_err() {
@@ -256,6 +241,34 @@ pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Resu
     let code = ended?;
     let of_job = super::wait::until_ended(&session, &[job], false, Some(END_PATIENCE)).await?;
     Ok(if of_job == exit::TIMED_OUT { code } else { of_job })
+}
+
+/// The job that holds the resources of `run --pty`, and the program that gets the terminal.
+async fn prepare_holder(
+    global: &Global,
+    source: &JobSource,
+) -> Result<(Prepared, Vec<String>), Failure> {
+    let holder = ["/bin/sh", "-c", HOLDS];
+    let mut held = source.clone();
+    let is_launcher = |set: &String| set.starts_with("launch=");
+    if held.fields.launch.is_some() || held.set.iter().any(is_launcher) {
+        let hint = "leave --launch out; start the others from the terminal, with YARD_HOSTS";
+        return Err(Failure::usage("--pty is of one process, on the first node", hint));
+    }
+    let (None, [program, ..]) = (&source.file, &source.words[..]) else {
+        let mut read = super::submit::read(source)?;
+        read.hold_terminal(&holder);
+        let prepared = super::submit::check(global, read).await?;
+        let program = prepared.on_terminal.clone();
+        return Ok((prepared, program));
+    };
+    // Nobody would tell the other ranks of a gang that the terminal is closed.
+    held.fields.launch = Some("custom".into());
+    held.words = holder.map(String::from).into();
+    if held.fields.name.is_none() && !held.set.iter().any(|set| set.starts_with("name=")) {
+        held.fields.name = name_of(program);
+    }
+    Ok((super::submit::prepare(global, &held).await?, for_shell(&source.words)))
 }
 
 /// A name of a job after its program.

@@ -184,10 +184,15 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     let chosen = choose_one(session, &args.job).await?;
     let task_index = chosen.only_task()?;
     let request = v1::ExplainRequest { job_id: chosen.job, task_index };
-    let answer = session.client.explain(request).await?;
+    let mut answer = session.client.explain(request).await?;
+    let files = super::hints::add(session, &mut answer).await.map(|line| line + "\n");
     let value = view::explain::value(&answer);
     let row = Row { value, name: chosen.to_string(), ..Row::default() };
-    session.one("Explanation", &row, &view::explain::render(&answer))?;
+    session.one(
+        "Explanation",
+        &row,
+        &(view::explain::render(&answer) + &files.unwrap_or_default()),
+    )?;
     Ok(0)
 }
 

@@ -12,6 +12,7 @@ mod exec_pipes;
 mod file_servers;
 mod files;
 mod follow;
+mod hints;
 mod images;
 mod inspect;
 mod limits;

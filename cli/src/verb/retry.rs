@@ -1,7 +1,10 @@
 //! `retry`: a new job of one that has ended, or of those of its tasks that failed.
 
-use super::submit::tell;
+use super::hints::edit_command;
+use super::submit::{check_python, tell};
 use crate::args::RetryArgs;
+use crate::code::{self, Generated, Shipped};
+use crate::draft::ROWS_DIRECTORY;
 use crate::failure::{Failure, exit};
 use crate::outcome::has_ended;
 use crate::output::{Row, say};
@@ -9,10 +12,14 @@ use crate::select::{choose, choose_one};
 use crate::session::Session;
 use crate::text;
 use serde_json::{Map, Value, json};
+use std::path::Path;
+use std::sync::Arc;
+use yard_client::new_request_id;
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
+use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
 
 /// Submits a job that has ended once more.
@@ -23,7 +30,10 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let job = answer.job.unwrap_or_default();
     if !has_ended(&job) {
         let message = format!("job {job_id} is {}, and has not ended", text::job_state(job.state));
-        let hint = format!("yard wait {job_id}; or end it: yard cancel {job_id}");
+        let mut hint = format!("yard wait {job_id}; or end it: yard cancel {job_id}");
+        if args.code.is_some() && job.state() == v1::JobState::Running {
+            hint.push_str(&format!("; or edit its code in place: {}", edit_command(job_id)));
+        }
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     check_hidden(&answer.spec, &job)?;
@@ -60,10 +70,38 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let spec = spec.map_or(answer.spec.clone(), |spec| spec.to_json_with_class());
     let specs: Result<Vec<String>, Failure> =
         parts.iter().map(|part| again(&spec, part, &before)).collect();
+    let fresh = args.code.as_deref().map(|root| new_code(&spec, root, &tasks)).transpose()?;
+    if fresh.is_none() && answer.code.is_some() {
+        say(&format!("note: this runs the code of job {job_id}; --code DIR uploads current files"));
+    }
     for (spec, part) in specs?.into_iter().zip(parts) {
-        submit(session, (spec, answer.code.clone()), &job, part).await?;
+        submit(session, (spec, answer.code.clone()), fresh.as_ref(), &job, part).await?;
     }
     Ok(0)
+}
+
+/// Scans the directory that replaces the code of a job.
+fn new_code(spec: &str, root: &Path, tasks: &[TaskRange]) -> Result<Arc<Shipped>, Failure> {
+    let spec = JobSpec::from_json(spec).ok().filter(|spec| spec.code.is_some());
+    let Some(spec) = spec else {
+        let message = "cannot replace the code: the job was submitted without --code";
+        let hint = "leave --code out: the job runs the files in its directory as they are now";
+        return Err(Failure::usage(message, hint));
+    };
+    if spec.inputs.values().any(|input| input.path.as_str() == ROWS_DIRECTORY) {
+        let message = "cannot replace the code: it contains the rows of --rows-per-task";
+        let array = if tasks.is_empty() {
+            String::new()
+        } else {
+            format!(" with --array {}", listed(tasks))
+        };
+        return Err(Failure::usage(message, format!("repeat the original submission{array}")));
+    }
+    let shipped = code::scan(root, &Generated::new())?;
+    check_python(&spec, &shipped)?;
+    shipped.summary().iter().for_each(|line| say(&format!("note: {line}")));
+    shipped.warnings.iter().for_each(|line| say(&format!("warning: {line}")));
+    Ok(Arc::new(shipped))
 }
 
 /// Refuses a job of somebody else whose file does not come whole: it would run with other values.
@@ -84,12 +122,14 @@ fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Failure> {
 async fn submit(
     session: &Session,
     (spec, code): (String, Option<v1::CodeRef>),
+    fresh: Option<&Arc<Shipped>>,
     of: &v1::Job,
     tasks: &[TaskRange],
 ) -> Result<(), Failure> {
     let format = v1::SpecFormat::Json.into();
-    let request = v1::SubmitRequest { spec, format, code, ..v1::SubmitRequest::default() };
-    let made = session.client.submit(request).await?;
+    let request_id = request_id_bytes(new_request_id());
+    let request = v1::SubmitRequest { request_id, spec, format, code, ..Default::default() };
+    let made = code::submit(session, request, fresh).await??;
     tell(&made.warnings);
     let which = match tasks {
         [] => String::new(),

@@ -542,6 +542,7 @@ impl<'a> Running<'a> {
     async fn explain(&mut self) -> Result<(), Stop> {
         let request = v1::ExplainRequest { job_id: self.job, task_index: None };
         let mut answer = self.ask_on(async |at| Ok(at.client.explain(request).await?)).await?;
+        super::hints::add(self.session, &mut answer).await;
         // Its last lines stand above already, among all others.
         let failure = answer.explanation.as_mut().and_then(|told| told.failure.as_mut());
         if let Some(failure) = failure.filter(|failure| self.has_shown(failure)) {

@@ -36,7 +36,12 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
                 ..Default::default()
             };
             session.client.set_secret(request).await?;
-            say(&format!("{secret} is set; jobs name it so: secrets: {{ VARIABLE: {secret} }}"));
+            say(&format!(
+                "{secret} is set; to use it in a job:\n  \
+                 its value in a variable: --secret VARIABLE={secret}, or \
+                 secrets: {{VARIABLE: {{secret: {secret}, as: env}}}}\n  \
+                 the path of a file with the value: secrets: {{VARIABLE_FILE: {secret}}}"
+            ));
         }
         SecretVerb::Rm { secrets, workspace } => {
             for name in secrets {

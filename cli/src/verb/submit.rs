@@ -10,6 +10,7 @@ use crate::session::Session;
 use crate::{text, view};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use yard_client::{ClientError, new_request_id};
@@ -24,14 +25,23 @@ const FEATURES_PATIENCE: Duration = Duration::from_secs(1);
 /// Reads and checks a job. If something is wrong with it, its cluster is asked what it can do, so
 /// that all problems are told at once; without one, they are told as far as they are known here.
 pub(crate) async fn prepare(global: &Global, source: &JobSource) -> Result<Prepared, Failure> {
-    let mut read = draft::read(source).map_err(|failure| match failure.exit {
+    check(global, read(source)?).await
+}
+
+/// The first half of [`prepare`].
+pub(super) fn read(source: &JobSource) -> Result<Unchecked, Failure> {
+    draft::read(source).map_err(|failure| match failure.exit {
         exit::NOT_FOUND => Failure { hint: typos::missing_file(source, &failure), ..failure },
         _ => failure,
-    })?;
+    })
+}
+
+/// The second half of [`prepare`].
+pub(super) async fn check(global: &Global, mut read: Unchecked) -> Result<Prepared, Failure> {
     find_jobs(global, &mut read).await?;
     let failure = match read.check(&Features::all()) {
         Ok(prepared) => {
-            read.notes().iter().for_each(|note| say(&format!("note: {note}")));
+            read.notes().for_each(|note| say(&format!("note: {note}")));
             return Ok(prepared);
         }
         Err(failure) => failure,
@@ -75,7 +85,11 @@ async fn features(session: &Session) -> Option<Features> {
 /// Prints the job with every default. A coordinator checks it too, if there is one.
 pub(crate) async fn dry_run(global: &Global, source: &JobSource) -> Result<u8, Failure> {
     let prepared = prepare(global, source).await?;
-    let asked = async { ask(&Session::open(global).await?, &prepared, true).await };
+    let scanned = scan(&prepared);
+    let asked = async {
+        let session = Session::open(global).await?;
+        ask(&session, &prepared, scanned.clone()?.as_ref(), true).await
+    };
     let warnings = match asked.await {
         Ok(answer) => {
             tell_isolation(&answer);
@@ -91,20 +105,28 @@ pub(crate) async fn dry_run(global: &Global, source: &JobSource) -> Result<u8, F
         }
         Err(Failure { exit: exit::UNREACHABLE, message, .. }) => {
             say(&format!("note: checked here only, by no coordinator: {message}"));
-            Vec::new()
+            // A job file may be checked on a machine that does not have its code.
+            let warning = |it: Failure| v1::Warning {
+                message: it.message,
+                fix: it.hint,
+                ..Default::default()
+            };
+            scanned.clone().err().map(warning).into_iter().collect()
         }
         Err(failure) => return Err(failure),
     };
-    warn(&prepared, &warnings, source.strict)?;
+    let code = scanned.ok().flatten();
+    warn(&prepared, code.as_deref(), &warnings, source.strict)?;
     let spec: Value = serde_json::from_str(&prepared.spec.to_json()).unwrap_or_default();
-    let value = json!({ "spec": spec });
+    let value = json!({ "spec": spec, "code": code.as_deref().map(Shipped::value) });
     let row = Row { value, name: prepared.spec.name().into(), ..Row::default() };
     // As YAML, people read where each value came from; that is known here alone.
     let format = match global.output.unwrap_or_default() {
         Format::Yaml => Format::Table,
         other => other,
     };
-    put(&render_one("JobSpec", &row, &prepared.resolved, format))?;
+    let listing = code.as_deref().map(Shipped::listing).unwrap_or_default();
+    put(&render_one("JobSpec", &row, &format!("{}{listing}", prepared.resolved), format))?;
     Ok(0)
 }
 
@@ -137,42 +159,41 @@ pub(crate) async fn send(
     source: &JobSource,
     prepared: &Prepared,
 ) -> Result<v1::SubmitResponse, Failure> {
+    let code = scan(prepared)?;
     if source.strict {
-        // Warnings of the server are errors too, so they must be known before it is taken.
-        let asked = ask(session, prepared, true).await?;
-        warn(prepared, &asked.warnings, true)?;
+        // Warnings of the server are errors too, so they must be known before it is taken. A job
+        // that is refused here must not upload a file that looks like credentials.
+        if code.iter().any(|code| !code.warnings.is_empty()) {
+            warn(prepared, code.as_deref(), &[], true)?;
+        }
+        let asked = ask(session, prepared, code.as_ref(), true).await?;
+        warn(prepared, code.as_deref(), &asked.warnings, true)?;
     }
-    let answer = ask(session, prepared, false).await?;
-    warn(prepared, &answer.warnings, false)?;
+    let answer = ask(session, prepared, code.as_ref(), false).await?;
+    code.iter().filter_map(|code| code.summary()).for_each(|line| say(&format!("note: {line}")));
+    warn(prepared, code.as_deref(), &answer.warnings, false)?;
     Ok(answer)
+}
+
+/// The files that are uploaded with a job, if it has any.
+fn scan(prepared: &Prepared) -> Result<Option<Arc<Shipped>>, Failure> {
+    let code = match &prepared.code {
+        Some(root) => code::scan(root, &prepared.generated)?,
+        None if prepared.generated.is_empty() => return Ok(None),
+        None => code::bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
+    };
+    check_python(&prepared.spec, &code)?;
+    Ok(Some(Arc::new(code)))
 }
 
 async fn ask(
     session: &Session,
     prepared: &Prepared,
+    code: Option<&Arc<Shipped>>,
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Failure> {
-    let code = prepared.code.as_deref().map(code::scan).transpose()?.map(Arc::new);
-    code.iter().try_for_each(|code| check_python(prepared, code))?;
-    let mut request = request(prepared, dry_run);
-    request.code = code.as_ref().map(|code| code.code.clone());
-    let mut answer = session.client.submit(request.clone()).await;
-    if let (Err(error), Some(code)) = (&answer, &code)
-        && code::is_missing(error)
-    {
-        code::upload(session, code).await?;
-        answer = session.client.submit(request).await;
-    }
-    let error = match answer {
-        Ok(mut answer) => {
-            let told = code.iter().flat_map(|code| code.warnings.iter());
-            let warning = |message: &String| v1::Warning {
-                message: message.clone(),
-                ..v1::Warning::default()
-            };
-            answer.warnings.extend(told.map(warning));
-            return Ok(answer);
-        }
+    let error = match code::submit(session, request(prepared, dry_run), code).await? {
+        Ok(answer) => return Ok(answer),
         Err(error) => error,
     };
     // The server's lines are those of the canonical form. The same problems have their own here.
@@ -184,9 +205,9 @@ async fn ask(
     Err(error.into())
 }
 
-/// Refuses a list of packages that does not travel: its nodes would find that out one by one.
-fn check_python(prepared: &Prepared, code: &Shipped) -> Result<(), Failure> {
-    let Some(file) = &prepared.spec.python else { return Ok(()) };
+/// Refuses a package list that is not uploaded, before each node fails on it.
+pub(super) fn check_python(spec: &JobSpec, code: &Shipped) -> Result<(), Failure> {
+    let Some(file) = &spec.python else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
     let entries = code.manifest.entries().iter();
     let names: Vec<&str> = entries.filter_map(|one| std::str::from_utf8(&one.path).ok()).collect();
@@ -195,12 +216,16 @@ fn check_python(prepared: &Prepared, code: &Shipped) -> Result<(), Failure> {
     }
     let hint = match nearest(file, names.into_iter()) {
         _ if code.root.join(file).exists() => {
-            format!("it is left out, as .gitignore says: write !{file} into .yardignore")
+            format!("an ignore file excludes it: add the line !/{file} to .yardignore")
+        }
+        _ if file.starts_with(|c: char| c.is_ascii_digit()) => {
+            "name a package list, such as requirements.txt; the version goes into .python-version"
+                .into()
         }
         Some(near) => format!("did you mean {near}?"),
-        None => format!("it has to lie below {}", code.root.display()),
+        None => format!("the file must be below {}", code.root.display()),
     };
-    Err(Failure::usage(format!("python: {file} does not travel with the job"), hint))
+    Err(Failure::usage(format!("python: {file} is not among the uploaded files"), hint))
 }
 
 fn request(prepared: &Prepared, dry_run: bool) -> v1::SubmitRequest {
@@ -226,10 +251,16 @@ fn tell_isolation(answer: &v1::SubmitResponse) {
 }
 
 /// Tells the warnings; with `strict` they are an error.
-fn warn(prepared: &Prepared, of_server: &[v1::Warning], strict: bool) -> Result<(), Failure> {
-    prepared.warnings.iter().for_each(|line| say(&format!("warning: {line}")));
+fn warn(
+    prepared: &Prepared,
+    code: Option<&Shipped>,
+    of_server: &[v1::Warning],
+    strict: bool,
+) -> Result<(), Failure> {
+    let local = prepared.warnings.iter().chain(code.into_iter().flat_map(|code| &code.warnings));
+    local.clone().for_each(|line| say(&format!("warning: {line}")));
     tell(of_server);
-    let count = prepared.warnings.len() + of_server.len();
+    let count = local.count() + of_server.len();
     if strict && count > 0 {
         let message = format!("{count} warnings, and --strict takes them as errors");
         return Err(Failure::new(exit::USAGE, message, "nothing was submitted"));

@@ -71,8 +71,6 @@ fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation) {
             bullet(out, &change_text(change));
         }
     }
-    // Who changes them meanwhile changes the job.
-    out.push_str("it runs the files in its directory as they are when it starts\n");
 }
 
 /// A text of one or more lines, as a point of a list.
@@ -365,8 +363,7 @@ mod tests {
         assert_eq!(
             render(&answer(explanation)),
             "job 812 (llama-ft) is Queued\nit waits: Unsatisfiable\n  - it needs 4 nodes\n    \
-             2 could ever run it\nany of these would let it start at once:\n  - ask for 2 nodes\n\
-             it runs the files in its directory as they are when it starts\n"
+             2 could ever run it\nany of these would let it start at once:\n  - ask for 2 nodes\n"
         );
     }
 

@@ -322,14 +322,13 @@ impl<'n> Rules<'_, '_, 'n> {
     /// stands, so that a bad input is not also an unknown placeholder.
     fn declares(&self, name: &str) -> bool {
         let names = |key: &str, upper: &str| match self.map.get(key).map(|node| &node.value) {
-            Some(Value::Map(entries)) => {
-                entries.iter().any(|(key, _)| key.text.eq_ignore_ascii_case(upper))
-            }
+            Some(Value::Map(entries)) => entries.iter().any(|(key, _)| is_id(&key.text, upper)),
             Some(Value::List(items)) => items.iter().any(|item| match &item.value {
                 Value::Scalar(text, _) => text.eq_ignore_ascii_case(upper),
                 Value::List(_) | Value::Map(_) => false,
             }),
-            Some(Value::Scalar(..)) | None => false,
+            Some(Value::Scalar(ids, _)) => ids.split(',').any(|id| is_id(id.trim(), upper)),
+            None => false,
         };
         let is_upper = !name.bytes().any(|b| b.is_ascii_lowercase());
         let declared = if let Some(param) = name.strip_prefix(PARAM_PREFIX) {
@@ -480,9 +479,14 @@ impl<'n> Rules<'_, '_, 'n> {
 /// Whether a mapping has a key, which is in upper case here.
 fn has_key(node: &Node, upper: &str) -> bool {
     match &node.value {
-        Value::Map(entries) => entries.iter().any(|(key, _)| key.text.eq_ignore_ascii_case(upper)),
+        Value::Map(entries) => entries.iter().any(|(key, _)| is_id(&key.text, upper)),
         Value::Scalar(..) | Value::List(_) => false,
     }
+}
+
+/// Whether an id, as it is written, is this part of a variable's name.
+fn is_id(written: &str, upper: &str) -> bool {
+    written.replace('.', "_").eq_ignore_ascii_case(upper)
 }
 
 impl Node {

@@ -5,7 +5,7 @@ use super::job::JobFields;
 use super::json::Json;
 use super::problem::Issue;
 use super::scalar::{Count, Limit};
-use super::text::{EnvName, ImageRef, Interface, Name, Text, Word};
+use super::text::{EnvPattern, ImageRef, Interface, Name, Text, Word};
 use super::tree::{Node, Value};
 use super::walk::{Detail, MapView, Part, Walk, long_form};
 use crate::image::HOST;
@@ -222,7 +222,7 @@ pub(crate) fn default_shell() -> Vec<Word> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InheritEnv {
     /// These.
-    Names(Vec<EnvName>),
+    Names(Vec<EnvPattern>),
     /// Every one.
     All,
 }

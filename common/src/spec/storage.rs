@@ -252,7 +252,7 @@ pub struct Outputs(pub BTreeMap<Ident, Output>);
 
 impl Part for Outputs {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Outputs> {
-        if !matches!(node.value, Value::List(_)) {
+        if node.is_null() || matches!(node.value, Value::Map(_)) {
             return BTreeMap::read(node, walk).map(Outputs);
         }
         let ids: Vec<Ident> = Vec::read(node, walk)?;

@@ -79,6 +79,8 @@ checked_text! {
     Text Word: "a text", check_word, split by split_shell;
     /// A variable that the user sets.
     Name EnvName: "the name of a variable", check_variable;
+    /// The name of a variable, in which `*` stands for any characters.
+    Name EnvPattern: "the name of a variable, or a pattern such as HF_*", check_variable_pattern;
     /// The id of an input, output or parameter; a part of a variable's name.
     Name Ident: "an id of letters, digits and _", check_ident;
     /// The key of a label.
@@ -224,6 +226,10 @@ fn check_variable(text: &str) -> Result<(), Issue> {
         return Err(Issue::new(ErrorCode::ReservedName, message, "choose another name"));
     }
     Ok(())
+}
+
+fn check_variable_pattern(text: &str) -> Result<(), Issue> {
+    check_variable(&text.replace('*', "_"))
 }
 
 fn check_ident(text: &str) -> Result<(), Issue> {

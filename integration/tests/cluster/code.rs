@@ -95,3 +95,43 @@ fn what_a_job_leaves_comes_home_also_without_its_node() {
     await_true("its copy is read", || cluster.yard(&get).run().code == 0);
     assert_eq!(read("again/a/w"), "weights\n");
 }
+
+#[test]
+fn excluded_files_are_listed_and_explain_a_failure() {
+    let cluster = Cluster::start(1);
+    write(&cluster, &[(".gitignore", "data/\n"), ("data/a.csv", "1"), ("t.py", "")]);
+    let dry = ["submit", "--dry-run", "--code", ".", "--", "true"];
+    let listing = cluster.yard(&dry).ok().out;
+    assert!(
+        listing.ends_with("#   t.py (0B)\n# left out:\n#   data/ (.gitignore:1)\n"),
+        "{listing}"
+    );
+
+    let words = [&["run"][..], &SMALL, &["--code", ".", "--", "cat", "data/a.csv"]].concat();
+    let cause = "data/a.csv was not uploaded: .gitignore:1 excludes data/";
+    cluster.yard(&words).exits(1).says(&["left out of the code: data/ (.gitignore:1)", cause]);
+    let why = cluster.yard(&["why", "last"]).ok().out;
+    assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");
+
+    write(&cluster, &[(".yardignore", "!/data/a.csv\n")]);
+    let retried = cluster.yard(&["retry", "last", "--failed", "--code", "."]).ok();
+    assert_eq!(cluster.wait(retried.out.trim().parse().expect("an id")), 0);
+
+    let why_held = |words: &[&str]| {
+        let job = cluster.submit(&[words, &["--hold", "--", "true"]].concat());
+        cluster.yard(&["why", &job.to_string()]).ok().out
+    };
+    assert!(why_held(&["--code", "."]).ends_with("the code that was uploaded at submission\n"));
+    assert!(why_held(&[]).ends_with("as they are when it starts\n"));
+}
+
+#[test]
+fn rows_beyond_the_size_of_a_spec_reach_their_tasks_in_groups() {
+    let cluster = Cluster::start(1);
+    let rows: String = (0..6_000).map(|row| format!("/data/{row:070}.jpg\n")).collect();
+    write(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);
+    let line = "cp $YARD_INPUT_ROWS/$YARD_TASK_INDEX.txt .";
+    run(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", line]);
+    let read = |task| fs::read_to_string(cluster.home.work().join(format!("{task}.txt")));
+    assert!((0..3).map(|task| read(task).expect("the task ran")).collect::<String>() == rows);
+}

@@ -318,6 +318,20 @@ fn a_job_with_a_terminal_ends_as_its_command_does() {
 }
 
 #[test]
+fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
+    let cluster = Cluster::start(1);
+    let script = "import sys\nprint(sys.stdin.isatty(), sys.argv[1:])\nsys.exit(5)\n";
+    fs::write(cluster.home.work().join("dbg.py"), script).expect("a file can be written");
+    for code in ["", "--code ."] {
+        let (flags, program) = (SMALL.join(" "), crate::world::yard::program());
+        let line = format!("{} run --pty {flags} {code} dbg.py -- a", program.display());
+        let ran = cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &line, "/dev/null"]);
+        let ran = ran.exits(5);
+        assert!(ran.out.contains("True ['a']") && !ran.out.contains("warning"), "{ran}");
+    }
+}
+
+#[test]
 fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_its_client() {
     let cluster = Cluster::start(1);
     let (go, notes) = (cluster.home.path("go"), cluster.home.path("notes"));

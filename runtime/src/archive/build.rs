@@ -3,7 +3,7 @@
 use super::ArchiveError;
 use super::manifest::{Content, Entry, Kind, Manifest};
 use crate::digest::Sha256;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -74,18 +74,37 @@ pub fn write(
     wanted: impl Fn(&Content) -> bool,
     to: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
-    let mut places: HashMap<Content, PathBuf> = HashMap::new();
+    write_with(root, manifest, &BTreeMap::new(), wanted, to)
+}
+
+/// Like [`write()`], but takes the files at the relative paths of `in_memory` from there.
+///
+/// # Errors
+/// As [`write()`].
+pub fn write_with(
+    root: &Path,
+    manifest: &Manifest,
+    in_memory: &BTreeMap<PathBuf, Vec<u8>>,
+    wanted: impl Fn(&Content) -> bool,
+    to: &mut dyn Write,
+) -> Result<(), ArchiveError> {
+    let mut places: HashMap<Content, &Path> = HashMap::new();
     for (entry, content) in manifest.files() {
-        let path = || root.join(std::ffi::OsStr::from_bytes(&entry.path));
-        places.entry(content).or_insert_with(path);
+        places.entry(content).or_insert(Path::new(std::ffi::OsStr::from_bytes(&entry.path)));
     }
     for content in manifest.contents().into_iter().filter(wanted) {
         let Some(path) = places.get(&content) else { continue };
-        let mut file = File::open(path).map_err(|error| ArchiveError::File(path.clone(), error))?;
+        if let Some(bytes) = in_memory.get(*path) {
+            to.write_all(bytes).map_err(ArchiveError::Stream)?;
+            continue;
+        }
+        let path = root.join(path);
+        let mut file =
+            File::open(&path).map_err(|error| ArchiveError::File(path.clone(), error))?;
         // One that grows meanwhile must not bring the rest out of its place.
         let mut file = (&mut file).take(content.len);
         if copy_hashed(&mut file, to).map_err(ArchiveError::Stream)? != content {
-            return Err(ArchiveError::Changed(path.clone()));
+            return Err(ArchiveError::Changed(path));
         }
     }
     Ok(())

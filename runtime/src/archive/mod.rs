@@ -15,7 +15,7 @@ mod manifest;
 mod read;
 mod unpack;
 
-pub use build::{hash_file, list, write};
+pub use build::{hash_file, list, write, write_with};
 pub use check::StreamChecker;
 pub use manifest::{Content, Entry, Kind, Manifest, ManifestError};
 pub use read::{StreamReader, list_range};

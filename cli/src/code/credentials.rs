@@ -1,0 +1,162 @@
+//! Finds uploaded files that look like credentials.
+//!
+//! The name makes a file a candidate, and its content decides. So a `.env` with only settings gets
+//! no warning, and a submission reads only a few small files.
+
+use super::ignore_file::YARDIGNORE;
+use super::select::Found;
+use std::path::Path;
+use yard_common::decode;
+use yard_common::spec::confidential::is_confidential;
+
+/// Larger files are not read.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+/// Candidates that are read in one submission.
+const CANDIDATES_MAX: usize = 200;
+/// Files that the warning names.
+const NAMED_MAX: usize = 5;
+
+/// Configuration files of tools that store logins.
+const NAMES: [&str; 16] = [
+    ".envrc",
+    ".netrc",
+    "_netrc",
+    ".pypirc",
+    ".npmrc",
+    ".git-credentials",
+    ".s3cfg",
+    ".boto",
+    ".databrickscfg",
+    ".comet.config",
+    ".dockercfg",
+    "rclone.conf",
+    "kaggle.json",
+    "kubeconfig",
+    "pip.conf",
+    "config.local",
+];
+/// Directories of such tools.
+const DIRECTORIES: [&str; 7] =
+    [".ssh", ".aws", ".azure", ".docker", ".kube", ".kaggle", ".huggingface"];
+/// Parts of the names of other candidates.
+const PARTS: [&str; 5] = ["credential", "secret", "key", "service-account", "service_account"];
+/// Extensions of data files that may hold credentials; none is one too.
+const EXTENSIONS: [&str; 9] = ["", "json", "yaml", "yml", "toml", "ini", "cfg", "txt", "sh"];
+/// Parts of the names of files that only show the format.
+const TEMPLATES: [&str; 4] = ["example", "sample", "template", ".dist"];
+/// How the tokens of well-known services begin.
+const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-", "AKIA", "xoxb-"];
+
+/// A warning that names the files which appear to contain credentials.
+pub(super) fn warning(root: &Path, found: &[Found]) -> Option<String> {
+    let is_small = |one: &&Found| one.metadata.is_file() && one.metadata.len() <= FILE_BYTES_MAX;
+    let files = found.iter().filter(is_small).filter(|one| !one.is_requested);
+    let candidates = files.filter(|one| is_candidate(&one.path)).take(CANDIDATES_MAX);
+    let is_secret = |one: &&Found| {
+        let bytes = std::fs::read(root.join(&one.path)).unwrap_or_default();
+        has_secret(&decode::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
+    };
+    let names: Vec<String> =
+        candidates.filter(is_secret).map(|one| one.path.display().to_string()).collect();
+    let first = names.first()?;
+    let mut list = names[..names.len().min(NAMED_MAX)].join(", ");
+    if names.len() > NAMED_MAX {
+        list.push_str(&format!(" and {} more", names.len() - NAMED_MAX));
+    }
+    Some(format!(
+        "code: files that appear to contain credentials are uploaded, and stored unencrypted: \
+         {list}\n  fix: add them to {YARDIGNORE} and use --secret; to upload one on purpose, add \
+         !/{first} instead"
+    ))
+}
+
+fn is_candidate(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let extension = Path::new(&name).extension().and_then(|it| it.to_str()).unwrap_or_default();
+    let in_directory = |parent: &Path| DIRECTORIES.iter().any(|name| parent.ends_with(name));
+    let is_token = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word == "token");
+    let by_part = is_token || PARTS.iter().any(|part| name.contains(part));
+    let is_known = NAMES.contains(&name.as_str())
+        || name.starts_with(".env")
+        || name.starts_with("id_") && extension.is_empty()
+        || matches!(extension, "env" | "pem" | "key" | "token")
+        || by_part && EXTENSIONS.contains(&extension)
+        || path.parent().is_some_and(in_directory);
+    is_known && !TEMPLATES.iter().any(|part| name.contains(part))
+}
+
+fn has_secret(text: &str) -> bool {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c));
+    let is_token = |word: &str| {
+        let has_prefix = TOKEN_PREFIXES.iter().any(|prefix| word.starts_with(prefix));
+        has_prefix && word.len() >= 20 && word.contains(|c: char| c.is_ascii_uppercase())
+    };
+    text.contains("PRIVATE KEY-----")
+        || words.any(is_token)
+        || lines.flat_map(|line| line.split(',')).any(|part| has_login(part) || sets_secret(part))
+}
+
+/// A URL with a password, or a line of `.netrc`.
+fn has_login(line: &str) -> bool {
+    let authority = line.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+    let login = authority.and_then(|authority| authority.rsplit_once('@')?.0.split_once(':'));
+    let mut after = line.split_whitespace().skip_while(|word| *word != "password").skip(1);
+    let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
+    login.is_some_and(|(_, password)| is_value(password))
+        || is_netrc && after.next().is_some_and(|word| word != "=" && is_value(word))
+}
+
+/// `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
+fn sets_secret(line: &str) -> bool {
+    let Some((name, value)) = line.split_once(['=', ':']) else { return false };
+    let is_noise = |c: char| c.is_whitespace() || "\"'{}".contains(c);
+    let name = name.trim_matches(is_noise).trim_start_matches("export ").replace('-', "_");
+    let value = value.trim_matches(is_noise);
+    // Ordinary data has short values under these names.
+    let is_generic = ["key", "auth"].contains(&name.as_str()) && value.len() >= 20;
+    (is_confidential(&name) || name == "KEY" || is_generic) && is_value(value)
+}
+
+/// Whether a value is neither empty nor a placeholder.
+fn is_value(value: &str) -> bool {
+    let lower = value.to_lowercase();
+    let is_placeholder = ["your", "xxx", "...", "changeme"].iter().any(|part| lower.contains(part));
+    let is_empty = ["", "null", "none", "true", "false"].contains(&lower.as_str());
+    !is_empty && !is_placeholder && !value.starts_with(['$', '<', '[', '#'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_recognized_by_name_and_content() {
+        let token = format!("hf_{}", "aB".repeat(17));
+        let kaggle = format!(r#"{{"username":"a","key":"{}"}}"#, "0f".repeat(16));
+        for (path, text, expected) in [
+            (".env", "LR=3\nexport WANDB_API_KEY=0123abc", true),
+            ("conf/.env.local", "DATABASE_URL=postgres://ann:pw@db/jobs", true),
+            ("keys.env", "KEY=1", true),
+            ("id_ed25519", "-----BEGIN OPENSSH PRIVATE KEY-----", true),
+            (".netrc", "machine api.example\n  login a\n  password b", true),
+            (".aws/credentials", "aws_secret_access_key = abc", true),
+            ("kaggle.json", &kaggle, true),
+            ("hf_token.txt", &token, true),
+            ("secrets.yaml", "openai:\n  api_key: abc", true),
+            (".env", "LR=3\nHF_TOKEN=\nAPI_KEY=<your key>\nMAX_TOKENS=5\n# A_TOKEN=b", false),
+            (".env", "HF_TOKEN=${HF_TOKEN}\nURL=http://host:80/a@b", false),
+            (".env.example", "HF_TOKEN=abc", false),
+            ("ca.pem", "-----BEGIN CERTIFICATE-----", false),
+            ("special_tokens_map.json", r#"{"pad_token": "pad"}"#, false),
+            ("keypoints.json", r#"{"key": "nose"}"#, false),
+            ("secrets.py", "password = input()", false),
+        ] {
+            assert_eq!(
+                is_candidate(Path::new(path)) && has_secret(text),
+                expected,
+                "{path}: {text}"
+            );
+        }
+    }
+}

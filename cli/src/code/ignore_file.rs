@@ -1,0 +1,282 @@
+//! One ignore file: its encoding, its patterns as git reads them, and lines that cannot work.
+
+use crate::failure::Failure;
+use crate::input;
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
+use std::path::Path;
+use yard_common::limits::JOB_FILE_BYTES_MAX;
+
+/// The ignore file that takes precedence over those of git.
+pub(super) const YARDIGNORE: &str = ".yardignore";
+
+/// Git's named character classes, which the glob library lacks.
+const CLASSES: [(&str, &str); 10] = [
+    ("[:alnum:]", "a-zA-Z0-9"),
+    ("[:alpha:]", "a-zA-Z"),
+    ("[:blank:]", " \t"),
+    ("[:cntrl:]", "\u{1}-\u{1f}\u{7f}"),
+    ("[:digit:]", "0-9"),
+    ("[:lower:]", "a-z"),
+    ("[:print:]", " -.0-~"),
+    ("[:space:]", " \t\r\n"),
+    ("[:upper:]", "A-Z"),
+    ("[:xdigit:]", "0-9a-fA-F"),
+];
+
+/// The last line of an ignore file that matches a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Rule {
+    /// File and line, such as `.gitignore:3`.
+    pub(super) source: String,
+    /// Whether the line begins with `!`.
+    pub(super) includes: bool,
+    /// Whether the pattern has no wildcard.
+    pub(super) is_literal: bool,
+}
+
+/// The patterns of one ignore file. They match absolute paths.
+#[derive(Debug)]
+pub(super) struct IgnoreFile {
+    all: Gitignore,
+    /// The patterns that apply inside an excluded directory: all but `!` lines without a path.
+    /// Otherwise `!*.json` would upload parts of every ignored virtual environment.
+    inside_excluded: Gitignore,
+    /// The directories on the way to the paths that `!` lines name.
+    parents_of_included: Gitignore,
+    pub(super) warnings: Vec<String>,
+}
+
+impl IgnoreFile {
+    /// Reads the file at `path`, if there is one. Its patterns are relative to `base`, and `name`
+    /// is its name in messages.
+    pub(super) fn read(
+        path: &Path,
+        base: &Path,
+        name: &str,
+    ) -> Result<Option<IgnoreFile>, Failure> {
+        if !path.is_file() {
+            return Ok(None);
+        }
+        let bytes = input::read(path, JOB_FILE_BYTES_MAX).map_err(|failure| {
+            let message = format!("cannot read the ignore file {name}: {}", failure.message);
+            Failure::usage(message, "make the file readable and at most 1 MiB, or remove it")
+        })?;
+        IgnoreFile::parse(&decode(&bytes, name)?, base, name).map(Some)
+    }
+
+    fn parse(text: &str, base: &Path, name: &str) -> Result<IgnoreFile, Failure> {
+        let [mut all, mut inside, mut parents] = [(); 3].map(|()| GitignoreBuilder::new(base));
+        let is_ours = name.ends_with(YARDIGNORE);
+        let mut warnings = Vec::new();
+        for (index, line) in text.lines().enumerate() {
+            // Concatenated files have a byte-order mark in the middle.
+            let line = line.trim_start_matches('\u{feff}');
+            if line.starts_with('#') || line.trim().is_empty() {
+                continue;
+            }
+            let source = format!("{name}:{}", index + 1);
+            let mut warn = |problem: &str, fix: &str| {
+                warnings.push(format!("{source}: the pattern \"{line}\" {problem}\n  fix: {fix}"));
+            };
+            if let Some((problem, fix)) = mistake(line, is_ours) {
+                warn(problem, fix);
+            }
+            let pattern = for_glob_library(line);
+            if all.add_line(Some(source.clone().into()), &pattern).is_err() {
+                warn("is invalid and has no effect", "check its brackets and backslashes");
+                continue;
+            }
+            if !is_ours {
+                continue;
+            }
+            // Both are parts of a pattern that was just accepted.
+            let included = pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
+            if included.is_none_or(|path| path.contains('/')) {
+                let _ = inside.add_line(Some(source.into()), &pattern);
+            }
+            for parent in included.into_iter().flat_map(parents_of) {
+                let _ = parents.add_line(None, &parent);
+            }
+        }
+        let build = |builder: GitignoreBuilder| {
+            builder.build().map_err(|error| {
+                let message = format!("cannot use the ignore file {name}: {error}");
+                Failure::usage(message, "use fewer or simpler patterns")
+            })
+        };
+        Ok(IgnoreFile {
+            all: build(all)?,
+            inside_excluded: build(inside)?,
+            parents_of_included: build(parents)?,
+            warnings,
+        })
+    }
+
+    /// The rule for a path. `inside_excluded`: whether one of its parents is excluded.
+    pub(super) fn rule(&self, path: &Path, is_dir: bool, inside_excluded: bool) -> Option<Rule> {
+        let patterns = if inside_excluded { &self.inside_excluded } else { &self.all };
+        let rule = |glob: &Glob| Rule {
+            source: glob.from().map(|from| from.display().to_string()).unwrap_or_default(),
+            includes: glob.is_whitelist(),
+            is_literal: !glob.original().contains(['*', '?', '[']),
+        };
+        match patterns.matched(path, is_dir) {
+            Match::None => None,
+            Match::Ignore(glob) | Match::Whitelist(glob) => Some(rule(glob)),
+        }
+    }
+
+    /// Whether a `!` line may name a path below this directory.
+    pub(super) fn may_include_below(&self, directory: &Path) -> bool {
+        !self.parents_of_included.matched(directory, true).is_none()
+    }
+
+    /// Whether the file has `!` lines without a path.
+    pub(super) fn includes_by_name(&self) -> bool {
+        self.all.num_whitelists() > self.inside_excluded.num_whitelists()
+    }
+}
+
+/// The text of an ignore file, with `\n` or `\r\n` after each line.
+fn decode(bytes: &[u8], name: &str) -> Result<String, Failure> {
+    let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
+    let text = match is_utf16 {
+        true => input::text(bytes, name)?,
+        // Comments may be in any encoding, as they may for git.
+        false => {
+            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+            let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
+            let lines = bytes.split(|byte| *byte == separator);
+            let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
+            input::text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
+        }
+    };
+    // PowerShell's `>>` appends UTF-16 to any file, and that of other shells appends UTF-8.
+    let ends_as_utf8 = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
+    if text.contains('\0') || ends_as_utf8 {
+        let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");
+        let fix = "check its lines and save it as UTF-8; `>>` in PowerShell appends UTF-16";
+        return Err(Failure::usage(message, fix));
+    }
+    Ok(text)
+}
+
+/// Why a line does not match what its author evidently meant, and the fix. Only the first check
+/// applies to git's files, whose other mistakes `git status` shows.
+fn mistake(line: &str, is_ours: bool) -> Option<(&'static str, &'static str)> {
+    let pattern = line.strip_prefix('!').unwrap_or(line);
+    let mut after_backslashes = pattern.split('\\').skip(1);
+    if pattern.contains(" #") || pattern.contains("\t#") {
+        let fix = "move the comment to a line of its own; write \\# for a # in a file name";
+        Some(("includes the comment after it, so it does not match", fix))
+    } else if !is_ours {
+        None
+    } else if pattern.starts_with([' ', '\t']) {
+        Some(("matches only names that begin with white space", "remove the indentation"))
+    } else if pattern.starts_with("./") {
+        Some(("never matches, because it begins with ./", "begin it with / instead"))
+    } else if after_backslashes.any(|rest| rest.starts_with(char::is_alphanumeric)) {
+        Some(("has a backslash, which does not separate directories", "write / instead"))
+    } else if pattern.split_once('{').is_some_and(|(_, rest)| rest.contains(',')) {
+        let fix = "write one line for each alternative; write \\{ for a brace in a file name";
+        let is_escaped = pattern.contains("\\{");
+        (!is_escaped).then_some(("has braces, which are ordinary characters, as in git", fix))
+    } else {
+        None
+    }
+}
+
+/// A pattern of git in the syntax of the glob library, which treats braces as alternatives.
+fn for_glob_library(line: &str) -> String {
+    let mut line = line.to_string();
+    for (name, ranges) in CLASSES {
+        line = line.replace(name, ranges);
+    }
+    let mut pattern = String::new();
+    let (mut is_escaped, mut in_class) = (false, false);
+    for c in line.chars() {
+        match c {
+            _ if is_escaped => {}
+            '[' => in_class = true,
+            ']' => in_class = false,
+            '{' | '}' if !in_class => pattern.push('\\'),
+            _ => {}
+        }
+        is_escaped = c == '\\' && !is_escaped;
+        pattern.push(c);
+    }
+    pattern
+}
+
+/// Patterns for the parent directories of a pattern: `a/b/c` has `/a/` and `/a/b/`.
+fn parents_of(pattern: &str) -> Vec<String> {
+    let pattern = pattern.trim_start_matches('/');
+    let parents = pattern.match_indices('/').map(|(at, _)| format!("/{}/", &pattern[..at]));
+    parents.chain(pattern.ends_with("/**").then(|| format!("/{pattern}/"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
+    }
+
+    #[test]
+    fn ignore_files_are_decoded_as_editors_save_them() {
+        for bytes in [
+            b"keys.env\ndata/\n".to_vec(),
+            b"\xef\xbb\xbfkeys.env\r\ndata/\r\n".to_vec(),
+            b"keys.env\rdata/\r".to_vec(),
+            b"# gr\xf6\xdfe\nkeys.env\ndata/".to_vec(),
+            utf16("\u{feff}keys.env\r\ndata/\r\n", u16::to_le_bytes),
+            utf16("\u{feff}keys.env\r\ndata/\r\n", u16::to_be_bytes),
+            utf16("keys.env\ndata/\n", u16::to_le_bytes),
+        ] {
+            let text = decode(&bytes, YARDIGNORE).unwrap();
+            let file = IgnoreFile::parse(&text, Path::new("/r"), YARDIGNORE).unwrap();
+            assert!(file.rule(Path::new("/r/keys.env"), false, false).is_some(), "{bytes:?}");
+            assert!(file.rule(Path::new("/r/data"), true, false).is_some(), "{bytes:?}");
+            assert_eq!(file.warnings, [""; 0]);
+        }
+    }
+
+    #[test]
+    fn an_ignore_file_that_cannot_be_decoded_is_refused_with_the_cause() {
+        let wide = utf16("\u{feff}keys.env\r\n", u16::to_le_bytes);
+        for (bytes, cause) in [
+            ([&b"data/\n"[..], &wide[2..]].concat(), "mixes encodings"),
+            ([&wide[..], b"data/\n"].concat(), "mixes encodings"),
+            ([&wide[..], b"data\n"].concat(), "begins as UTF-16"),
+            (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
+            (b"# x\ngr\xf6\xdfe\n".to_vec(), ".gitignore:2:3: the file is not UTF-8"),
+        ] {
+            let failure = decode(&bytes, ".gitignore").unwrap_err();
+            assert!(failure.message.contains(cause), "{bytes:?}: {}", failure.message);
+        }
+    }
+
+    #[test]
+    fn patterns_that_cannot_work_get_a_warning_with_their_line() {
+        let warnings = |line: &str, name: &str| {
+            IgnoreFile::parse(&format!("# a\n{line}\n"), Path::new("/r"), name).unwrap().warnings
+        };
+        for (line, problem) in [
+            ("data/  # large", "comment"),
+            ("  data/", "white space"),
+            ("./data", "./"),
+            ("data\\big", "backslash"),
+            ("*.{pt,ckpt}", "braces"),
+            ("[z-a]", "invalid"),
+        ] {
+            let [warning] = &warnings(line, YARDIGNORE)[..] else { panic!("{line}") };
+            assert!(warning.starts_with(".yardignore:2: ") && warning.contains(problem));
+        }
+        assert_eq!(warnings("data/ # large", ".gitignore").len(), 1);
+        for line in ["a#b", "\\#a", "a \\#b", "my data/", "!data/x", "\\{a,b}", "*.py[cod]"] {
+            assert_eq!(warnings(line, YARDIGNORE), [""; 0], "{line}");
+        }
+    }
+}

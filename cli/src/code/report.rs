@@ -1,0 +1,79 @@
+//! Reports which files are uploaded and which are left out.
+
+use super::Shipped;
+use super::select::{ALWAYS, Excluded};
+use crate::text;
+use serde_json::{Value, json};
+use yard_runtime::archive::{Entry, Kind};
+
+/// Exclusions that the summary names.
+const SUMMARIZED_MAX: usize = 5;
+
+impl Excluded {
+    /// Whether the user's own rules exclude it, or its type does.
+    pub(super) fn is_notable(&self) -> bool {
+        self.reason != ALWAYS
+    }
+
+    fn line(&self) -> String {
+        let part = if self.partial { "part of " } else { "" };
+        let tracked = if self.tracked { ", tracked by git" } else { "" };
+        format!("{part}{} ({}{tracked})", self.path, self.reason)
+    }
+}
+
+impl Shipped {
+    /// One line about the exclusions, if there are any.
+    pub(crate) fn summary(&self) -> Option<String> {
+        let mut notable: Vec<&Excluded> =
+            self.excluded.iter().filter(|it| it.is_notable()).collect();
+        // The likeliest to be missed come first.
+        notable.sort_by_key(|one| {
+            (!one.tracked, one.path.starts_with('.'), one.path.trim_end_matches('/').contains('/'))
+        });
+        let lines: Vec<String> = notable.iter().take(SUMMARIZED_MAX).map(|it| it.line()).collect();
+        let more = match notable.len() - lines.len() {
+            0 => String::new(),
+            more => format!(" and {more} more; --dry-run lists them"),
+        };
+        (!lines.is_empty()).then(|| format!("left out of the code: {}{more}", lines.join(", ")))
+    }
+
+    /// Every uploaded file and every exclusion, as YAML comments.
+    pub(crate) fn listing(&self) -> String {
+        let (root, bytes) = (self.root.display(), text::bytes(self.code.bytes));
+        let count = self.uploaded().count();
+        let noun = if count == 1 { "file" } else { "files" };
+        let mut lines = vec![format!("uploaded from {root}: {count} {noun}, {bytes}")];
+        lines.extend(self.uploaded().map(|entry| match &entry.kind {
+            Kind::File { content, .. } => {
+                format!("  {} ({})", name(entry), text::bytes(content.len))
+            }
+            Kind::Link(to) => format!("  {} -> {}", name(entry), String::from_utf8_lossy(to)),
+            Kind::Directory => String::new(),
+        }));
+        lines.push(if self.excluded.is_empty() { "left out: nothing" } else { "left out:" }.into());
+        lines.extend(self.excluded.iter().map(|one| format!("  {}", one.line())));
+        // A line break in a file name must not end the comment.
+        let comment = |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
+        lines.iter().map(comment).collect()
+    }
+
+    /// The listing for programs.
+    pub(crate) fn value(&self) -> Value {
+        json!({
+            "root": self.root.to_string_lossy(),
+            "bytes": self.code.bytes,
+            "uploaded": self.uploaded().map(name).collect::<Vec<_>>(),
+            "excluded": self.excluded,
+        })
+    }
+
+    fn uploaded(&self) -> impl Iterator<Item = &Entry> {
+        self.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory)
+    }
+}
+
+fn name(entry: &Entry) -> String {
+    String::from_utf8_lossy(&entry.path).into_owned()
+}

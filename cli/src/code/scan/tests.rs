@@ -1,0 +1,197 @@
+//! Which files are uploaded, with real directories and real git.
+
+use super::*;
+use std::process::Command;
+
+fn scanned(root: &Path) -> Shipped {
+    scan(root, &Generated::new()).unwrap()
+}
+
+/// The uploaded files and symlinks.
+fn files(shipped: &Shipped) -> String {
+    let files = shipped.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+    files.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
+}
+
+fn write(root: &Path, files: &[(&str, &str)]) {
+    for (name, text) in files {
+        let path = root.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+}
+
+fn touch(root: &Path, names: &str) {
+    names.split(' ').for_each(|name| write(root, &[(name, "")]));
+}
+
+fn directory(files: &[(&str, &str)]) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    write(root.path(), files);
+    root
+}
+
+fn git(root: &Path, line: &str) -> String {
+    let own = ["-c", "user.name=a", "-c", "user.email=a@b"];
+    let ran = Command::new("git").args(own).args(line.split(' ')).current_dir(root).output();
+    let ran = ran.unwrap();
+    assert!(ran.status.success(), "git {line}: {}", String::from_utf8_lossy(&ran.stderr));
+    String::from_utf8(ran.stdout).unwrap()
+}
+
+#[test]
+fn yardignore_takes_precedence_over_gitignore() {
+    let root =
+        directory(&[(".gitignore", "*.ckpt\ndata/\n"), (".yardignore", "!small.ckpt\nnotes\n")]);
+    touch(
+        root.path(),
+        ".env lib/__pycache__/a.pyc lib/a.py lib/large.ckpt small.ckpt data/a notes",
+    );
+    std::os::unix::fs::symlink("../x", root.path().join("away")).unwrap();
+    std::os::unix::fs::symlink("data/a", root.path().join("input")).unwrap();
+    let shipped = scanned(root.path());
+    assert_eq!(files(&shipped), ".env .gitignore .yardignore away input lib/a.py small.ckpt");
+    assert_eq!(shipped.warnings.len(), 2, "{:?}", shipped.warnings);
+    assert_eq!((shipped.code.files, shipped.code.bytes), (8, 31));
+    assert_eq!(
+        shipped.summary().unwrap(),
+        "left out of the code: data/ (.gitignore:2), notes (.yardignore:2), \
+         lib/large.ckpt (.gitignore:1)"
+    );
+}
+
+#[test]
+fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
+    let root = directory(&[(".gitignore", "data/\n*.bin\nvendor/\n")]);
+    let (root, module) = (root.path(), root.path().join("vendor/lib"));
+    touch(root, "data/labels data/big src/data/__init__.py src/a.bin src/b.bin");
+    write(&module, &[(".gitignore", "*.txt"), ("kept.txt", ""), ("log.txt", ""), ("c.bin", "")]);
+    for line in ["init -q", "add -f kept.txt", "commit -qm a"] {
+        git(&module, line);
+    }
+    git(root, "init -q");
+    git(root, "add -f data/labels src/data src/a.bin vendor/lib");
+    let shipped = scanned(root);
+    assert_eq!(
+        files(&shipped),
+        ".gitignore data/labels src/a.bin src/data/__init__.py vendor/lib/.gitignore \
+         vendor/lib/c.bin vendor/lib/kept.txt"
+    );
+    assert_eq!(
+        shipped.summary().unwrap(),
+        "left out of the code: part of data/ (.gitignore:1), src/b.bin (.gitignore:2), \
+         vendor/lib/log.txt (vendor/lib/.gitignore:1)"
+    );
+
+    let below = scanned(&root.join("src"));
+    assert_eq!(files(&below), "a.bin data/__init__.py");
+    assert_eq!(below.summary().unwrap(), "left out of the code: b.bin (../.gitignore:2)");
+
+    write(root, &[(".yardignore", "labels\nsrc/\nvendor\n")]);
+    let shipped = scanned(root);
+    assert_eq!(files(&shipped), ".gitignore .yardignore");
+    for line in ["data/labels (.yardignore:1, tracked", "src/ (.yardignore:2, tracked"] {
+        assert!(shipped.listing().contains(line), "{}", shipped.listing());
+    }
+}
+
+#[test]
+fn yardignore_includes_paths_inside_excluded_directories() {
+    let rules = "runs/\n!data/a.csv\n!data/deep/**/*.txt\n!runs/best/\n!*.json\n";
+    let root = directory(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
+    touch(root.path(), "data/a.csv data/b.csv data/deep/x/y/c.txt data/deep/d.txt data/deep/e");
+    touch(root.path(), "runs/best/w runs/last/w .venv/lib/meta.json");
+    let shipped = scanned(root.path());
+    assert_eq!(
+        files(&shipped),
+        ".gitignore .yardignore data/a.csv data/deep/d.txt data/deep/x/y/c.txt runs/best/w"
+    );
+    let [warning] = &shipped.warnings[..] else { panic!("{:?}", shipped.warnings) };
+    assert!(warning.starts_with(".yardignore:5: the line does not include .venv/lib/meta.json"));
+}
+
+#[test]
+fn patterns_select_the_same_files_as_in_git() {
+    let patterns = "{a,b}.txt\nx{\n*.py[cod]\n/top\nlogs/*\n!logs/keep\nn[[:digit:]]\n**/gen/*.c\n\
+                    \\#h\nspace\\ \ndir/\n!dir/in\nout/**\nq?\nm[!a]\nc # d\n";
+    let root = directory(&[(".gitignore", patterns), ("sub/.gitignore", "!*.pyc\n/own")]);
+    let root = root.path();
+    touch(root, "a.txt {a,b}.txt x{ a.pyc sub/a.pyc top sub/top logs/a logs/keep n1 nx c own");
+    touch(
+        root,
+        "gen/a.c sub/gen/a.c gen/x/a.c #h dir/in sub/dir out/a/b q1 q12 ma mb sub/own local",
+    );
+    write(root, &[("space ", ""), ("space", "")]);
+    git(root, "init -q");
+    write(root, &[(".git/info/exclude", "local")]);
+    let expected = git(root, "ls-files --others --exclude-standard");
+    assert_eq!(files(&scanned(root)), expected.trim().replace('\n', " "));
+}
+
+#[test]
+fn a_repository_that_git_cannot_read_gets_a_warning() {
+    let root = directory(&[(".git", "gitdir: missing"), (".gitignore", "a"), ("a", "")]);
+    let warnings = scanned(root.path()).warnings;
+    assert!(warnings[0].contains("cannot list the files that git tracks"), "{warnings:?}");
+}
+
+#[test]
+fn credentials_get_a_warning_unless_yardignore_names_them() {
+    let root = directory(&[(".env", "HF_TOKEN=abc")]);
+    assert!(scanned(root.path()).warnings[0].contains("credentials"));
+    for rule in [".env", "!/.env"] {
+        write(root.path(), &[(".yardignore", rule)]);
+        assert_eq!(scanned(root.path()).warnings, [""; 0], "{rule}");
+    }
+}
+
+#[test]
+fn the_revision_is_marked_if_the_upload_differs_from_it() {
+    let root = directory(&[("a", "1"), (".gitignore", "out")]);
+    let root = root.path();
+    for line in ["init -q", "add .", "commit -qm a"] {
+        git(root, line);
+    }
+    let revision = || {
+        let shipped = scanned(root);
+        let omits = shipped.excluded.iter().any(|one| one.tracked);
+        let timeout = Duration::from_secs(60);
+        Revision::start(root).unwrap().finish(&shipped.manifest, omits, timeout).unwrap()
+    };
+    let clean = revision();
+    assert_eq!(clean.len(), 40);
+    write(root, &[("out", "2")]);
+    assert_eq!(revision(), clean, "the file is not uploaded");
+    for (name, text) in [("new", "2"), (".yardignore", "a\n.yardignore"), ("a", "2")] {
+        write(root, &[(name, text)]);
+        assert_eq!(revision(), format!("{clean}+"), "{name}");
+        std::fs::remove_file(root.join(name)).unwrap();
+    }
+}
+
+#[test]
+fn links_within_the_directory_are_no_matter() {
+    let leads = |path: &str, to: &str| target(Path::new(path), Path::new(to)).is_none();
+    assert!(!leads("a/b", "../c") && !leads("a", "./b/../c"));
+    assert!(leads("a", "../c") && leads("a/b", "../../c") && leads("a", "/etc"));
+}
+
+#[test]
+fn a_file_that_did_not_change_is_not_read_again() {
+    let root = directory(&[("a", "1")]);
+    let (at, place) = (root.path().join("a"), root.path().join("known"));
+    let content = || hash_file(&at);
+    let mut known = Known::load(Some(place.clone()));
+    let metadata = at.metadata().unwrap();
+    let first = known.content(b"a", &metadata, content).unwrap();
+    known.save();
+    // It was changed just now: whatever was kept, it is read.
+    let mut known = Known::load(Some(place));
+    let mut reads = 0;
+    let counted = || {
+        reads += 1;
+        content()
+    };
+    assert_eq!(known.content(b"a", &metadata, counted).unwrap(), first);
+    assert_eq!(reads, 1);
+}

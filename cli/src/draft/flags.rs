@@ -1,0 +1,47 @@
+//! Flags that set fields of a job.
+
+use crate::args::FieldFlags;
+use crate::failure::Failure;
+use yard_common::spec::Draft;
+
+/// Sets the fields that have flags of their own.
+pub(super) fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), Failure> {
+    let fields: [(&str, &str, &Option<String>); 15] = [
+        ("name", "--name", &flags.name),
+        ("queue", "--queue", &flags.queue),
+        ("pool", "--pool", &flags.pool),
+        ("priority", "--priority", &flags.priority),
+        ("time_limit", "--time-limit", &flags.time_limit),
+        ("nodes", "--nodes", &flags.nodes),
+        ("ranks_per_node", "--ranks-per-node", &flags.ranks_per_node),
+        ("resources.gpus", "--gpus", &flags.gpus),
+        ("resources.cpus", "--cpus", &flags.cpus),
+        ("resources.memory", "--memory", &flags.memory),
+        ("launch", "--launch", &flags.launch),
+        ("workdir", "--workdir", &flags.workdir),
+        ("code", "--code", &flags.code),
+        ("python", "--python", &flags.python),
+        ("image.ref", "--image", &flags.image),
+    ];
+    for (path, flag, value) in fields {
+        if let Some(value) = value {
+            draft.set(path, value, flag);
+        }
+    }
+    if flags.hold {
+        draft.set("hold", "true", "--hold");
+    }
+    for assignment in &flags.env {
+        let (name, value) = split(assignment, "--env")?;
+        draft.set(&format!("env.{name}"), value, "--env");
+    }
+    flags.outputs.iter().for_each(|output| draft.add_output(output, "--outputs"));
+    flags.secret.iter().for_each(|secret| draft.add_secret(secret, "--secret"));
+    Ok(())
+}
+
+pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Failure> {
+    let hint = format!("write {flag} NAME=VALUE");
+    let bad = || Failure::usage(format!("{flag} {assignment:?} has no ="), hint);
+    assignment.split_once('=').ok_or_else(bad)
+}

@@ -1,0 +1,123 @@
+//! `run --pty FILE`: the command of a script or job file, as a program for an exec session.
+
+use super::Unchecked;
+use crate::failure::Failure;
+use crate::text::quoted;
+use yard_common::spec::interpreter::{self, Interpreter, plain_text};
+use yard_common::spec::placeholder::{Piece, pieces};
+use yard_common::spec::run::{Command, Launch};
+use yard_common::spec::{Draft, JobSpec};
+
+/// Writes `$1` to the file named `$0` in the scratch directory, whose path it leaves in `$f`. A
+/// debugger needs the file to list the source.
+const FROM_FILE: &str = "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
+
+impl Unchecked {
+    /// Makes the job run `holder`, and moves its own command to `Prepared::on_terminal`.
+    pub(crate) fn hold_terminal(&mut self, holder: &[&str]) {
+        self.holder = Some(holder.iter().map(|word| (*word).to_string()).collect());
+    }
+
+    /// Applies [`Unchecked::hold_terminal`] to a draft, and returns the job's own command.
+    pub(super) fn swap_command(
+        &self,
+        draft: &mut Draft,
+        spec: &JobSpec,
+    ) -> Result<Vec<String>, Failure> {
+        let Some(holder) = &self.holder else { return Ok(Vec::new()) };
+        let words = words(spec)?;
+        draft.set_words("command", &holder.iter().map(String::as_str).collect::<Vec<_>>(), "--pty");
+        draft.set_words("args", &[], "--pty");
+        draft.set_text("name", spec.name(), "--pty");
+        draft.set("launch", "custom", "--pty");
+        if !matches!(spec.prepare, Some(Command::Shell(_))) {
+            draft.set_words("shell", &["/bin/bash", "-c"], "--pty");
+        }
+        Ok(words)
+    }
+}
+
+/// The program and arguments that run the job's command as its first rank would.
+fn words(spec: &JobSpec) -> Result<Vec<String>, Failure> {
+    let is_single = spec.array.is_none() && spec.sweep.is_none();
+    let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
+    let Some(command) = spec.command.as_ref().filter(|_| is_single && !has_launcher) else {
+        let message = "--pty runs one process, and the job has a launcher, roles or several tasks";
+        return Err(Failure::usage(message, "remove those fields, or submit it without --pty"));
+    };
+    let args = spec.args.iter().map(|word| word.as_str());
+    Ok(match command {
+        Command::Exec(words) => {
+            let words: Vec<&str> = words.iter().map(|word| word.as_str()).chain(args).collect();
+            vec!["/bin/sh".into(), "-c".into(), format!("exec {}", with_variables(&words))]
+        }
+        Command::Shell(text) => {
+            let mut words = of_text(spec, &plain_text(text.as_str()));
+            words.extend(args.map(String::from));
+            words
+        }
+    })
+}
+
+/// A shell line for these words, in which only placeholders are expanded.
+fn with_variables(words: &[&str]) -> String {
+    let code = interpreter::code(words);
+    let piece = |piece: Piece<'_>| match piece {
+        Piece::Text(text) => quoted(text),
+        Piece::Placeholder(name) => format!("\"${{{name}}}\""),
+    };
+    let word = |(at, word): (usize, &&str)| match code.iter().any(|code| code.at == at) {
+        false if !word.is_empty() => pieces(word).map(piece).collect::<String>(),
+        _ => quoted(word),
+    };
+    words.iter().enumerate().map(word).collect::<Vec<String>>().join(" ")
+}
+
+fn of_text(spec: &JobSpec, text: &str) -> Vec<String> {
+    let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
+    let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
+    let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
+    let runner = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
+        Some(line) => Some(("", line.split_whitespace().map(String::from).collect())),
+        None => interpreter::with_file(&shell).map(|(by, words)| (by.extension(), words)),
+    };
+    let Some((extension, runner)) = runner else {
+        return shell.into_iter().chain([text]).map(String::from).collect();
+    };
+    let runner: Vec<String> = runner.iter().map(|word| quoted(word)).collect();
+    // A script in a file finds modules next to itself, but not in the working directory.
+    let modules =
+        if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
+    let line = format!("{FROM_FILE}{modules}exec {} \"$f\" \"$@\"", runner.join(" "));
+    let name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
+    let text = match is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
+        true => format!("{} \"$@\"", text.trim()),
+        false => text.to_string(),
+    };
+    vec!["/bin/sh".into(), "-c".into(), line, name, text]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn output(yaml: &str) -> String {
+        let words = words(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let mut command = std::process::Command::new(&words[0]);
+        command.args(&words[1..]).env("YARD_JOB_TEMP", scratch.path()).env("YARD_RANK", "a  b");
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    }
+
+    #[test]
+    fn every_kind_of_command_runs_with_its_arguments() {
+        let list = "command: [printf, '%s|', 'r${YARD_RANK}', $HOME]\nargs: ['', \"it's\"]";
+        assert_eq!(output(list), "ra  b|$HOME||it's|");
+        assert_eq!(output("command: echo one\nargs: [two]"), "one two\n");
+        assert_eq!(output("command: |\n  #!/bin/sh\n  echo \"$1\"\nargs: [x]"), "x\n");
+        let python = "shell: [/usr/bin/env, python3, -c]\nargs: [x]\n\
+                      command: import sys; print(sys.argv[1], __file__[-3:])";
+        assert_eq!(output(python), "x .py\n");
+        assert!(words(&JobSpec::from_yaml("command: a\nlaunch: mpi").unwrap()).is_err());
+    }
+}

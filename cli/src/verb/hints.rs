@@ -1,0 +1,248 @@
+//! Hints for common first errors, from the job's spec and the last lines of its standard error.
+//!
+//! The client adds them to the coordinator's report, because only the submitter's machine knows
+//! which files were left out of the code.
+
+use crate::code::UploadRecord;
+use crate::draft::ROWS_DIRECTORY;
+use crate::session::Session;
+use crate::text::quoted;
+use std::path::{Path, PathBuf};
+use yard_common::spec::JobSpec;
+use yard_proto::v1;
+
+/// Lines at the end of standard error that are searched.
+const LINES_MAX: usize = 10;
+/// How programs report a missing file, in lower case.
+const MISSING: [&str; 7] = [
+    "no such file",
+    "not found",
+    "notfounderror",
+    "does not exist",
+    "cannot find",
+    "cannot open",
+    "couldn't find",
+];
+/// Files that list Python packages, in order of preference.
+const PACKAGE_LISTS: [&str; 3] = ["requirements.txt", "uv.lock", "pyproject.toml"];
+
+/// The cause of a failure, and what to do about it.
+#[derive(Debug, PartialEq, Eq)]
+struct Hint {
+    cause: String,
+    fix: String,
+}
+
+/// What the client knows about a failed job.
+struct Failed<'a> {
+    spec: &'a JobSpec,
+    upload: Option<&'a UploadRecord>,
+    /// The newest line first.
+    lines: Vec<&'a str>,
+}
+
+/// Adds a hint to the report of a failure, if one applies. Returns a line about the job's files,
+/// for a job that waits or runs.
+pub(super) async fn add(session: &Session, answer: &mut v1::ExplainResponse) -> Option<String> {
+    let (explanation, job_id) = (answer.explanation.as_mut()?, answer.job.as_ref()?.id);
+    let job = session.client.job(v1::GetJobRequest { job_id }).await.ok()?;
+    let spec = JobSpec::from_json(&job.spec).ok()?;
+    let is_own = |failure: &&mut v1::FailureReport| {
+        use v1::ExitKind::{Exited, StartFailed};
+        matches!(failure.cause.unwrap_or_default().kind(), Exited | StartFailed)
+    };
+    if let Some(failure) = explanation.failure.as_mut().filter(is_own) {
+        let upload = job.code.as_ref().and_then(UploadRecord::load);
+        let text = failure.facts.join("\n") + "\n" + &String::from_utf8_lossy(&failure.stderr_tail);
+        if let Some(Hint { cause, fix }) = Failed::new(&spec, upload.as_ref(), &text).hint() {
+            failure.facts.push(cause);
+            failure.hint = fix;
+        }
+    }
+    about_files(&spec, explanation, answer.job.as_ref()?)
+}
+
+fn has_code(spec: &JobSpec) -> bool {
+    spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
+}
+
+fn about_files(spec: &JobSpec, explanation: &v1::Explanation, job: &v1::Job) -> Option<String> {
+    let waits = explanation.outlook() == v1::Outlook::Waits;
+    Some(match has_code(spec) {
+        true if waits => "it runs the code that was uploaded at submission".into(),
+        false if waits => "it runs the files in its directory as they are when it starts".into(),
+        true if explanation.state() == v1::TaskState::Running && !job.is_array => {
+            format!("to edit its code while it runs: {}", edit_command(job.id))
+        }
+        _ => return None,
+    })
+}
+
+/// The command that replaces a file in the code of a running job.
+pub(super) fn edit_command(job: u64) -> String {
+    format!("yard files put FILE {job}:scratch/code/")
+}
+
+fn hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
+    Some(Hint { cause: cause.into(), fix: fix.into() })
+}
+
+impl<'a> Failed<'a> {
+    fn new(spec: &'a JobSpec, upload: Option<&'a UploadRecord>, text: &'a str) -> Failed<'a> {
+        Failed { spec, upload, lines: text.lines().rev().take(LINES_MAX).collect() }
+    }
+
+    fn hint(&self) -> Option<Hint> {
+        self.lines.iter().find_map(|line| {
+            let of_file = || self.missing_file(line);
+            debugger(line).or_else(|| self.module(line)).or_else(|| program(line)).or_else(of_file)
+        })
+    }
+
+    fn module(&self, line: &str) -> Option<Hint> {
+        let (_, rest) = line.split_once("No module named ")?;
+        let module = rest.split([' ', ';']).next()?.trim_matches('\'');
+        let path = module.replace('.', "/");
+        let files = |base: &str| ["", ".py"].map(|end| format!("{base}{path}{end}"));
+        let mut paths = ["", "src/"].into_iter().flat_map(files);
+        if let Some(excluded) = paths.find_map(|path| self.excluded(Path::new(&path))) {
+            return Some(excluded);
+        }
+        let cause = format!("the Python module {module} is not installed for the job");
+        if self.spec.python.is_some() {
+            return hint(cause, "add its package to the file that --python or `python` names");
+        }
+        if self.spec.container().is_some() {
+            return hint(
+                cause,
+                "use an image that has it, or add prepare: pip install --user NAME",
+            );
+        }
+        let is_there = |list: &&str| self.upload.is_some_and(|it| it.root.join(list).is_file());
+        let list = PACKAGE_LISTS.into_iter().find(is_there).unwrap_or(PACKAGE_LISTS[0]);
+        let code = if has_code(self.spec) { "" } else { "--code . " };
+        hint(cause, format!("add {code}--python {list}, or python: {list} in the job file"))
+    }
+
+    fn missing_file(&self, line: &str) -> Option<Hint> {
+        let lower = line.to_lowercase();
+        if !has_code(self.spec) || !MISSING.iter().any(|phrase| lower.contains(phrase)) {
+            return None;
+        }
+        // Quoted paths may contain spaces.
+        let quoted = line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
+        let bare = line.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
+        let bare = bare.map(|word| word.trim_end_matches('.'));
+        let mut paths = quoted.chain(bare).filter_map(in_code);
+        match self.upload {
+            Some(_) => paths.find_map(|path| self.excluded(&path)),
+            None => paths.find(|path| path.extension().is_some()).and_then(|path| {
+                let cause = format!("an ignore file may have excluded {}", path.display());
+                hint(cause, "submit with --dry-run, which lists the uploaded and excluded files")
+            }),
+        }
+    }
+
+    /// The hint for a path that exists on this machine, and was not uploaded.
+    fn excluded(&self, path: &Path) -> Option<Hint> {
+        let upload = self.upload?;
+        let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
+        [Path::new(workdir).join(path), path.to_path_buf()].into_iter().find_map(|path| {
+            let path = in_code(path.to_str()?)?;
+            let exists = |_: &_| upload.root.join(&path).exists();
+            let exclusion = upload.exclusion_of(&path).filter(exists)?;
+            let (path, reason) = (path.display(), &exclusion.reason);
+            let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
+            hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
+        })
+    }
+}
+
+/// A path that a job names, relative to the root of its code; none: it is elsewhere.
+fn in_code(path: &str) -> Option<PathBuf> {
+    let relative = if path.starts_with('/') { path.split_once("/code/")?.1 } else { path };
+    let mut normal = PathBuf::new();
+    for part in relative.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        if part != ".." || normal.ends_with("..") || !normal.pop() {
+            normal.push(part);
+        }
+    }
+    normal.components().next().is_some().then_some(normal)
+}
+
+fn debugger(line: &str) -> Option<Hint> {
+    let waits = line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
+    let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
+    hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waits)
+}
+
+/// A program that was not found, as the coordinator, a shell or `env` reports it.
+fn program(line: &str) -> Option<Hint> {
+    let endings = [": command not found", ": not found", ": No such file or directory"];
+    let before = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
+    let name = before.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
+    match name {
+        "python" => hint("the node has no program named python", "write python3 instead"),
+        "pip" => hint("the node has no program named pip", "write python3 -m pip, or use --python"),
+        _ if name.contains('=') && line.starts_with("the program ") => {
+            let fix = format!("set the variable with --env {}", quoted(name));
+            hint("an argument list cannot begin with a variable assignment", fix)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::code::Excluded;
+
+    fn fix(yaml: &str, upload: Option<&UploadRecord>, stderr: &str) -> String {
+        let spec = JobSpec::from_yaml(&format!("command: a\n{yaml}")).unwrap();
+        Failed::new(&spec, upload, stderr).hint().map(|hint| hint.fix).unwrap_or_default()
+    }
+
+    #[test]
+    fn common_first_errors_get_their_fix() {
+        let module = "ModuleNotFoundError: No module named 'six'";
+        for (yaml, stderr, part) in [
+            ("", module, "--code . --python requirements.txt"),
+            ("code: .\npython: r.txt", module, "add its package"),
+            ("image: debian", module, "use an image"),
+            ("", "the program python: not found", "python3"),
+            ("", "/bin/bash: line 1: python: command not found", "python3"),
+            ("", "/usr/bin/env: ‘python’: No such file or directory", "python3"),
+            ("", "the program LR=3: not found", "--env LR=3"),
+            ("", "    if self.quitting: raise BdbQuit\n  ^^^\nbdb.BdbQuit\n", "--pty"),
+            ("code: .", "cat: data/a.csv: No such file or directory", "--dry-run"),
+        ] {
+            assert!(fix(yaml, None, stderr).contains(part), "{stderr}");
+        }
+        for stderr in ["ValueError: bad", "cat: /data/a.csv: No such file or directory"] {
+            assert_eq!(fix("code: .", None, stderr), "", "{stderr}");
+        }
+    }
+
+    #[test]
+    fn a_failure_on_an_excluded_file_names_the_line_that_includes_it() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["data/my set.csv", "data/a.csv", "src/lib/env/a.py", "uv.lock"] {
+            std::fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
+            std::fs::write(root.path().join(name), "").unwrap();
+        }
+        let excluded = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
+        let excluded = vec![excluded("data/"), excluded("src/lib/env/")];
+        let upload = UploadRecord { root: root.path().into(), excluded };
+        for (yaml, stderr, part) in [
+            ("", "FileNotFoundError: No such file: 'data/my set.csv'", "!/data/my set.csv "),
+            ("", "cat: /var/s/1/code/./data/a.csv: No such file or directory", "!/data/a.csv "),
+            ("workdir: src", "OSError: ../data/a.csv not found.", "!/data/a.csv "),
+            ("", "ModuleNotFoundError: No module named 'lib.env'", "!/src/lib/env "),
+            ("", "ModuleNotFoundError: No module named 'six'", "--python uv.lock"),
+        ] {
+            let found = fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
+            assert!(found.contains(part), "{stderr}: {found}");
+        }
+        assert_eq!(fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
+    }
+}
