@@ -40,6 +40,10 @@ use thiserror::Error;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
+/// The file of an attempt's findings ([`yard_core::launch::Finding`]). It is not a stream, so users
+/// do not see it: the finding of one node alone may be no reason for a warning.
+pub(crate) const FINDINGS: &str = "findings";
+
 /// Who wrote a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Writer {
@@ -166,6 +170,13 @@ impl AttemptLogs {
         let path = self.path(writer, kind);
         let file = open_plain(&path, OpenOptions::new().read(true))?;
         Ok(Reader { file, path })
+    }
+
+    /// Opens the findings for reading; none: there are none.
+    pub(crate) fn findings(&self) -> Option<Reader> {
+        let path = self.directory.join(FINDINGS);
+        let file = open_plain(&path, OpenOptions::new().read(true)).ok()?;
+        Some(Reader { file, path })
     }
 
     /// The file of a stream.

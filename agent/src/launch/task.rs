@@ -15,6 +15,7 @@ use crate::pmix;
 use crate::sys::CpuShare;
 use std::ffi::CString;
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use yard_common::id::{AttemptNumber, TaskIndex};
@@ -386,9 +387,11 @@ impl TaskPlan {
         self.context.port
     }
 
-    /// Appends a line to the node's log of this task, see [`yard_core::launch::Finding`].
-    pub(crate) fn log_finding(&self, sandbox: &Sandbox, line: &str) {
-        self.context.files.note(&[line.into()], &sandbox.account);
+    /// Appends a line to the findings of this task, see [`yard_core::launch::Finding`].
+    pub(crate) fn log_finding(&self, line: &str) {
+        // A full disk is no reason to fail the task.
+        let file = files::open_stream(&self.context.files.directory.join(crate::logs::FINDINGS));
+        let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
     /// Why its ranks could not meet: somebody else listens there. Asked when none of them is left.

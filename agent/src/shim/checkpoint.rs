@@ -171,9 +171,9 @@ impl Running {
         }
     }
 
-    /// Writes a line to the node's log, and to the stderr of this rank or else the first.
+    /// Writes a line to the task's findings, and to the stderr of this rank or else the first.
     fn report(&self, sandbox: &Sandbox, rank: Option<u32>, text: &str) {
-        self.plan.log_finding(sandbox, text);
+        self.plan.log_finding(text);
         let processes = &self.plan.processes;
         let process = processes.iter().find(|one| one.local_rank == rank).or(processes.first());
         if let Some(process) = process {

@@ -128,8 +128,8 @@ impl Shim {
             (has_exited && has_succeeded && !watch.is_reported)
                 .then_some(Finding::UNCONNECTED.raised)
         };
-        if let (Some(line), Some(sandbox)) = (line, &self.sandbox) {
-            running.plan.log_finding(sandbox, line);
+        if let Some(line) = line {
+            running.plan.log_finding(line);
         }
     }
 }

@@ -6,7 +6,7 @@
 //! ends it.
 
 use super::download;
-use super::inspect::print_results;
+use super::inspect::{print_results, warnings};
 use super::logs::{QUIET, SAVING, first_failed, relevant_ranks};
 use super::printer::{PrintOptions, Printer};
 use super::submit::send;
@@ -63,6 +63,12 @@ pub(crate) async fn run(
     running.printer.say(&format!("job {} ({}) is submitted", answer.job_id, prepared.spec.name()));
     match running.follow().await {
         Ok(code) => {
+            // The explanation of a failure has included them.
+            if code == 0 {
+                for warning in warnings(session, answer.job_id, &prepared.spec).await {
+                    running.printer.say(&format!("warning: {warning}"));
+                }
+            }
             running.close().await?;
             let Some(to) = &args.fetch else { return Ok(code) };
             let (job, spot) = (answer.job_id.to_string(), FilesSpot::default());

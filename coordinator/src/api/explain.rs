@@ -78,12 +78,9 @@ impl Api {
             explanation.remarks = self.leaving(&view, (id, job), (task, &status), &explanation);
         }
         for warning in self.warnings((id, job), task, &status).await {
-            // The job can write to the log that it comes from, and its stderr has some of them too.
-            let warning = self.mask_secrets(&view.state, job, warning.as_bytes()).await;
-            let warning = String::from_utf8_lossy(&warning).into_owned();
-            explanation
-                .remarks
-                .retain(|remark| Some(&**remark) != warning.strip_prefix("warning: "));
+            // The job's stderr has some of them too.
+            let text = warning.strip_prefix("warning: ");
+            explanation.remarks.retain(|remark| Some(remark.as_str()) != text);
             explanation.remarks.push(warning);
         }
         explanation.progress = self.progress(&view.state, job, &status, now_ms).await;

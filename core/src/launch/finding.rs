@@ -1,7 +1,7 @@
 //! Findings: problems that a node observes while a task runs, and that do not fail the task.
 //!
-//! The shim appends a line to the node's log (`yard logs --prepare`) when it raises or clears a
-//! finding. A coordinator reads the end of that log for `yard run`, `show` and `why`. So the
+//! The shim appends a line to a file next to the logs of the attempt when it raises or clears a
+//! finding. A coordinator reads the end of that file for `yard run`, `show` and `why`. So the
 //! beginnings of these lines are an interface between versions, and must not be reworded.
 
 /// How the lines of one finding begin.
@@ -14,6 +14,10 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// The local rank that stands for the findings in a request for a node's prepare log. An older
+    /// agent answers with the prepare log, which has no findings.
+    pub const LOG_SOURCE: u32 = 1;
+
     /// A checkpoint signal is pending, because it would have terminated every process.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
         raised: "no process of the job handles checkpoint.signal",
@@ -26,7 +30,7 @@ impl Finding {
         cleared: "the job's nodes have connected",
     };
 
-    /// The line of a node's log that raised this finding, unless a later line cleared it.
+    /// The line of a node's findings that raised this finding, unless a later line cleared it.
     #[must_use]
     pub fn open_in(self, log: &str) -> Option<&str> {
         let mut lines = log.lines().rev();

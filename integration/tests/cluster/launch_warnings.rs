@@ -15,6 +15,7 @@ fn nodes_that_never_connect_are_reported_by_run_show_and_why() {
     let cluster = Cluster::start(2);
     let ran = run(&cluster, &["--nodes", "2", "--launch", "torch", "--", "true"]).ok();
     assert!(ran.err.contains(UNCONNECTED) && ran.err.contains("num_nodes"), "{ran}");
+    assert!(!ran.err.contains("[r"), "the findings of single nodes are not logs: {ran}");
     for command in ["show", "why"] {
         let shown = cluster.yard(&[command, "last"]).ok();
         assert!(shown.out.contains(UNCONNECTED), "{shown}");

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
+use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;
 
@@ -162,6 +163,7 @@ impl Following {
         let (first_rank, prepare, looked) = (self.first_rank, self.prepare, self.looked);
         let opened = blocking(move || {
             let own = match first_rank {
+                _ if prepare && local_rank == Finding::LOG_SOURCE => logs.findings(),
                 _ if prepare => open(&logs, Writer::Prepare, kind)?,
                 Some(first) => {
                     open(&logs, Writer::Rank(AttemptRef::global_rank(first, local_rank)?), kind)?

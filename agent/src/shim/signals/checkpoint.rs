@@ -106,9 +106,9 @@ impl CheckpointSignal {
         let (raised, name) = (Finding::UNHANDLED_SIGNAL.raised, signal_name(signal));
         (!std::mem::replace(&mut self.has_warned, true)).then(|| {
             format!(
-                "{raised} ({name}), so the checkpoint request has not been delivered. Install a \
-                 SIG{name} handler in the training program, or check for $YARD_CHECKPOINT_REQUEST \
-                 and remove checkpoint.signal"
+                "{raised} ({name}), so a checkpoint request is pending until the program installs \
+                 a SIG{name} handler. If it checks for $YARD_CHECKPOINT_REQUEST instead, remove \
+                 checkpoint.signal"
             )
         })
     }

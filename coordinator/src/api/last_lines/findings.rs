@@ -11,7 +11,8 @@ use yard_core::launch::Finding;
 use yard_core::state::{Job, Phase, TaskStatus};
 
 impl Api {
-    /// The warnings of a task's last attempt, as remarks. Nodes are asked only if the job can have any.
+    /// The warnings of a task's last attempt, as remarks. Nodes are asked only if the job can have
+    /// any.
     pub(in crate::api) async fn warnings(
         &self,
         (id, job): (JobId, &Job),
@@ -31,7 +32,7 @@ impl Api {
         }
         let location = (id, task, status.attempt);
         let log = |share| async move {
-            let lines = self.lines_of(location, allocation, share, 0, true).await;
+            let lines = self.lines_of(location, allocation, share, Finding::LOG_SOURCE, true).await;
             String::from_utf8_lossy(&lines).into_owned()
         };
         let Some(first) = shares.first().copied() else { return Vec::new() };
