@@ -229,6 +229,7 @@ mod tests {
             starts: Vec::new(),
             ends: Vec::new(),
             faults: Vec::new(),
+            saves: false,
         };
         (AllocationId(id), kept)
     }

@@ -35,6 +35,8 @@ pub(crate) struct Attempts {
 struct Books {
     kept: BTreeMap<AllocationId, Kept>,
     by_job: BTreeMap<JobId, Vec<AllocationId>>,
+    /// Allocations whose jobs save no files. They are dropped first, down to half of the limit.
+    expendable: BTreeSet<AllocationId>,
     /// What is not written down yet.
     changed: BTreeSet<AllocationId>,
 }
@@ -129,6 +131,14 @@ impl Attempts {
         }
     }
 
+    /// Marks an allocation whose job saves files, so that it is remembered longer than others.
+    pub(crate) fn mark_saving(&self, id: AllocationId) {
+        let mut books = self.lock();
+        if let Some(kept) = books.kept.get(&id).filter(|kept| !kept.saves).cloned() {
+            books.keep(id, Kept { saves: true, ..kept });
+        }
+    }
+
     /// Takes in what was written down before the member started.
     pub(crate) fn remember(&self, noted: Vec<Noted>) {
         let mut books = self.lock();
@@ -197,6 +207,7 @@ impl Books {
                 starts: Vec::new(),
                 ends: Vec::new(),
                 faults: Vec::new(),
+                saves: false,
             };
             self.keep(*id, kept);
         }
@@ -208,10 +219,21 @@ impl Books {
         if let Err(at) = ids.binary_search(&id) {
             ids.insert(at, id);
         }
+        if kept.saves {
+            self.expendable.remove(&id);
+        } else {
+            self.expendable.insert(id);
+        }
         self.kept.insert(id, kept);
         self.changed.insert(id);
         while self.kept.len() > ATTEMPTS_KEPT_MAX {
-            let Some((id, kept)) = self.kept.pop_first() else { return };
+            let has_spare = self.expendable.len() > ATTEMPTS_KEPT_MAX / 2;
+            let oldest = if has_spare { self.expendable.first() } else { self.kept.keys().next() };
+            let Some((id, kept)) = oldest.copied().and_then(|id| self.kept.remove_entry(&id))
+            else {
+                return;
+            };
+            self.expendable.remove(&id);
             self.changed.remove(&id);
             if let Some(ids) = self.by_job.get_mut(&kept.job) {
                 ids.retain(|other| *other != id);
@@ -225,6 +247,7 @@ impl Books {
     fn forget(&mut self, job: JobId) {
         for id in self.by_job.remove(&job).unwrap_or_default() {
             self.kept.remove(&id);
+            self.expendable.remove(&id);
             self.changed.remove(&id);
         }
     }
@@ -322,6 +345,7 @@ fn under_way(state: &State, allocation: &Allocation) -> Kept {
         starts: Vec::new(),
         ends: Vec::new(),
         faults: Vec::new(),
+        saves: state.jobs.get(allocation.job).is_some_and(|job| job.plan.saves()),
     }
 }
 
@@ -519,7 +543,19 @@ mod tests {
             starts: Vec::new(),
             ends: Vec::new(),
             faults: Vec::new(),
+            saves: false,
         }
+    }
+
+    #[test]
+    fn attempts_with_outputs_outlast_a_flood_of_others() {
+        let books = Attempts::default();
+        let noted = |id: u64| (AllocationId(id), Kept { job: JobId(id), ..kept(1) });
+        books.remember(vec![noted(1), noted(2)]);
+        books.mark_saving(AllocationId(1));
+        books.remember((3..=ATTEMPTS_KEPT_MAX as u64 + 1).map(noted).collect());
+        let is_known = |id| books.job_of(AllocationId(id)).is_some();
+        assert_eq!([1, 2, 3].map(is_known), [true, false, true]);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::NodeId;
 use yard_core::command::{Cluster, Command, NodeCommand, Object, Reply, Stamp};
 use yard_core::event::{Applied, Event};
+use yard_core::state::State;
 
 /// Runs until it is stopped, or the member has stopped.
 pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: CancellationToken) {
@@ -44,6 +45,18 @@ fn start_anew(member: &Member) {
     member.sessions.wake_all();
 }
 
+/// Marks the new allocations of jobs that save files.
+fn mark_saving(member: &Member, entry: &AppliedEntry) {
+    let mut state = None;
+    for event in entry.outcomes.iter().flat_map(|(_, _, applied)| &applied.events) {
+        let Event::Granted { allocation, job, .. } = event else { continue };
+        let state: &State = state.get_or_insert_with(|| member.raft.state().1);
+        if state.jobs.get(*job).is_some_and(|job| job.plan.saves()) {
+            member.attempts.mark_saving(*allocation);
+        }
+    }
+}
+
 fn take(member: &Member, entry: &AppliedEntry) {
     let mut news = News::default();
     let mut happened = Happened { index: entry.index, at: Stamp::default(), events: Vec::new() };
@@ -53,6 +66,7 @@ fn take(member: &Member, entry: &AppliedEntry) {
         member.attempts.learn(envelope, command, applied);
         news.learn(command, applied);
     }
+    mark_saving(member, entry);
     if news.touches_leases() {
         // As of now, which may be later than the entry: what is applied is committed.
         let (_, state) = member.raft.state();

@@ -32,6 +32,10 @@ pub(crate) struct Kept {
     /// What nodes reported of ends that were no success, in order; each share once an attempt.
     #[n(6)]
     pub(crate) faults: Vec<Fault>,
+    /// Whether its job saves files, which can be downloaded only while this is remembered.
+    #[n(7)]
+    #[cbor(default)]
+    pub(crate) saves: bool,
 }
 
 /// An allocation, and what is remembered of it.
@@ -140,7 +144,8 @@ impl Kept {
 
     /// The same allocation as another member knows it. What that one has not heard yet came later.
     pub(super) fn merge(self, mut theirs: Kept) -> Kept {
-        let Kept { links, starts, ends, faults, .. } = self;
+        let Kept { links, starts, ends, faults, saves, .. } = self;
+        theirs.saves |= saves;
         let is_known = |known: &[Start], new: &Start| {
             known.iter().any(|known| known.link.tasks.contains(new.link.tasks.first))
         };
