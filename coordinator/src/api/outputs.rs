@@ -88,6 +88,7 @@ impl Api {
         }
         let (list, rest) = read_list(&mut pieces).await?;
         let contents = self.manifest(list.clone()).await?.contents();
+        self.outputs.set_serving(crate::packs::serving(&state)).await?;
         let mut upload = self.outputs.begin(owner, list, contents, Some(label)).await?;
         upload.write(rest).await?;
         while let Some(data) = next_data(&mut pieces).await? {

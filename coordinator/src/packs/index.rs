@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use yard_common::id::{JobId, PrincipalId};
+use yard_common::id::{JobId, NodeId, PrincipalId};
 use yard_common::limits::CODE_LIST_BYTES_MAX;
 use yard_proto::internal::OutputCopy;
 use yard_runtime::archive::{Content, Kind, Manifest};
@@ -44,6 +44,8 @@ pub(super) struct Index {
     next: u64,
     /// What live jobs run.
     pub(super) needed: BTreeSet<TreeId>,
+    /// The nodes that still serve their outputs. A copy from any other node may be the last one.
+    pub(super) serving: BTreeSet<NodeId>,
 }
 
 impl Index {
@@ -54,8 +56,8 @@ impl Index {
     }
 
     pub(super) fn new(path: PathBuf, bounds: Bounds) -> Index {
-        let (packs, places, labels, needed) = Default::default();
-        Index { path, folder: None, bounds, packs, places, labels, next: 1, needed }
+        let (packs, places, labels, needed, serving) = Default::default();
+        Index { path, folder: None, bounds, packs, places, labels, next: 1, needed, serving }
     }
 
     /// The folder. Looks it through the first time.
@@ -299,7 +301,12 @@ impl Index {
     ) -> Result<(), PacksError> {
         let mut needed = None;
         while let Some(shortage) = self.shortage(folder, owner, bytes)? {
-            let needed = needed.get_or_insert_with(|| self.packs_needed(folder));
+            let needed = needed.get_or_insert_with(|| {
+                let last = self.labels.iter().filter(|(of, _)| !self.serving.contains(&of.node));
+                last.map(|(_, (_, number))| *number)
+                    .chain(self.packs_needed(folder))
+                    .collect::<BTreeSet<u64>>()
+            });
             let may_go = |(number, pack): &(&u64, &Pack)| {
                 let helps = pack.owner == owner || !matches!(shortage, Shortage::Owner(_));
                 helps && !needed.contains(number) && pack.is_unused(self.bounds.kept_ms, wall_ms)

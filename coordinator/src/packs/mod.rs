@@ -26,14 +26,14 @@ pub(crate) use pack::Label;
 pub(crate) use pack::TABLE_BYTES_MAX;
 use pack::{Table, Writer};
 pub(crate) use sources::{Asker, Reading, Sources};
-pub(crate) use spread::{Spread, is_supplied, needed, run, spread};
+pub(crate) use spread::{Spread, is_supplied, needed, run, serving, spread};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use yard_common::id::{JobId, PrincipalId};
+use yard_common::id::{JobId, NodeId, PrincipalId};
 use yard_common::limits::{
     CODE_READERS_MAX, LOG_READ_BYTES_MAX, PACK_KEPT_MS, PACK_LIFE_MS, PACKED_MAX, PACKS_BYTES_MAX,
     PACKS_MAX, PACKS_OWNER_BYTES_MAX, PACKS_SPARED_BYTES,
@@ -74,7 +74,8 @@ pub(crate) const CODE: Bounds = Bounds {
     same_ms: index::SAME_MS,
     spared_bytes: PACKS_SPARED_BYTES,
 };
-/// Those of copies of outputs, which share no contents: the oldest makes room for the next.
+/// Those of copies of outputs, which share no contents: the oldest makes room for the next,
+/// unless its node is gone.
 pub(crate) const OUTPUTS: Bounds = Bounds { prefix: "output", kept_ms: 0, same_ms: 1, ..CODE };
 
 /// Why an upload was not taken.
@@ -224,6 +225,15 @@ impl Packs {
         let mut upload = Upload { packs: self.clone(), number, writer: Some(writer) };
         upload.write(list).await?;
         Ok(upload)
+    }
+
+    /// Sets the nodes that still serve their outputs: only their copies make room for newer ones.
+    pub(crate) async fn set_serving(&self, nodes: BTreeSet<NodeId>) -> Result<(), PacksError> {
+        self.with(move |index, _, _| {
+            index.serving = nodes;
+            Ok(())
+        })
+        .await
     }
 
     /// Hears what live jobs run, and drops what nobody has needed for long.

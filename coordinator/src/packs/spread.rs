@@ -16,6 +16,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::MemberId;
+use yard_common::id::NodeId;
+use yard_common::state::NodeState;
 use yard_core::state::State;
 use yard_proto::internal::{HoldTreeRequest, PackHead, PutPackRequest, put_pack_request::What};
 use yard_runtime::archive::{Content, Manifest};
@@ -146,6 +148,7 @@ async fn look(member: &Arc<Member>) -> Result<(), PacksError> {
     let scan = move || Ok::<_, io::Error>(needed(&state));
     let needed = run_blocking(&*member.env, scan).await?;
     member.packs.keep(needed.clone()).await?;
+    member.outputs.set_serving(serving(&member.raft.state().1)).await?;
     member.outputs.keep(BTreeSet::new()).await?;
     for tree in needed {
         let outcome = spread(member, tree).await?;
@@ -154,6 +157,12 @@ async fn look(member: &Arc<Member>) -> Result<(), PacksError> {
         }
     }
     Ok(())
+}
+
+/// The nodes from which outputs can be downloaded.
+pub(crate) fn serving(state: &State) -> BTreeSet<NodeId> {
+    let nodes = state.nodes.iter().filter(|(_, node)| node.state == NodeState::Up);
+    nodes.map(|(id, _)| id).collect()
 }
 
 /// The files of all jobs that live.

@@ -186,6 +186,24 @@ async fn of_copies_of_outputs_the_oldest_goes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_copy_from_a_lost_node_does_not_make_room() {
+    let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1_000_000));
+    let packs = Packs::new("/packs".into(), env, OUTPUTS);
+    bound(&packs, |bounds| bounds.packs = 2);
+    packs.set_serving([NodeId(2)].into()).await.unwrap();
+    for (name, node) in [("a", NodeId(1)), ("b", NodeId(2)), ("c", NodeId(2))] {
+        let attempt = yard_common::id::AttemptNumber(1);
+        let label = Label { job: JobId(8), task: 0, attempt, node, name: name.into() };
+        let (list, contents) = (list(&[name]).to_bytes().into(), vec![content(name)]);
+        let mut upload = packs.begin(ANN, list, contents, Some(label)).await.unwrap();
+        upload.write(name.into()).await.unwrap();
+        upload.finish().await.unwrap();
+        tokio::time::advance(Duration::from_secs(60)).await;
+    }
+    assert!(holds(&packs, ANN, &["a"]).await && !holds(&packs, ANN, &["b"]).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn code_leaves_room_for_others_and_for_the_log() {
     let disk = MemoryDisk::default();
     let packs = packs(&disk);
