@@ -23,6 +23,7 @@
 //!   [`inputs`] looks for what jobs read, and `cache` keeps both for the next jobs.
 //! - [`checkpoints`] chooses the checkpoint that an attempt resumes from, and reports new ones
 //!   (docs/adr/0054).
+//! - [`outputs`] collects results from working directories, and lists them (docs/adr/0052).
 //! - [`images`] fetches and mounts the root file systems of jobs (docs/adr/0050); [`helper`] is
 //!   what their processes ask of their shim, also from within one.
 //! - `file_server` serves directories of this node to the others (docs/adr/0043).
@@ -78,6 +79,7 @@ pub mod logs;
 pub mod mounts;
 pub mod network_check;
 mod node_files;
+pub mod outputs;
 pub mod packages;
 pub mod path_checks;
 pub mod paths;

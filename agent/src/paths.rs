@@ -9,6 +9,7 @@
 //!                  visit.sock, shim.log
 //!   jobs/812/57-0/ its scratch directory, of the job's user
 //!   logs/812/3.1/  output of the ranks of task 3, attempt 1
+//!   copy-queue/    attempts whose outputs still lack copies on coordinators
 //!   trees/         files that travel with jobs, as they were fetched
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      by which names the leader knows what is in it
@@ -86,6 +87,12 @@ impl Paths {
     #[must_use]
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
+    }
+
+    /// The attempts whose outputs still lack copies on coordinators.
+    #[must_use]
+    pub fn copy_queue(&self) -> PathBuf {
+        self.root.join("copy-queue")
     }
 
     /// What is being removed.

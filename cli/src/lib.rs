@@ -116,6 +116,7 @@ fn helper() -> Option<ExitCode> {
         "secret-files" => yard_agent::secret_files::main(words),
         "unpack" => yard_agent::code::unpack_main(words),
         "pack" => yard_agent::code::pack_main(words),
+        "collect-outputs" => yard_agent::outputs::collect_main(words),
         "file-access" => yard_agent::session::file_access_main(),
         "sweep" => yard_agent::tree::main(words),
         _ => return None,

@@ -10,6 +10,7 @@ mod fencing;
 mod health;
 mod images;
 mod notices;
+mod outputs;
 mod repairs;
 mod volumes;
 
@@ -20,6 +21,7 @@ pub use fencing::*;
 pub use health::*;
 pub use images::*;
 pub use notices::*;
+pub use outputs::*;
 pub use repairs::*;
 pub use volumes::*;
 

@@ -43,6 +43,7 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::INPUTS,
         capability::JOB_INPUTS,
         capability::SAVE,
+        capability::PATH_OUTPUTS,
         capability::FILES,
         capability::FENCING,
         capability::CHECKPOINT,

@@ -1,16 +1,21 @@
-//! Retention of output on a node: its time after the end, or until the disk is needed.
+//! Retention of logs and outputs on a node.
 //!
-//! Nobody tells a node that a job has ended; it does not need to know. A job that holds something
-//! here has a scratch directory, which goes with its last assignment. The output of all others is
-//! of attempts that have ended, and is as old as its last byte.
+//! A node is not informed when a job ends. A job that holds something here has a scratch directory,
+//! which is removed with its last assignment. All other jobs have only attempts that have ended.
+//! Their directories expire at the time in their [`Record`], or else `logs.keep` after their last
+//! byte. When the disk fills up, attempts that have only logs are removed early, the oldest first.
 //!
-//! **Invariant:** output of a job that holds something on this node is never removed. What is
-//! removed is renamed first, so that nobody sees half of an attempt.
+//! **Invariants:** nothing of a job that holds something on this node is removed. Outputs and
+//! undeclared files are never removed before they expire, except by `yard rm`. A directory is
+//! renamed before it is removed, so that readers never see half of an attempt.
 
-use crate::paths::Paths;
+use crate::outputs::Record;
+use crate::outputs::listing::{is_empty, size_of};
+use crate::paths::{OUTPUTS, Paths};
 use crate::tree::{Entry, Removed, Root, WalkEvent, look, remove, walk};
 use nix::sys::statvfs::statvfs;
-use rustix::fs::{FileType, StatxFlags};
+use rustix::fs::StatxFlags;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
 use std::io;
@@ -19,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{
-    FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
+    ENDED_LIFE_MS, FILE_ENTRIES_SCAN_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
     LOGS_REMOVED_MAX,
 };
 use yard_common::spec::storage::Logs;
@@ -88,18 +93,25 @@ impl Retention {
     pub fn by_age(&self, now: SystemTime) -> io::Result<Freed> {
         let mut freed = Freed::default();
         for job in self.ended_jobs()? {
-            let keep = Duration::from_millis(keep_ms(&job));
-            let is_over =
-                |ended: &Ended| now.duration_since(ended.written).is_ok_and(|age| age > keep);
-            for ended in attempts(&job).filter(is_over) {
-                self.remove(&ended, &mut freed);
+            // The guarantee ends when the cluster may have forgotten the job, and `yard rm` fails.
+            let unguaranteed_ms = keep_ms(&job).saturating_sub(ENDED_LIFE_MS);
+            for attempt in attempt_paths(&job) {
+                let record = Record::read(&attempt);
+                let until_ms = until_wall_ms(&attempt, record.as_ref());
+                if until_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
+                    self.remove(&ended(attempt), &mut freed);
+                } else if let Some(files) = record.and_then(|record| record.undeclared)
+                    && files.until_wall_ms < wall_ms(now)
+                {
+                    self.discard(&attempt.join(OUTPUTS).join(files.name));
+                }
             }
             self.forget(&job, now);
         }
         Ok(freed)
     }
 
-    /// Removes the oldest output while more than `LOG_DISK_PERCENT_MAX` of the disk is used, or of
+    /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk is used, or of
     /// its inodes. What takes no more than `LOG_SPARED_PERCENT` of them in all stays: removing that
     /// helps nobody.
     ///
@@ -112,7 +124,7 @@ impl Retention {
             return Ok(Freed::default());
         }
         let (mut bytes, mut files) = (0u64, 0u64);
-        for ended in self.ended_jobs()?.iter().flat_map(|job| attempts(job)) {
+        for ended in self.ended_jobs()?.iter().flat_map(|job| expendable(job)) {
             bytes = bytes.saturating_add(ended.bytes);
             files = files.saturating_add(ended.files);
         }
@@ -123,7 +135,7 @@ impl Retention {
         })
     }
 
-    /// Removes the oldest output, one attempt after the other, until it is enough or nothing is
+    /// Removes the oldest logs, one attempt after the other, until it is enough or nothing is
     /// left that could go. For disks that are about to be full.
     ///
     /// # Errors
@@ -152,7 +164,7 @@ impl Retention {
     fn oldest(&self) -> io::Result<BTreeSet<Ended>> {
         let mut oldest = BTreeSet::new();
         for job in self.ended_jobs()? {
-            for ended in attempts(&job) {
+            for ended in expendable(&job) {
                 oldest.insert(ended);
                 if oldest.len() > LOGS_REMOVED_MAX {
                     oldest.pop_last();
@@ -184,19 +196,24 @@ impl Retention {
     /// # Errors
     /// If there is no list of what is there.
     pub(crate) fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
-        let mut found = Vec::new();
-        for job in self.ended_jobs()? {
-            let Some(id) = job_of(&job) else { continue };
-            for attempt in attempts(&job) {
-                let name = attempt.path.file_name().and_then(|name| name.to_str());
-                let parts = name.and_then(|name| name.split_once('.'));
-                let numbers = parts.and_then(|(task, attempt)| {
-                    Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
-                });
-                found.extend(numbers.map(|(task, attempt)| (id, task, attempt)));
-            }
-        }
-        Ok(found)
+        let jobs = self.ended_jobs()?.into_iter().filter_map(|job| job_of(&job));
+        let of_job = |job| {
+            let attempts = self.attempts_of(job).into_iter();
+            attempts.map(move |(task, attempt)| (job, task, attempt))
+        };
+        Ok(jobs.flat_map(of_job).collect())
+    }
+
+    /// The attempts of a job that have a directory here, sorted.
+    pub(crate) fn attempts_of(&self, job: JobId) -> Vec<(TaskIndex, AttemptNumber)> {
+        let numbers = |path: PathBuf| {
+            let (task, attempt) = path.file_name()?.to_str()?.split_once('.')?;
+            Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
+        };
+        let paths = attempt_paths(&self.paths.logs().join(job.to_string()));
+        let mut found: Vec<_> = paths.filter_map(numbers).collect();
+        found.sort_unstable();
+        found
     }
 
     /// Takes all output of a job out of sight. Returns where it lies now, to be removed there;
@@ -218,23 +235,22 @@ impl Retention {
         }
     }
 
-    /// What an attempt has left: names, bytes and files; and until when the node keeps it.
-    pub(crate) fn left_by(
-        &self,
-        job: JobId,
-        task: TaskIndex,
-        attempt: AttemptNumber,
-    ) -> (Vec<(String, u64, u32)>, SystemTime) {
-        let keep = Duration::from_millis(keep_ms(&self.paths.logs().join(job.to_string())));
-        let written = ended(self.paths.attempt_logs(job, task, attempt)).written;
-        let names = fs::read_dir(self.paths.outputs(job, task, attempt)).into_iter().flatten();
-        let left = names.flatten().filter_map(|entry| {
-            let (bytes, files) = size_of(&entry.path());
-            Some((entry.file_name().into_string().ok()?, bytes, files))
-        });
-        let mut left: Vec<_> = left.collect();
-        left.sort();
-        (left, written.checked_add(keep).unwrap_or(written))
+    /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
+    pub(crate) fn until_wall_ms(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> u64 {
+        let path = self.paths.attempt_logs(job, task, attempt);
+        until_wall_ms(&path, Record::read(&path).as_ref())
+    }
+
+    /// The jobs that have ended and have outputs here, with their bytes; the largest come first.
+    pub(crate) fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
+        let of_job = |job: &PathBuf| {
+            let all = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
+            let sizes = all.map(|output| size_of(&output)).filter(|(_, files)| *files > 0);
+            Some((job_of(job)?, sizes.map(|(bytes, _)| bytes).reduce(u64::saturating_add)?))
+        };
+        let mut jobs: Vec<_> = self.ended_jobs().iter().flatten().filter_map(of_job).collect();
+        jobs.sort_by_key(|(job, bytes)| (Reverse(*bytes), *job));
+        jobs
     }
 
     /// A new name in the trash.
@@ -243,25 +259,29 @@ impl Retention {
     }
 
     /// Whether a job has an assignment here. One that cannot be looked at counts as one that has.
-    fn holds(&self, job: JobId) -> bool {
+    pub(crate) fn holds(&self, job: JobId) -> bool {
         match fs::read_dir(self.paths.jobs().join(job.to_string())) {
             Ok(mut entries) => entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
     }
 
-    fn remove(&self, ended: &Ended, freed: &mut Freed) {
+    /// Removes a directory. Returns whether all of it is gone.
+    fn discard(&self, path: &Path) -> bool {
         let (trash, grave) = (self.paths.trash(), self.grave());
-        let renamed = fs::create_dir_all(&trash).and_then(|()| fs::rename(&ended.path, &grave));
-        let at = match renamed {
-            Ok(()) => &grave,
-            // Not even for another name there is room.
-            Err(error) if is_full(&error) => &ended.path,
-            // It is tried again with the next look.
-            Err(_) => return,
+        let at = match fs::create_dir_all(&trash).and_then(|()| fs::rename(path, &grave)) {
+            Ok(()) => grave.as_path(),
+            // There is no space even for another name.
+            Err(error) if is_full(&error) => path,
+            // The next round tries again.
+            Err(_) => return false,
         };
-        // What stays in the trash, the next start of the agent finds.
-        if remove(at, &mut || true) != Removed::All {
+        // The next start of the agent finds what stays in the trash.
+        remove(at, &mut || true) == Removed::All
+    }
+
+    fn remove(&self, ended: &Ended, freed: &mut Freed) {
+        if !self.discard(&ended.path) {
             return;
         }
         freed.attempts += 1;
@@ -269,7 +289,7 @@ impl Retention {
         freed.files = freed.files.saturating_add(ended.files);
         // The directory of its job, which takes an inode too, goes with the last one.
         let Some(job) = ended.path.parent() else { return };
-        if attempts(job).next().is_none() && job_of(job).is_some_and(|id| !self.holds(id)) {
+        if attempt_paths(job).next().is_none() && job_of(job).is_some_and(|id| !self.holds(id)) {
             let _ = fs::remove_file(job.join(KEEP));
             let _ = fs::remove_dir(job);
         }
@@ -281,7 +301,7 @@ impl Retention {
             let modified = path.metadata().and_then(|found| found.modified());
             modified.is_ok_and(|at| now.duration_since(at).is_ok_and(|age| age > SETTLED))
         };
-        if attempts(job).next().is_some() || !settled(job) {
+        if attempt_paths(job).next().is_some() || !settled(job) {
             return;
         }
         let entries = fs::read_dir(job).into_iter().flatten().flatten();
@@ -295,11 +315,11 @@ fn job_of(path: &Path) -> Option<JobId> {
     path.file_name()?.to_str()?.parse().ok().map(JobId)
 }
 
-/// The attempts of a job with output here.
-fn attempts(job: &Path) -> impl Iterator<Item = Ended> {
+/// The directories of a job's attempts.
+fn attempt_paths(job: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(job).into_iter().flatten().flatten();
     let is_attempt = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    entries.filter(is_attempt).map(|entry| ended(entry.path()))
+    entries.filter(is_attempt).map(|entry| entry.path())
 }
 
 fn ended(path: PathBuf) -> Ended {
@@ -330,27 +350,36 @@ fn ended(path: PathBuf) -> Ended {
     Ended { written, path, bytes, files }
 }
 
-/// Bytes of the files in a directory, and how many files and directories that are: of a very large
-/// one, what was counted until then.
-fn size_of(path: &Path) -> (u64, u32) {
-    let (mut bytes, mut files) = (0u64, 0u32);
-    let mut count = |Entry { above, name }: Entry<'_>, met| {
-        if matches!(met, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(found) = look(above, name, StatxFlags::TYPE | StatxFlags::SIZE)
-        {
-            let is_file = FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile;
-            bytes = bytes.saturating_add(if is_file { found.stx_size } else { 0 });
-            files += 1;
-        }
-        match (files as usize) < FILE_ENTRIES_SCAN_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
-        }
+/// Whether an attempt has outputs or undeclared files.
+fn has_outputs(attempt: &Path) -> bool {
+    outputs(attempt).any(|output| !is_empty(&output))
+}
+
+fn outputs(attempt: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(attempt.join(OUTPUTS)).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// The attempts of a job that may be removed early.
+fn expendable(job: &Path) -> impl Iterator<Item = Ended> {
+    let now_ms = wall_ms(SystemTime::now());
+    let is_expendable = move |attempt: &PathBuf| {
+        !has_outputs(attempt) || until_wall_ms(attempt, Record::read(attempt).as_ref()) < now_ms
     };
-    if let Ok(open) = Root::of(path).and_then(|root| root.entry().enter()) {
-        let _ = walk(open, FILES_DEPTH_MAX, &mut count);
-    }
-    (bytes, files)
+    attempt_paths(job).filter(is_expendable).map(ended)
+}
+
+/// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
+fn until_wall_ms(attempt: &Path, record: Option<&Record>) -> u64 {
+    let by_last_byte = || {
+        let keep_ms = attempt.parent().map_or(0, keep_ms).min(ENDED_LIFE_MS);
+        wall_ms(ended(attempt.into()).written).saturating_add(keep_ms)
+    };
+    record.map_or_else(by_last_byte, |record| record.until_wall_ms)
+}
+
+fn wall_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn keep_ms(job: &Path) -> u64 {
@@ -394,6 +423,7 @@ fn used_percent(all: u64, free: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::outputs::Undeclared;
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
@@ -480,15 +510,40 @@ mod tests {
     }
 
     #[test]
-    fn what_an_attempt_left_is_counted() {
+    fn outputs_are_not_removed_for_space() {
         let node = node();
-        let at = node.output(8, 1, DAY).join("outputs");
-        fs::create_dir_all(at.join("model/a")).unwrap();
-        fs::create_dir(at.join("empty")).unwrap();
-        fs::write(at.join("model/a/w"), [0; 5_000]).unwrap();
-        let (left, until) = node.retention.left_by(JobId(8), 0, AttemptNumber(1));
-        assert_eq!(left, [("empty".into(), 0, 0), ("model".into(), 5_000, 2)]);
-        assert!(until > node.now + 13 * DAY && until < node.now + 15 * DAY);
+        let (trained, idle) = (node.output(8, 1, 9 * DAY), node.output(9, 1, DAY));
+        fs::create_dir_all(trained.join("outputs/model")).unwrap();
+        fs::write(trained.join("outputs/model/w"), [0; 5_000]).unwrap();
+        fs::create_dir_all(idle.join("outputs/model")).unwrap();
+        node.retention.oldest_until(|_| Ok(false)).unwrap();
+        assert_eq!((trained.exists(), idle.exists()), (true, false));
+        assert_eq!(node.retention.jobs_with_outputs(), [(JobId(8), 5_000)]);
+    }
+
+    #[test]
+    fn outputs_and_undeclared_files_expire_at_their_recorded_times() {
+        let node = node();
+        let at = node.output(8, 1, 20 * DAY);
+        let [model, workdir] = ["model", "workdir"].map(|name| at.join("outputs").join(name));
+        [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
+        let day = |days: u32| node.now + days * DAY;
+        let (name, note) = ("workdir".into(), String::new());
+        let record = Record {
+            until_wall_ms: wall_ms(day(20)),
+            assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
+            login: None,
+            outputs: Vec::new(),
+            undeclared: Some(Undeclared { name, note, until_wall_ms: wall_ms(day(3)) }),
+        };
+        Record::update(&at, |_| record).unwrap();
+        assert_eq!(node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)), wall_ms(day(20)));
+        let left_after = |days| {
+            node.retention.by_age(day(days)).unwrap();
+            (model.exists(), workdir.exists())
+        };
+        let expected = [(true, true), (true, false), (true, false), (false, false)];
+        assert_eq!([3, 4, 20, 21].map(left_after), expected);
     }
 
     #[test]

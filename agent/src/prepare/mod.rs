@@ -23,6 +23,7 @@ mod network_check;
 mod output_directory;
 mod outputs;
 mod packages;
+mod path_outputs;
 mod scratch;
 mod scripts;
 mod secrets;
@@ -68,12 +69,14 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &packages::Environment,
     &image::Mount,
     &image::Mounted,
+    &path_outputs::Variables,
     &command::Command,
     &checkpoints::ChooseResume,
     &checkpoints::AdoptResume,
     &network_check::TorchProbe,
     &network_check::NetworkCheck,
     &network_check::AllReduce,
+    &path_outputs::Collection,
 ];
 
 /// One thing that a node makes for an assignment.

@@ -1,9 +1,9 @@
-//! What the job leaves: a directory for each output, which outlives the attempt. Those that no
-//! volume takes lie beside what its ranks write, and stay as long.
+//! A directory for each output, which outlives the attempt. Outputs that the cluster keeps are
+//! stored next to the attempt's logs. Those below the working directory are moved there at the end.
 
 use super::{Step, StepProgram};
 use crate::launch::{PrepareError, Sandbox, make_dir};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{OutputPlace, OutputSpec};
 
@@ -27,9 +27,9 @@ impl Step for Outputs {
                 make_dir(&path, 0o700)?;
                 sandbox.account.give(&path)?;
             }
-            let name = output.id.to_ascii_uppercase();
-            sandbox.set(&format!("YARD_OUTPUT_{name}"), path.display());
-            sandbox.set(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
+            if output.from.is_none() {
+                set_variables(sandbox, &output.id, &path);
+            }
         }
         Ok(())
     }
@@ -54,6 +54,13 @@ impl Step for Outputs {
             explains: true,
         }))
     }
+}
+
+/// Sets the variables by which the job finds an output.
+pub(super) fn set_variables(sandbox: &mut Sandbox, id: &str, path: &Path) {
+    let name = id.to_ascii_uppercase();
+    sandbox.set(&format!("YARD_OUTPUT_{name}"), path.display());
+    sandbox.set(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
 }
 
 /// Where an output goes. Without the attempt in its name, where it is on a volume: what an attempt

@@ -3,6 +3,7 @@
 
 use super::{Left, Step};
 use crate::launch::{Account, PrepareError, Sandbox, make_dir};
+use crate::outputs::{PARKED_SCRATCH, PLAN};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -32,7 +33,11 @@ impl Step for Scratch {
 
     fn undo(&self, left: &Left<'_>) {
         let scratch = left.paths.scratch(left.orders.assignment.job, left.orders.id);
-        (left.remove)(&scratch);
+        let home = left.paths.shim(left.orders.id);
+        // Files that were not collected yet wait in the shim's directory, which is removed last.
+        if !home.join(PLAN).exists() || fs::rename(&scratch, home.join(PARKED_SCRATCH)).is_err() {
+            (left.remove)(&scratch);
+        }
         // Unless other tasks of the job have theirs there.
         let _ = scratch.parent().map(fs::remove_dir);
     }

@@ -1,5 +1,5 @@
-//! Disk space for jobs. Before the node says that there is none, output of jobs that have ended
-//! goes, the oldest first.
+//! Disk space for jobs. Before the node reports a shortage, it removes the logs of jobs that have
+//! ended, the oldest first. It does not remove outputs: it stops taking work instead.
 
 use super::{Shared, health};
 use crate::disk::shortage;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_common::condition::ConditionKind;
+use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::reserved_space;
 use yard_runtime::shutdown::CancellationToken;
@@ -29,12 +30,13 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
             _ = looks.tick() => {}
         }
         let (paths, own) = (shared.paths.clone(), shared.node_files.folder().to_path_buf());
+        let mut last = cleared.take();
         let look = move || {
-            let why = is_short(&paths, &mut cleared);
+            let why = is_short(&paths, &mut last);
             // Also of a disk that is nearly full: that is when it will be needed. What is missing
             // now is made with one of the next looks.
             let _ = reserved_space::keep(&own);
-            (why, cleared)
+            (why, last)
         };
         match tokio::task::spawn_blocking(look).await {
             Ok((why, at)) => {
@@ -46,23 +48,39 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
     }
 }
 
-/// What is wrong with the disk, after what can go is gone. `cleared`: when that was last tried.
-fn is_short(paths: &Paths, cleared: &mut Option<Instant>) -> Option<String> {
+/// The last try to free space: when it was, and the advice for users that it left.
+type Cleared = Option<(Instant, String)>;
+
+/// Describes the shortage that remains after old logs are removed; none: there is enough space.
+fn is_short(paths: &Paths, cleared: &mut Cleared) -> Option<String> {
     let root = paths.root();
     shortage(root)?;
-    if cleared.is_none_or(|at| at.elapsed() >= CLEAR) {
-        *cleared = Some(Instant::now());
-        match Retention::new(paths).by_share() {
+    if cleared.as_ref().is_none_or(|(at, _)| at.elapsed() >= CLEAR) {
+        let retention = Retention::new(paths);
+        match retention.by_share() {
             Ok(freed) if freed.attempts > 0 => {
                 let (attempts, bytes) = (freed.attempts, freed.bytes);
-                tracing::warn!(attempts, bytes, "the disk is nearly full; old output was removed");
+                tracing::warn!(attempts, bytes, "the disk is nearly full; old logs were removed");
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "the disk is nearly full; old output stays"),
+            Err(error) => tracing::warn!(%error, "the disk is nearly full; cannot remove old logs"),
         }
+        *cleared = Some((Instant::now(), advice(&retention.jobs_with_outputs())));
     }
     let (shortage, at) = (shortage(root)?, root.display());
-    Some(format!("less than {DISK_RESERVE_PERCENT} % of the {shortage} of {at} are free"))
+    let advice = cleared.as_ref().map_or("", |(_, advice)| advice);
+    Some(format!("less than {DISK_RESERVE_PERCENT} % of the {shortage} of {at} are free{advice}"))
+}
+
+/// Says how users can free the space that outputs take. The largest jobs come first.
+fn advice(jobs: &[(JobId, u64)]) -> String {
+    if jobs.is_empty() {
+        return String::new();
+    }
+    let mib = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add).div_ceil(1 << 20);
+    let largest: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
+    let largest = largest.join(" ");
+    format!("; outputs of ended jobs take {mib} MiB: download the largest, then yard rm {largest}")
 }
 
 #[cfg(test)]
@@ -75,7 +93,7 @@ mod tests {
     use std::fs::File;
     use std::io::Write;
     use std::path::Path;
-    use yard_common::id::{AttemptNumber, JobId};
+    use yard_common::id::AttemptNumber;
     use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
     use yard_core::command::Setup;
 
@@ -118,6 +136,23 @@ mod tests {
         fill("more", 8);
         let why = is_short(&paths, &mut None).unwrap();
         assert!(why.starts_with("less than 5 % of the bytes of "), "{why}");
+    }
+
+    #[test]
+    fn a_full_disk_keeps_outputs_and_says_how_to_free_space() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let _disk = Disk::mount(folder.path());
+        let paths = Paths::new(folder.path());
+        let model = paths.outputs(JobId(8), 0, AttemptNumber(1)).join("model/w");
+        std::fs::create_dir_all(model.parent().unwrap()).unwrap();
+        std::fs::write(&model, vec![b'x'; 8 << 20]).unwrap();
+        std::fs::write(folder.path().join("dataset"), vec![1; 23 << 20]).unwrap();
+        let why = is_short(&paths, &mut None).unwrap();
+        assert!(why.ends_with("take 8 MiB: download the largest, then yard rm 8"), "{why}");
+        assert!(model.exists());
     }
 
     #[test]

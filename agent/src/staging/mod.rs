@@ -8,6 +8,8 @@
 //! **A stage** is a file of this directory and its line in [`STAGES`].
 
 mod code;
+mod collect;
+mod copy_queue;
 mod image;
 mod input_source;
 mod inputs;
@@ -20,6 +22,7 @@ mod trees;
 mod visits;
 
 pub(crate) use code::STREAM;
+pub(crate) use collect::collects;
 pub(crate) use inputs::{JOB_INPUT_NOTES, JOB_INPUTS, job_input_path};
 pub(crate) use part::{Progress, Readable};
 pub(crate) use trees::Trees;
@@ -36,14 +39,16 @@ use std::sync::Arc;
 use yard_core::launch::LaunchSpec;
 
 /// In the order in which they bring; they save and release in reverse. Volumes need secrets, and
-/// the others may lie on volumes. Other nodes wait for the image of this one.
+/// the others may lie on volumes. Other nodes wait for the image of this one. Outputs are collected
+/// first and copied last, since copying may wait for a coordinator until the time is over.
 pub(crate) static STAGES: &[&dyn Stage] = &[
+    &outputs::Outputs,
     &secrets::Secrets,
     &mounts::Mounts,
     &image::Image,
     &code::Code,
     &inputs::Inputs,
-    &outputs::Outputs,
+    &collect::Collect,
 ];
 
 /// Those that have something to do for an assignment.

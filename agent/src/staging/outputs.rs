@@ -1,138 +1,232 @@
-//! What a job leaves: copied to two coordinators, for when its node is gone. What is too large for
-//! that stays on the node alone.
+//! Copies outputs to two coordinators, in case their node is lost. An output that is too large
+//! stays on the node only.
+//!
+//! The attempt does not end while no coordinator is reachable. Copies that are still missing when
+//! it ends are left to the [`super::copy_queue`].
 
+use super::collect::{kept, new_record, short};
+use super::copy_queue::Key;
 use super::{Stage, Staged, Waiting};
-use crate::session::link;
-use std::fs::{File, OpenOptions};
-use std::io::Read;
-use std::os::unix::fs::OpenOptionsExt;
+use crate::outputs::listing::size_of;
+use crate::outputs::{KeptOutput, Record};
+use crate::session::{Shared, link};
+use rustix::fs::{Mode, OFlags};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
 use yard_common::id::MemberId;
-use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX};
+use yard_common::limits::{
+    CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
+};
 use yard_core::agent::log_replica_members;
-use yard_core::launch::{LaunchSpec, OutputPlace};
+use yard_core::launch::LaunchSpec;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest, put_output_request::What};
-use yard_runtime::files::PRIVATE;
+use yard_runtime::backoff::Backoff;
 
-/// The stream of an output, in the directory of the shim.
-const STREAM: &str = "output";
-/// How long one output may take to be read, and to be sent.
-const PATIENCE: Duration = Duration::from_secs(5 * 60);
+/// How long it may take to read one output, and to send it to one coordinator.
+const TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long a coordinator that has just started may not know an attempt yet.
+const CATCH_UP: Duration = Duration::from_secs(5);
 
 pub(super) struct Outputs;
 
+/// The result of one round of copies, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Outcome {
+    /// All copies exist that can.
+    Done,
+    /// Some are missing, and waiting a few seconds will not change that, or one copy exists.
+    Later,
+    /// An output has no copy, and a coordinator does not know the attempt.
+    Unknown,
+    /// An output has no copy, and no coordinator is reachable.
+    Unreachable,
+}
+
 impl Stage for Outputs {
     fn name(&self) -> &'static str {
-        "outputs"
+        "copies of outputs"
     }
 
     fn concerns(&self, launch: &LaunchSpec) -> bool {
-        launch.outputs.iter().any(|output| output.to == OutputPlace::Kept)
+        kept(launch).next().is_some()
     }
 
+    /// The caller drops this when the time for saving is over.
     fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
         Box::pin(async move {
-            let mut problems = Vec::new();
-            for output in staged.launch.outputs.iter().filter(|one| one.to == OutputPlace::Kept) {
-                let copied = timeout(PATIENCE, copy(staged, &output.id)).await;
-                let copied = copied.unwrap_or_else(|_| Err("it took too long".to_string()));
-                if let Err(why) = copied {
-                    let node = &staged.shared.name;
-                    problems.push(format!("output {} is on node {node} alone: {why}", output.id));
+            let Some(key) = Key::of(staged) else { return Vec::new() };
+            let stored = Record::read(&key.directory(&staged.shared.paths));
+            let mut record = stored.unwrap_or_else(|| new_record(staged));
+            let (mut backoff, mut unreachable) = (Backoff::new(100, 2_000), Instant::now());
+            loop {
+                match copy_missing(&staged.shared, key, &mut record).await {
+                    Outcome::Unreachable => unreachable = Instant::now(),
+                    Outcome::Unknown if unreachable.elapsed() < CATCH_UP => {}
+                    Outcome::Done | Outcome::Later | Outcome::Unknown => return Vec::new(),
                 }
-                let _ = std::fs::remove_file(staged.home.join(STREAM));
+                sleep(backoff.next(rand::random())).await;
             }
-            problems
         })
     }
 }
 
-/// Copies one output.
-async fn copy(staged: &Staged, name: &str) -> Result<(), String> {
-    let assignment = &staged.orders.assignment;
-    let (task, attempt) = staged.orders.chain.tasks().next().ok_or("it has no task")?;
-    let from = staged.shared.paths.outputs(assignment.job, task, attempt).join(name);
-    if std::fs::read_dir(&from).is_ok_and(|mut entries| entries.next().is_none()) {
-        return Ok(());
+/// Tries once to make each copy that an attempt lacks, and records the results.
+pub(super) async fn copy_missing(shared: &Shared, key: Key, record: &mut Record) -> Outcome {
+    let mut outcome = Outcome::Done;
+    for position in 0..record.outputs.len() {
+        let mut output = record.outputs[position].clone();
+        outcome = outcome.max(copy(shared, key, record, &mut output).await);
+        record.outputs[position] = output;
     }
-    let stream = staged.home.join(STREAM);
-    pack(staged, &from, &stream).await?;
-    let head = OutputHead {
-        assignment: Some(AssignmentRef {
-            allocation_id: staged.orders.id.allocation.0,
-            group: u32::from(staged.orders.id.group),
-            job_id: assignment.job.0,
-            task_index: task,
-            attempt: attempt.0,
-        }),
-        name: name.into(),
+    let (paths, new) = (shared.paths.clone(), record.clone());
+    let store = move || {
+        let stored = Record::update(&key.directory(&paths), |stored| {
+            let Some(mut stored) = stored else { return new };
+            for (old, new) in stored.outputs.iter_mut().zip(new.outputs) {
+                (old.holders, old.copy_problem) = (new.holders, new.copy_problem);
+            }
+            stored
+        });
+        match outcome {
+            Outcome::Done => key.dequeue(&paths),
+            // The disk may have been full when it was first queued.
+            Outcome::Later | Outcome::Unknown | Outcome::Unreachable => key.enqueue(&paths)?,
+        }
+        stored
     };
-    let members = staged.shared.rosters.watch().borrow().members.clone();
-    let holders = log_replica_members(assignment.job, members.iter().map(|(id, _)| *id));
-    let (mut copies, mut why) = (0, "no coordinator is known".to_string());
-    for member in holders {
-        let Some((_, address)) = members.iter().find(|(id, _)| *id == member) else { continue };
-        match send(staged, (member, address), head.clone(), &stream).await {
-            Ok(()) => copies += 1,
-            Err(error) => why = error,
-        }
-        if copies == LOG_REPLICAS {
-            break;
-        }
+    if let Ok(Err(error)) = spawn_blocking(store).await {
+        tracing::warn!(job = %key.job, %error, "cannot record the copies of a job's outputs");
     }
-    // One copy is worth as much as one coordinator; without any, people are told.
-    if copies > 0 { Ok(()) } else { Err(why) }
+    outcome
 }
 
-/// Writes the stream of an output to a file, as the job's user: its files are the user's.
-async fn pack(staged: &Staged, from: &Path, to: &Path) -> Result<(), String> {
-    let told = |error: std::io::Error| error.to_string();
-    let _ = std::fs::remove_file(to);
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(PRIVATE).open(to).map_err(told)?;
-    let login = staged.orders.assignment.login.as_deref().unwrap_or_default();
-    let mut command = Command::new(&staged.shared.program);
-    command.arg("pack").arg(login).arg(from).current_dir("/").env_clear();
-    command.stdin(Stdio::null()).stdout(file).stderr(Stdio::piped()).kill_on_drop(true);
-    let running = command.spawn().map_err(told)?;
-    let ended = running.wait_with_output().await.map_err(told)?;
+/// Sends one output to coordinators that lack it, until enough of them have it.
+async fn copy(shared: &Shared, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
+    let members = shared.rosters.watch().borrow().members.clone();
+    let wanted = members.len().clamp(1, LOG_REPLICAS);
+    output.holders.retain(|holder| members.iter().any(|(id, _)| id == holder));
+    let from = shared.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
+    if output.holders.len() >= wanted || !is_copied(&from).await {
+        return Outcome::Done;
+    }
+    let packed = timeout(TIMEOUT, pack(shared, record.login.as_deref(), &from)).await;
+    let archive = match packed.unwrap_or_else(|_| Err("reading it took too long".into())) {
+        Ok(archive) => Arc::new(archive),
+        Err(cause) => {
+            output.copy_problem = short(&cause);
+            return Outcome::Later;
+        }
+    };
+    let head = OutputHead {
+        assignment: Some(AssignmentRef {
+            allocation_id: record.assignment.allocation.0,
+            group: u32::from(record.assignment.group),
+            job_id: key.job.0,
+            task_index: key.task,
+            attempt: key.attempt.0,
+        }),
+        name: output.name.clone(),
+    };
+    // A coordinator that answers with a refusal ends the wait for those that do not answer.
+    let mut outcome = Outcome::Unreachable;
+    for member in log_replica_members(key.job, members.iter().map(|(id, _)| *id)) {
+        let lacks = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
+        let Some((_, address)) = members.iter().find(lacks) else { continue };
+        let sent = timeout(TIMEOUT, send(shared, (member, address), head.clone(), &archive)).await;
+        match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+            Ok(()) => output.holders.push(member),
+            Err(status) => {
+                let (failure, problem) = explain(&status);
+                if failure <= outcome {
+                    (outcome, output.copy_problem) = (failure, short(&problem));
+                }
+            }
+        }
+        if output.holders.len() >= wanted {
+            output.copy_problem.clear();
+            return Outcome::Done;
+        }
+    }
+    if output.holders.is_empty() { outcome } else { Outcome::Later }
+}
+
+/// Whether an output has files, and is within the limits for copies.
+async fn is_copied(directory: &Path) -> bool {
+    let directory = directory.to_path_buf();
+    let (bytes, files) = spawn_blocking(move || size_of(&directory)).await.unwrap_or((0, 1));
+    bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
+}
+
+/// What a failed upload means, and its description for users.
+fn explain(status: &Status) -> (Outcome, String) {
+    let text = link::told(status);
+    match status.code() {
+        Code::ResourceExhausted => {
+            let text = "the coordinators have no space for a copy; free some with yard rm JOB";
+            (Outcome::Later, text.into())
+        }
+        Code::NotFound => (Outcome::Unknown, format!("the copy was refused: {text}")),
+        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => {
+            (Outcome::Unreachable, format!("cannot reach a coordinator: {text}"))
+        }
+        _ => (Outcome::Later, format!("the copy failed: {text}")),
+    }
+}
+
+/// Writes the archive of an output to an unnamed file. It is read as the job's user.
+async fn pack(shared: &Shared, login: Option<&str>, from: &Path) -> Result<File, String> {
+    let failed = |error: std::io::Error| format!("cannot write its archive: {error}");
+    let path = shared.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR);
+    let file = File::from(file.map_err(|errno| failed(errno.into()))?);
+    let _ = std::fs::remove_file(&path);
+    let mut command = Command::new(&shared.program);
+    command.arg("pack").arg(login.unwrap_or_default()).arg(from).current_dir("/").env_clear();
+    command.stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(Stdio::piped());
+    let running = command.kill_on_drop(true).spawn().map_err(failed)?;
+    let ended = running.wait_with_output().await.map_err(failed)?;
     match ended.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&ended.stderr).trim().chars().take(500).collect()),
+        true => Ok(file),
+        false => Err(String::from_utf8_lossy(&ended.stderr).trim().into()),
     }
 }
 
 async fn send(
-    staged: &Staged,
+    shared: &Shared,
     (member, address): (MemberId, &str),
     head: OutputHead,
-    stream: &Path,
-) -> Result<(), String> {
-    let through = staged.shared.relay_for(address);
-    let client = link::client_by(through.as_deref(), member, address, &staged.shared.tls);
-    let mut client = client.map_err(|error| error.to_string())?;
-    let mut file = File::open(stream).map_err(|error| error.to_string())?;
-    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let message = |what| PutOutputRequest { what: Some(what) };
-    let read = tokio::task::spawn_blocking(move || {
-        let mut next = Some(What::Head(head));
+    archive: &Arc<File>,
+) -> Result<(), Status> {
+    let through = shared.relay_for(address);
+    let client = link::client_by(through.as_deref(), member, address, &shared.tls);
+    let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+    let (archive, (out, queue)) = (Arc::clone(archive), mpsc::channel(STREAM_QUEUE_LEN_MAX));
+    let read = spawn_blocking(move || {
+        let (mut next, mut offset) = (Some(What::Head(head)), 0);
         while let Some(what) = next {
-            // Whoever does not take it any more says why.
-            if out.blocking_send(message(what)).is_err() {
+            // If the coordinator stops reading, its answer gives the reason.
+            if out.blocking_send(PutOutputRequest { what: Some(what) }).is_err() {
                 return;
             }
-            let mut data = Vec::new();
-            let piece = (&mut file).take(LOG_READ_BYTES_MAX as u64).read_to_end(&mut data);
-            next = piece.is_ok_and(|len| len > 0).then(|| What::Data(data.into()));
+            let mut data = vec![0; LOG_READ_BYTES_MAX];
+            let read = archive.read_at(&mut data, offset).unwrap_or(0);
+            data.truncate(read);
+            offset += data.len() as u64;
+            next = (!data.is_empty()).then(|| What::Data(data.into()));
         }
     });
     let sent = client.put_output(ReceiverStream::new(queue)).await;
     drop(read);
-    sent.map(drop).map_err(|status| link::told(&status))
+    sent.map(drop)
 }

@@ -35,6 +35,7 @@ pub(crate) async fn run(
         bringing: BTreeMap::new(),
         saving: BTreeMap::new(),
     };
+    runner.tasks.spawn(super::copy_queue::run(runner.shared.clone()));
     runner.tasks.spawn(async move {
         let known = paths.clone();
         let sweep = move || secret_files::sweep(known.root(), |id| known.shim(id).exists());

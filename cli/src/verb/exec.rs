@@ -240,6 +240,7 @@ pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Resu
     session.remember_members();
     let code = ended?;
     let of_job = super::wait::until_ended(&session, &[job], false, Some(END_PATIENCE)).await?;
+    super::output_report::warn(&session, job).await?;
     Ok(if of_job == exit::TIMED_OUT { code } else { of_job })
 }
 

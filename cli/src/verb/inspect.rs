@@ -2,14 +2,12 @@
 
 use crate::args::{LsArgs, ResultsArgs, ShowArgs, WhyArgs};
 use crate::failure::Failure;
-use crate::outcome::has_ended;
 use crate::output::{Format, Row, put};
 use crate::select::{choose, choose_one};
 use crate::session::{Session, all_pages};
 use crate::view;
 use serde_json::Value;
 use yard_common::spec::JobSpec;
-use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
 /// Lists jobs.
@@ -89,7 +87,7 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     let more = latest.page.is_some_and(|page| !page.next_key.is_empty());
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
-    let outputs = outputs(session, &job, &answer.spec).await?;
+    let outputs = super::output_report::list(session, &job, &answer.spec).await;
     let warnings = match JobSpec::from_json(&answer.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(session, job_id, &spec).await,
         Ok(_) | Err(_) => Vec::new(),
@@ -99,14 +97,15 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
         fields.insert("warnings".into(), warnings.clone().into());
         fields.insert("spec".into(), serde_json::from_str(&answer.spec).unwrap_or_default());
         fields.insert("code".into(), view::job::code_value(answer.code.as_ref()));
-        fields.insert("outputs".into(), view::outputs::value(&outputs));
+        fields.insert("outputs".into(), view::outputs::value(&job, &answer.spec, &outputs));
+        fields.insert("undeclared_files".into(), view::output_warnings::value(&outputs));
         fields.insert("timeline".into(), view::timeline::value(&job, &latest.attempts));
         fields.insert("attempts".into(), view::timeline::attempts(&latest.attempts));
     }
     let mut timeline = view::lines_of(&answer.leaving);
     timeline.push_str(&view::timeline::render(&job, &latest.attempts, more));
     if let Ok(spec) = JobSpec::from_json(&answer.spec) {
-        timeline.push_str(&view::outputs::render(&job, &spec, &outputs, has_ended(&job)));
+        timeline.push_str(&view::outputs::render(&job, &spec, &outputs, now.wall_ms));
     }
     timeline.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
     let submitted = (answer.spec.as_str(), answer.code.as_ref());
@@ -125,27 +124,6 @@ pub(super) async fn warnings(session: &Session, job_id: u64, spec: &JobSpec) -> 
     let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
     let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
     warnings.map(crate::text::harmless).collect()
-}
-
-/// What a job has left that the cluster keeps, of its last attempt.
-async fn outputs(
-    session: &Session,
-    job: &v1::Job,
-    spec: &str,
-) -> Result<Vec<v1::JobOutput>, Failure> {
-    let spec = JobSpec::from_json(spec).ok();
-    let keeps = spec.is_some_and(|spec| spec.outputs.0.values().any(|one| *one == Output::Default));
-    if !keeps || job.is_array || job.attempt == 0 {
-        return Ok(Vec::new());
-    }
-    let request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
-    match session.client.outputs(request).await.map_err(Failure::from) {
-        Ok(answer) => Ok(answer.outputs),
-        // The rest of the job is known all the same.
-        Err(failure) => {
-            Ok(vec![v1::JobOutput { problem: failure.message, ..v1::JobOutput::default() }])
-        }
-    }
 }
 
 async fn attempts(

@@ -20,6 +20,7 @@ mod local;
 mod logs;
 mod mounts;
 mod nodes;
+mod output_report;
 mod places;
 mod printer;
 mod remote_files;

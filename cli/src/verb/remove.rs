@@ -32,7 +32,7 @@ impl Candidate {
         let (mut kept, mut elsewhere) = (Vec::new(), Vec::new());
         for (name, output) in &spec.outputs.0 {
             match output {
-                Output::Default => kept.push(name.to_string()),
+                Output::Default | Output::Workdir(_) => kept.push(name.to_string()),
                 Output::Under { under, .. } => elsewhere.push(under.to_string()),
                 Output::Path(path) => elsewhere.push(path.to_string()),
             }

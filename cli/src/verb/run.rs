@@ -70,6 +70,7 @@ pub(crate) async fn run(
                 }
             }
             running.close().await?;
+            super::output_report::warn(session, answer.job_id).await?;
             let Some(to) = &args.fetch else { return Ok(code) };
             let (job, spot) = (answer.job_id.to_string(), FilesSpot::default());
             let fetched = download::outputs(session, &job, &spot, to, args.per_node).await?;

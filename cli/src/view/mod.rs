@@ -17,6 +17,7 @@ pub(crate) mod lines;
 pub(crate) mod machine;
 mod mounts;
 pub(crate) mod node;
+pub(crate) mod output_warnings;
 pub(crate) mod outputs;
 pub(crate) mod results;
 pub(crate) mod setup;

@@ -1,5 +1,7 @@
-//! What a job has left: how much, where it is, for how long, and how to get it.
+//! The outputs of a job in `yard show`: their size, location, expiry and download command.
 
+use super::output_warnings::{problems, undeclared};
+use crate::outcome::has_ended;
 use crate::text;
 use serde_json::{Value, json};
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX};
@@ -7,52 +9,81 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
-/// The outputs of a job for people; empty: it has none.
+/// The sections on outputs and undeclared files; empty: the job has neither.
 pub(crate) fn render(
     job: &v1::Job,
     spec: &JobSpec,
-    found: &[v1::JobOutput],
-    has_ended: bool,
+    found: &v1::ListOutputsResponse,
+    now_wall_ms: u64,
 ) -> String {
-    let mut lines: Vec<(String, String)> = Vec::new();
+    let width = spec.outputs.0.keys().map(|name| name.as_str().len()).max().unwrap_or(0);
+    let mut text = String::new();
     for (name, output) in &spec.outputs.0 {
         let name = name.as_str();
-        let place = match output {
-            Output::Path(path) => path.to_string(),
+        let mut lines = match output {
+            Output::Path(path) => vec![format!("{path}, where you wanted it")],
             Output::Under { under, suffix } => {
                 let suffix = suffix.as_ref().map_or(String::new(), |suffix| format!("/{suffix}"));
-                format!("{}/{name}{suffix}", below(job, under.as_str()))
+                vec![format!("{}/{name}{suffix}, where you wanted it", below(job, under.as_str()))]
             }
-            Output::Default if job.is_array => {
-                let id = job.id;
-                lines.push((name.into(), format!("of each task: yard files get '{id}[0]:{name}'")));
-                continue;
-            }
-            Output::Default => {
-                let all: Vec<_> = found.iter().filter(|one| one.name == name).collect();
-                let many = all.iter().filter(|one| one.files > 0).count() > 1;
-                let mut told: Vec<String> =
-                    all.iter().map(|one| line(job.id, one, has_ended, many)).collect();
-                if has_ended {
-                    let is_told = |node: &str| all.iter().any(|one| one.node == node);
-                    let silent = found.iter().filter(|one| one.name.is_empty());
-                    told.extend(silent.filter(|one| !is_told(&one.node)).map(not_known));
-                }
-                if told.is_empty() && has_ended {
-                    told.push("nothing is left of it".into());
-                }
-                lines.extend(told.into_iter().map(|text| (name.into(), text)));
-                continue;
-            }
+            Output::Default | Output::Workdir(_) => kept(job, (name, output), &found.outputs),
         };
-        lines.push((name.into(), format!("{place}, where you wanted it")));
+        if lines.is_empty() && has_ended(job) {
+            lines.push(missing(job, spec, now_wall_ms));
+        }
+        text.extend(lines.iter().map(|line| format!("  {name:width$}  {line}\n")));
     }
-    if lines.is_empty() {
-        return String::new();
+    if !text.is_empty() {
+        text.insert_str(0, "\noutputs\n");
     }
-    let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let lines = lines.iter().map(|(name, text)| format!("  {name:width$}  {text}\n"));
-    format!("\noutputs\n{}", lines.collect::<String>())
+    let undeclared = undeclared(job, found).join("\n");
+    if !undeclared.is_empty() {
+        text.push_str("\nundeclared files\n");
+        text.extend(undeclared.lines().map(|line| format!("  {line}\n")));
+    }
+    text::harmless(&text)
+}
+
+/// The lines for an output that the cluster keeps.
+fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -> Vec<String> {
+    let rows: Vec<_> = all.iter().filter(|row| row.name == name).collect();
+    let (id, has_ended) = (job.id, has_ended(job));
+    if job.is_array {
+        let command = format!("of each task: yard files get '{id}[0]:{name}'");
+        return [vec![command], problems(job, (name, output), &rows, all)].concat();
+    }
+    let is_empty = rows.iter().all(|row| row.files == 0);
+    if let Output::Workdir(path) = output
+        && is_empty
+        && !has_ended
+    {
+        return vec![format!("collected from {path} when the attempt ends")];
+    }
+    let mut lines: Vec<String> = rows.iter().map(|row| line(row, has_ended)).collect();
+    if let Some(last) = lines.last_mut().filter(|_| !is_empty) {
+        last.push_str(&format!("\n    yard files get {id}:{name}"));
+    }
+    if has_ended {
+        let problems = problems(job, (name, output), &rows, all);
+        if is_empty && !problems.is_empty() {
+            lines.clear();
+        }
+        let is_listed = |node: &str| rows.iter().any(|row| row.node == node);
+        let unanswered = all.iter().filter(|row| row.name.is_empty() && !is_listed(&row.node));
+        lines.extend(problems.into_iter().chain(unanswered.map(not_known)));
+    }
+    lines
+}
+
+/// Why no node has an output of a job that has ended.
+fn missing(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
+    let keep = spec.logs.keep;
+    match job.ended.map(|ended| ended.wall_ms.saturating_add(keep.ms())) {
+        Some(expiry) if job.attempt > 0 && expiry <= now_wall_ms => {
+            format!("deleted: it expired at {} (logs.keep is {keep})", text::moment(expiry))
+        }
+        Some(_) | None => "not found on any node or coordinator".into(),
+    }
 }
 
 /// The directory of the job's own, as its nodes make it.
@@ -71,54 +102,73 @@ fn not_known(one: &v1::JobOutput) -> String {
     }
 }
 
-fn line(job: u64, one: &v1::JobOutput, has_ended: bool, many: bool) -> String {
+fn line(one: &v1::JobOutput, has_ended: bool) -> String {
     if one.files == 0 {
         return format!("empty on {}", one.node);
     }
     let files = if one.files == 1 { "1 file".into() } else { format!("{} files", one.files) };
-    let until = one.node_until_wall_ms.into_iter().chain(one.copies_until_wall_ms).max();
-    let until = until.map_or(String::new(), |at| {
-        let day: String = text::moment(at).chars().take(10).collect();
-        format!(" until {day}")
-    });
     let copies = match one.copies {
         1 => "1 coordinator".into(),
         count => format!("{count} coordinators"),
     };
-    let node = &one.node;
-    let most = text::bytes(CODE_BYTES_MAX);
-    let place = match (one.node_until_wall_ms, one.copies) {
+    let (node, on_node, copied) = (&one.node, one.node_until_wall_ms, one.copies_until_wall_ms);
+    let (until, copied_until) = (day(on_node), day(copied));
+    let place = match (on_node, one.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when it has ended"),
-        (Some(_), 0) if one.size_bytes > CODE_BYTES_MAX => {
-            format!("on {node} alone{until}: it is more than {most}")
+        (Some(_), 0) => format!("on {node} alone{until}: {}", no_copy_reason(one)),
+        (Some(_), _) if copied_until < until => {
+            format!("on {node}{until}, and on {copies}{copied_until}")
         }
-        (Some(_), 0) if one.files as usize > CODE_FILES_MAX => {
-            format!("on {node} alone{until}: it is more than {CODE_FILES_MAX} files")
-        }
-        (Some(_), 0) => format!("on {node} alone{until}: yard logs {job} --prepare says why"),
+        // Only the node's date is guaranteed: copies give way to newer ones while it is up.
         (Some(_), _) => format!("on {node} and {copies}{until}"),
-        (None, _) => format!("on {copies}{until}; {node}: {}", one.problem),
+        (None, _) if one.problem.is_empty() => {
+            format!("deleted from {node}; on {copies}{copied_until} at the latest")
+        }
+        (None, _) => format!("on {copies}{copied_until}; {node}: {}", one.problem),
     };
-    let flag = if many { format!(" --node {node}") } else { String::new() };
-    let (size, name) = (text::bytes(one.size_bytes), &one.name);
-    format!("{size} in {files}, {place}\n    yard files get {job}:{name}{flag}")
+    format!("{} in {files}, {place}", text::bytes(one.size_bytes))
 }
 
-/// The same as machines read it.
-pub(crate) fn value(found: &[v1::JobOutput]) -> Value {
-    let row = |one: &v1::JobOutput| {
-        json!({
-            "name": one.name,
-            "node": one.node,
-            "size_bytes": one.size_bytes,
-            "files": one.files,
-            "node_until_wall_ms": one.node_until_wall_ms,
-            "copies": one.copies,
-            "copies_until_wall_ms": one.copies_until_wall_ms,
-            "problem": one.problem,
-        })
-    };
-    found.iter().map(row).collect()
+/// " until 2027-01-15"; empty without a time.
+pub(super) fn day(wall_ms: Option<u64>) -> String {
+    wall_ms.map_or(String::new(), |at| format!(" until {:.10}", text::moment(at)))
+}
+
+/// Why no coordinator has a copy of an output.
+pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
+    if row.size_bytes > CODE_BYTES_MAX {
+        format!("outputs over {} are not copied to coordinators", text::bytes(CODE_BYTES_MAX))
+    } else if row.files as usize > CODE_FILES_MAX {
+        format!("outputs with over {CODE_FILES_MAX} files are not copied to coordinators")
+    } else if row.copy_problem.is_empty() {
+        "no coordinator that is up has a copy".into()
+    } else {
+        format!("{}; the node keeps trying", row.copy_problem)
+    }
+}
+
+/// The outputs as JSON: those of the last attempt, and none for an array.
+pub(crate) fn value(job: &v1::Job, spec: &str, found: &v1::ListOutputsResponse) -> Value {
+    let keeps =
+        JobSpec::from_json(spec).is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
+    found.outputs.iter().filter(|_| keeps && !job.is_array).map(row_value).collect()
+}
+
+pub(super) fn row_value(one: &v1::JobOutput) -> Value {
+    json!({
+        "name": one.name,
+        "node": one.node,
+        "task": one.task,
+        "attempt": one.attempt,
+        "size_bytes": one.size_bytes,
+        "files": one.files,
+        "node_until_wall_ms": one.node_until_wall_ms,
+        "copies": one.copies,
+        "copies_until_wall_ms": one.copies_until_wall_ms,
+        "problem": one.problem,
+        "note": one.note,
+        "copy_problem": one.copy_problem,
+    })
 }
 
 #[cfg(test)]
@@ -148,17 +198,24 @@ mod tests {
         let yaml = "command: x\noutputs: {big: , gone: , model: , runs: {under: /data/runs}}";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let (workspace, name) = ("default".into(), "train".into());
-        let job = v1::Job { id: 812, name, workspace, ..v1::Job::default() };
+        let running = v1::Job { id: 812, attempt: 1, name, workspace, ..v1::Job::default() };
+        let (state, ended) = (v1::JobState::Succeeded.into(), Some(v1::Stamp::default()));
+        let job = v1::Job { state, ended, ..running.clone() };
+        let show = |job, outputs: &[v1::JobOutput], now_wall_ms| {
+            let found = v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
+            render(job, &spec, &found, now_wall_ms)
+        };
         let lost = v1::JobOutput {
             node_until_wall_ms: None,
             problem: "the node is gone".into(),
             ..output("gone", 5 << 20, 1)
         };
-        let found = [output("big", 1_200 << 20, 0), lost, output("model", 3 << 20, 2)];
-        let text = render(&job, &spec, &found, true);
+        let mut found = [output("big", 1_200 << 20, 0), lost, output("model", 3 << 20, 2)];
+        found[2].copies_until_wall_ms = Some(1_900_000_000_000);
         let expected = "
 outputs
-  big    1.1GiB in 2 files, on n3 alone until 2027-01-15: it is more than 256MiB
+  big    1.1GiB in 2 files, on n3 alone until 2027-01-15: outputs over 256MiB are not copied to \
+coordinators
     yard files get 812:big
   gone   5MiB in 2 files, on 1 coordinator until 2027-01-15; n3: the node is gone
     yard files get 812:gone
@@ -166,16 +223,16 @@ outputs
     yard files get 812:model
   runs   /data/runs/default/_/train-812/runs, where you wanted it
 ";
-        assert_eq!(text, expected);
+        assert_eq!(show(&job, &found, 0), expected);
         let silent = v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
-        let left = render(&job, &spec, &[silent], true);
+        let left = show(&job, &[silent], 0);
         assert!(left.contains("what n3 has of it is not known: it reboots"), "{left}");
-        assert!(!left.contains("nothing is left"), "{left}");
-        assert!(render(&job, &spec, &[], true).contains("nothing is left"));
+        assert!(!left.contains("not found"), "{left}");
+        assert!(show(&job, &[], 0).contains("not found on any node"));
+        let expired = show(&job, &[], 1_800_000_000_000);
+        assert!(expired.contains("deleted: it expired at 1970-01-15T00:00:00Z"), "{expired}");
         let none = JobSpec::from_yaml("command: x").unwrap();
-        assert_eq!(render(&job, &none, &[], true), "");
-        assert!(
-            render(&job, &spec, &found[..1], false).contains("on n3; copied when it has ended")
-        );
+        assert_eq!(render(&job, &none, &Default::default(), 0), "");
+        assert!(show(&running, &found[..1], 0).contains("on n3; copied when it has ended"));
     }
 }

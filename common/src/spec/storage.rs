@@ -186,6 +186,9 @@ pub enum Output {
     },
     /// Exactly this directory, created when it is not there.
     Path(AnyPath),
+    /// A file or directory below the working directory, which the cluster keeps when the attempt
+    /// ends. The path is relative.
+    Workdir(AnyPath),
 }
 
 impl Output {
@@ -203,7 +206,8 @@ record! {
         under: Option<AnyPath> = None,
         /// A directory below the job's own.
         suffix: Option<RelPath> = None,
-        /// Exactly this directory, created when it is not there.
+        /// Absolute: exactly this directory, created if it does not exist. Relative: a file or
+        /// directory below the working directory.
         path: Option<AnyPath> = None,
     }
 }
@@ -217,7 +221,10 @@ impl Part for Output {
         let OutputForm { under, suffix, path } = OutputForm::read(node, walk)?;
         let issue = match (under, suffix, path) {
             (None, None, None) => return Some(Output::Default),
-            (None, None, Some(path)) => return Some(Output::Path(path)),
+            (None, None, Some(path)) if path.as_str().starts_with('/') => {
+                return Some(Output::Path(path));
+            }
+            (None, None, Some(path)) => return Some(Output::Workdir(path)),
             (Some(under), suffix, None) => return Some(Output::Under { under, suffix }),
             (None, Some(_), None) => {
                 let fix = "add under: the directory above the job's own";
@@ -241,7 +248,7 @@ impl Part for Output {
             Output::Default => form(None, &None, None),
             Output::Under { under, suffix: None } => under.write(detail),
             Output::Under { under, suffix } => form(Some(under), suffix, None),
-            Output::Path(path) => form(None, &None, Some(path)),
+            Output::Path(path) | Output::Workdir(path) => form(None, &None, Some(path)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What an attempt has left, and where that is: on its nodes, and on the members with copies.
+//! Lists the outputs and undeclared files of a job: on its nodes, and in the coordinators' copies.
 
 use super::Api;
 use super::attempt_location::{AttemptLocation, failed, name_of, strange};
@@ -6,13 +6,19 @@ use super::auth::ApiCaller;
 use super::jobs::position;
 use super::log_replicas::is_away;
 use super::outputs::request;
+use super::read::View;
 use super::refusal::Refusal;
 use futures_util::{StreamExt, stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use yard_common::id::{AttemptNumber, NodeId};
+use yard_common::id::{AttemptNumber, JobId, NodeId};
+use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_ROWS_MAX};
+use yard_core::state::Job;
+use yard_proto::convert::TaskIndices;
 use yard_proto::internal::agent_data::What;
-use yard_proto::internal::{AssignmentRef, OutputSizes, OutputSizesWant, member_data};
+use yard_proto::internal::{
+    AssignmentRef, OutputCopy, OutputSize, OutputSizes, OutputSizesWant, member_data,
+};
 use yard_proto::v1;
 
 /// How long a node may take to look: people wait.
@@ -28,63 +34,86 @@ impl Api {
     ) -> Result<v1::ListOutputsResponse, Refusal> {
         let view = self.view(who, None).await?;
         let (id, job) = view.job(request.job_id)?;
-        let task = position(job, request.task, 0)?;
-        let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
-        let found = stream::iter(by_node(&location)).map(|(node, assignment)| async move {
-            let (sizes, copies) =
-                tokio::join!(self.sizes_on(node, assignment), self.copies_of(node, &assignment));
-            (node, sizes, copies)
-        });
-        let found: Vec<_> = found.buffered(AT_ONCE).collect().await;
-        let mut outputs = Vec::new();
-        for (node, sizes, copies) in found {
-            let node = name_of(&view.state, node);
-            let mut all: BTreeMap<String, v1::JobOutput> = BTreeMap::new();
-            let entry = |name: String| v1::JobOutput {
-                name,
-                node: node.clone(),
-                ..v1::JobOutput::default()
-            };
-            let (sizes, problem) = match sizes {
-                Ok(sizes) => (sizes, String::new()),
-                Err(refusal) => (OutputSizes::default(), refusal.message().to_string()),
-            };
-            for one in sizes.outputs {
-                let output = all.entry(one.name.clone()).or_insert_with(|| entry(one.name));
-                (output.size_bytes, output.files) = (one.size_bytes, one.files);
-                output.node_until_wall_ms = Some(sizes.until_wall_ms);
-            }
-            for one in copies {
-                let output = all.entry(one.name.clone()).or_insert_with(|| entry(one.name));
-                if output.node_until_wall_ms.is_none() {
-                    (output.size_bytes, output.files) = (one.size_bytes, one.files);
-                }
-                output.copies += 1;
-                let until = output.copies_until_wall_ms.unwrap_or(0).max(one.until_wall_ms);
-                output.copies_until_wall_ms = Some(until);
-            }
-            if !problem.is_empty() {
-                // There may be more than the copies, or all of it.
-                outputs.push(v1::JobOutput { problem: problem.clone(), ..entry(String::new()) });
-            }
-            outputs.extend(all.into_values().map(|output| {
-                let is_there = output.node_until_wall_ms.is_some();
-                let problem = if is_there { String::new() } else { problem.clone() };
-                v1::JobOutput { problem, ..output }
-            }));
+        let mut response = if request.warnings_only {
+            self.list_warnings(&view, id, job).await
+        } else {
+            let task = position(job, request.task, 0)?;
+            let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
+            self.list_attempt(&view, &location).await
+        };
+        // Files cannot be downloaded once the cluster has forgotten their job.
+        let last_ms = job.ended.map_or(u64::MAX, |at| at.wall_ms.saturating_add(ENDED_LIFE_MS));
+        let indices = TaskIndices::of(&job.plan);
+        for row in response.outputs.iter_mut().chain(&mut response.undeclared) {
+            row.node_until_wall_ms = row.node_until_wall_ms.map(|until| until.min(last_ms));
+            row.copies_until_wall_ms = row.copies_until_wall_ms.map(|until| until.min(last_ms));
+            row.task = indices.shown_one(row.task);
         }
-        Ok(v1::ListOutputsResponse { outputs })
+        Ok(response)
     }
 
-    async fn sizes_on(
-        &self,
-        node: NodeId,
-        assignment: AssignmentRef,
-    ) -> Result<OutputSizes, Refusal> {
+    async fn list_attempt(&self, view: &View, at: &AttemptLocation) -> v1::ListOutputsResponse {
+        let found = stream::iter(by_node(at)).map(|(node, assignment)| async move {
+            let want = OutputSizesWant { assignment: Some(assignment), warnings_only: false };
+            let (sizes, copies) =
+                tokio::join!(self.sizes_on(node, want), self.copies_of(node, &assignment));
+            (node, assignment, sizes, copies)
+        });
+        let found: Vec<_> = found.buffered(AT_ONCE).collect().await;
+        let mut response = v1::ListOutputsResponse::default();
+        for (node, assignment, sizes, copies) in found {
+            let node = name_of(&view.state, node);
+            let mut rows = rows_of(&node, sizes);
+            add_copies(&mut rows.outputs, &node, copies);
+            for row in &mut rows.outputs {
+                (row.task, row.attempt) = (assignment.task_index, assignment.attempt);
+            }
+            append(&mut response, rows);
+        }
+        response
+    }
+
+    /// Asks each node of a job once, about all attempts that ran there.
+    async fn list_warnings(&self, view: &View, id: JobId, job: &Job) -> v1::ListOutputsResponse {
+        let known = self.attempts.of(id);
+        let nodes: BTreeSet<NodeId> =
+            known.iter().flat_map(|(_, kept)| kept.shares.iter().map(|(node, _)| *node)).collect();
+        let assignment = Some(AssignmentRef { job_id: id.0, ..AssignmentRef::default() });
+        let want = OutputSizesWant { assignment, warnings_only: true };
+        let found =
+            stream::iter(nodes).map(|node| async move { (node, self.sizes_on(node, want).await) });
+        let found: Vec<_> = found.buffered(AT_ONCE).collect().await;
+        let mut response = v1::ListOutputsResponse::default();
+        for (node, sizes) in found {
+            append(&mut response, rows_of(&name_of(&view.state, node), sizes));
+        }
+        let key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
+        let mut empty_on: BTreeMap<_, usize> = BTreeMap::new();
+        for row in response.outputs.iter().filter(|row| row.files == 0) {
+            *empty_on.entry(key(row)).or_default() += 1;
+        }
+        // An output counts in the last attempt of its task, and is empty if it is on all nodes.
+        response.outputs.retain(|row| {
+            let attempt = AttemptNumber(row.attempt);
+            let is_last = job.tasks.get(row.task).is_some_and(|task| task.attempt == attempt);
+            let is_empty = || {
+                let shares = self.attempts.find(id, row.task, attempt).map(|(_, kept)| kept.shares);
+                let nodes: BTreeSet<_> = shares.iter().flatten().map(|(node, _)| *node).collect();
+                empty_on.get(&key(row)) == Some(&nodes.len())
+            };
+            row.name.is_empty() || is_last && (!row.note.is_empty() || is_empty())
+        });
+        for rows in [&mut response.outputs, &mut response.undeclared] {
+            rows.sort_by_key(|row| (row.task, row.attempt));
+            rows.truncate(OUTPUT_ROWS_MAX);
+        }
+        response
+    }
+
+    async fn sizes_on(&self, node: NodeId, want: OutputSizesWant) -> Result<OutputSizes, Refusal> {
         if is_away(self, node) {
             return Err(Refusal::unavailable("the node is gone"));
         }
-        let want = OutputSizesWant { assignment: Some(assignment) };
         match self.ask_once(node, member_data::What::OutputSizes(want), PATIENCE).await? {
             What::OutputSizes(sizes) => Ok(sizes),
             What::Error(error) => Err(failed(&error)),
@@ -93,14 +122,69 @@ impl Api {
     }
 
     /// The copies that members have of what an attempt left on a node: one for each that has it.
-    async fn copies_of(
-        &self,
-        node: NodeId,
-        assignment: &AssignmentRef,
-    ) -> Vec<yard_proto::internal::OutputCopy> {
+    async fn copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
         let answers = self.copies_everywhere(&request(node, assignment, "")).await;
         answers.into_iter().flat_map(|answer| answer.copies).collect()
     }
+}
+
+/// The rows for one node's answer. A node that did not answer has one row without a name.
+fn rows_of(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsResponse {
+    let empty = v1::JobOutput { node: node.into(), ..v1::JobOutput::default() };
+    let sizes = match sizes {
+        Ok(sizes) => sizes,
+        Err(refusal) => {
+            let outputs = vec![v1::JobOutput { problem: refusal.message().into(), ..empty }];
+            return v1::ListOutputsResponse { outputs, ..v1::ListOutputsResponse::default() };
+        }
+    };
+    let row = |one: OutputSize| v1::JobOutput {
+        name: one.name,
+        size_bytes: one.size_bytes,
+        files: one.files,
+        node_until_wall_ms: [one.until_wall_ms, sizes.until_wall_ms].into_iter().find(|ms| *ms > 0),
+        task: one.task_index,
+        attempt: one.attempt,
+        note: one.note,
+        copy_problem: one.copy_problem,
+        largest: one.largest,
+        ..empty.clone()
+    };
+    v1::ListOutputsResponse {
+        outputs: sizes.outputs.into_iter().map(row).collect(),
+        undeclared: sizes.undeclared.into_iter().map(row).collect(),
+        busy_nodes: sizes.is_held.then(|| node.into()).into_iter().collect(),
+    }
+}
+
+/// Adds the coordinators' copies to the rows of one node.
+fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>) {
+    let unanswered = rows.iter().find(|row| row.name.is_empty());
+    let problem = unanswered.map(|row| row.problem.clone()).unwrap_or_default();
+    for OutputCopy { name, size_bytes, files, until_wall_ms } in copies {
+        let position = rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
+            let (node, problem) = (node.into(), problem.clone());
+            rows.push(v1::JobOutput {
+                name,
+                node,
+                size_bytes,
+                files,
+                problem,
+                ..Default::default()
+            });
+            rows.len() - 1
+        });
+        let row = &mut rows[position];
+        row.copies += 1;
+        row.copies_until_wall_ms = row.copies_until_wall_ms.max(Some(until_wall_ms));
+    }
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+}
+
+fn append(all: &mut v1::ListOutputsResponse, more: v1::ListOutputsResponse) {
+    all.outputs.extend(more.outputs);
+    all.undeclared.extend(more.undeclared);
+    all.busy_nodes.extend(more.busy_nodes);
 }
 
 /// The nodes of an attempt, each once: what several shares leave on one lies in one place.

@@ -465,18 +465,27 @@ fn check_hidden(spec: &JobSpec) -> Result<(), Refusal> {
     Err(Refusal::invalid(&format!("env.{name}"), &problem))
 }
 
-/// Refuses outputs that would be below storage of the workspace: it has none in this version.
+/// Refuses relative paths of outputs that have no meaning, or that a node cannot collect.
 fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
+    let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {
-        let path = match output {
-            Output::Default => continue,
-            Output::Under { under, .. } => under.as_str(),
-            Output::Path(path) => path.as_str(),
+        let problem = match output {
+            Output::Under { under, .. } if !under.as_str().starts_with('/') => format!(
+                "{under} is not an absolute path; for a file or directory below the working \
+                 directory, write {name}: {{path: {under}}}"
+            ),
+            Output::Workdir(path) if workdir.starts_with('/') => {
+                let full = format!("{}/{path}", workdir.trim_end_matches('/'));
+                if !spec.mounts.iter().any(|mount| mount.covers(&full)) {
+                    continue;
+                }
+                format!("{path} is on a volume, where it stays; write {name}: {{path: {full}}}")
+            }
+            Output::Default | Output::Under { .. } | Output::Path(_) | Output::Workdir(_) => {
+                continue;
+            }
         };
-        if !path.starts_with('/') {
-            let problem = format!("{path} is relative to nothing; write an absolute path");
-            return Err(Refusal::invalid(&format!("outputs.{}", name.as_str()), &problem));
-        }
+        return Err(Refusal::invalid(&format!("outputs.{name}"), &problem));
     }
     Ok(())
 }

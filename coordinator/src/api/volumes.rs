@@ -179,7 +179,7 @@ struct Kept<'a> {
 fn kept<'a>(state: &State, workspace: WorkspaceId, spec: &'a JobSpec) -> Vec<Kept<'a>> {
     let outputs = spec.outputs.0.iter().filter_map(|(name, output)| {
         let path = match output {
-            Output::Default => return None,
+            Output::Default | Output::Workdir(_) => return None,
             Output::Under { under, .. } => under,
             Output::Path(path) => path,
         };

@@ -36,6 +36,8 @@ pub const INPUTS: &str = "inputs";
 pub const JOB_INPUTS: &str = "inputs.jobs";
 /// Agents that report it save what a job leaves before they tell of its end.
 pub const SAVE: &str = "save";
+/// Agents that report it collect outputs from the working directory.
+pub const PATH_OUTPUTS: &str = "outputs.path";
 /// Agents that report it follow files, take them, and show those on volumes.
 pub const FILES: &str = "files";
 /// Agents that report it take reports of checkpoints, and ask for one before they stop a job.
@@ -100,7 +102,7 @@ pub fn is_of_data(name: &str) -> bool {
 
 /// Capabilities for job fields that coordinators below feature level 10 cannot read. A job that
 /// needs one is refused until the cluster has that level.
-pub(super) const OF_RESULTS: &[&str] = &[MASK_SECRETS];
+pub(super) const OF_RESULTS: &[&str] = &[PATH_OUTPUTS, MASK_SECRETS];
 
 /// Something that an agent can do for jobs, or could if the machine had what it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

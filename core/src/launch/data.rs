@@ -90,6 +90,10 @@ pub struct OutputSpec {
     /// Where it goes.
     #[n(1)]
     pub to: OutputPlace,
+    /// The path below the working directory from which it is collected when the attempt ends;
+    /// none: the job writes to its place directly.
+    #[n(2)]
+    pub from: Option<Box<str>>,
 }
 
 /// Where an output goes.
@@ -208,15 +212,23 @@ pub(super) fn inputs(spec: &JobSpec) -> Vec<InputSpec> {
 
 pub(super) fn outputs(spec: &JobSpec) -> Vec<OutputSpec> {
     let place = |output: &Output| match output {
-        Output::Default => OutputPlace::Kept,
+        Output::Default | Output::Workdir(_) => OutputPlace::Kept,
         Output::Under { under, suffix } => OutputPlace::Below {
             prefix: under.as_str().into(),
             suffix: suffix.as_ref().map(|suffix| suffix.as_str().into()),
         },
         Output::Path(path) => OutputPlace::At(path.as_str().into()),
     };
-    let outputs = spec.outputs.0.iter();
-    outputs.map(|(id, output)| OutputSpec { id: id.as_str().into(), to: place(output) }).collect()
+    let from = |output: &Output| match output {
+        Output::Workdir(path) => Some(path.as_str().into()),
+        Output::Default | Output::Under { .. } | Output::Path(_) => None,
+    };
+    let outputs = spec.outputs.0.iter().map(|(id, output)| OutputSpec {
+        id: id.as_str().into(),
+        to: place(output),
+        from: from(output),
+    });
+    outputs.collect()
 }
 
 pub(super) fn secrets(spec: &JobSpec) -> Vec<SecretSpec> {

@@ -6,6 +6,7 @@ use crate::command::capability;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
+use yard_common::spec::storage::Output;
 
 /// Capabilities that a job needs for what it gets and leaves, in no order. A volume that is not
 /// there needs none: whoever takes jobs refuses it.
@@ -18,6 +19,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
     let image = spec.container();
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
     let is_squashed = matches!(reference, Some(Reference::File(f)) if f.format == Format::Squashfs);
+    let is_path_output = |output: &Output| matches!(output, Output::Workdir(_));
     let needs = [
         (image.is_some(), capability::IMAGE),
         // Its files are the user's own, and need no other ids.
@@ -32,6 +34,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),
+        (spec.outputs.0.values().any(is_path_output), capability::PATH_OUTPUTS),
     ];
     let needs = needs.into_iter().filter(|(is_asked, _)| *is_asked).map(|(_, name)| name.into());
     needs.chain(volumes.iter().map(|volume| capability::of_mount(&volume.kind))).collect()

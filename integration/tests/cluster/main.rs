@@ -40,6 +40,7 @@ mod multi_host;
 mod node_disk_full;
 mod node_failures;
 mod output;
+mod outputs;
 mod packages;
 mod planned_events;
 mod refused;

@@ -4,16 +4,15 @@
 use super::attempt_ref::AttemptRef;
 use super::{Answers, Cut, DataError, Said, blocking};
 use crate::logs::Retention;
+use crate::outputs::listing;
 use crate::session::Shared;
 use crate::tree::remove;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::id::JobId;
-use yard_proto::internal::{
-    OutputRemoveWant, OutputRemoved, OutputSize, OutputSizes, OutputSizesWant,
-};
+use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 
 /// How long a job that has ended may hold something here.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -53,20 +52,18 @@ pub(super) async fn remove_all(
     Ok(answers.send(Said::OutputRemoved(OutputRemoved {})).await?)
 }
 
-/// Tells how much an attempt has left under each name, and until when that is kept.
+/// Lists the outputs and undeclared files of an attempt or a job, and until when they are kept.
 pub(super) async fn sizes(
     shared: &Arc<Shared>,
     want: OutputSizesWant,
     answers: &Answers,
 ) -> Result<(), Cut> {
     let attempt = AttemptRef::new(shared, want.assignment)?;
-    let retention = Retention::new(&shared.paths);
-    let look = move || Ok(retention.left_by(attempt.job, attempt.task, attempt.attempt));
-    let (left, until) = blocking(look).await?;
-    let outputs = left.into_iter();
-    let outputs = outputs.map(|(name, size_bytes, files)| OutputSize { name, size_bytes, files });
-    let until = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let until_wall_ms = u64::try_from(until).unwrap_or(u64::MAX);
-    let sizes = OutputSizes { outputs: outputs.collect(), until_wall_ms };
+    let paths = shared.paths.clone();
+    let list = move || match want.warnings_only {
+        true => Ok(listing::of_job(&paths, attempt.job)),
+        false => Ok(listing::of_attempt(&paths, attempt.job, (attempt.task, attempt.attempt))),
+    };
+    let sizes = blocking(list).await?;
     Ok(answers.send(Said::OutputSizes(sizes)).await?)
 }

@@ -1,0 +1,219 @@
+//! `yard collect-outputs SHIM_DIRECTORY`: carries out a plan as the job's user.
+//!
+//! It opens the node's directories first and then drops its privileges. It prints [`Notes`] as
+//! JSON. The destination directories exist already and belong to the user.
+
+use super::listing::is_empty;
+use super::new_files::{Baseline, skipped_in};
+use super::plan::{Base, PathOutput, Place, Plan, Source};
+use super::transfer::{Transfer, retarget_links, transfer};
+use crate::sys::{Identity, become_user};
+use crate::tree::Root;
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
+use nix::unistd::fchdir;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::ops::ControlFlow;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// What the user should know about each output, by name.
+pub(crate) type Notes = BTreeMap<String, String>;
+
+/// Whether the process has anything to do. Most jobs leave no files, and then none is started.
+pub(crate) fn has_work(plan: &Plan, home: &Path) -> bool {
+    let has_new_files = |place: &Place| -> io::Result<bool> {
+        let directory = place.enter(plan.open(home, place.base)?)?;
+        let stop = &mut |_: &Path| ControlFlow::Break(());
+        let baseline = Baseline::open(home)?;
+        Ok(baseline.search(directory, Path::new(""), skipped_in(place), stop).is_break())
+    };
+    !plan.outputs.is_empty()
+        || plan.searched.as_ref().is_some_and(|place| has_new_files(place).unwrap_or(false))
+}
+
+/// Runs the process, with the arguments after its name.
+#[must_use]
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let Some(home) = arguments.next() else {
+        eprintln!("usage: collect-outputs SHIM_DIRECTORY");
+        return ExitCode::from(64);
+    };
+    let printed = Collector::open(Path::new(&home))
+        .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
+    match printed {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+struct Collector {
+    plan: Plan,
+    baseline: Baseline,
+    scratch: Option<OwnedFd>,
+    image: Option<OwnedFd>,
+}
+
+/// An output's path with all links resolved: relative to its base, or absolute without one.
+struct Found<'a> {
+    output: &'a PathOutput,
+    base: Option<Base>,
+    path: PathBuf,
+}
+
+impl Collector {
+    fn open(home: &Path) -> io::Result<Collector> {
+        let plan = Plan::read(home).ok_or_else(|| io::Error::other("the plan is unreadable"))?;
+        let (scratch, image) = (plan.open(home, Base::Scratch), plan.open(home, Base::Image));
+        let baseline = Baseline::open(home)?;
+        if let Some((uid, gid, groups)) = plan.identity.clone() {
+            become_user(&Identity { uid, gid, groups })?;
+        }
+        Ok(Collector { plan, baseline, scratch: scratch.ok(), image: image.ok() })
+    }
+
+    fn collect(&self) -> Notes {
+        let (mut notes, mut found) = (Notes::new(), Vec::new());
+        for output in &self.plan.outputs {
+            match self.find(output) {
+                Ok(one) => found.extend(one),
+                Err(note) => drop(notes.insert(output.name.clone(), note)),
+            }
+        }
+        // An output within another one is copied before the outer one is moved.
+        found.sort_by_key(|one| Reverse(one.path.components().count()));
+        for (position, one) in found.iter().enumerate() {
+            let contains =
+                |outer: &Found<'_>| outer.base == one.base && one.path.starts_with(&outer.path);
+            let is_moved = one.base.is_some() && !found[position + 1..].iter().any(contains);
+            let how = if is_moved { Transfer::Move } else { Transfer::Copy };
+            if let Err(note) = self.collect_output(one, how) {
+                notes.insert(one.output.name.clone(), note);
+            }
+        }
+        self.plan.outputs.iter().for_each(|output| self.remove_link(output, &found));
+        if let Some(place) = &self.plan.searched
+            && let Err(cause) = self.collect_undeclared(place)
+        {
+            let note = format!("some files could not be kept: {cause}");
+            notes.insert(self.plan.undeclared_name.clone(), note);
+        }
+        notes
+    }
+
+    /// Changes into a base directory. The user may be unable to reach it by its path.
+    fn enter(&self, base: Base) -> io::Result<&OwnedFd> {
+        let directory = match base {
+            Base::Scratch => self.scratch.as_ref(),
+            Base::Image => self.image.as_ref(),
+        };
+        let directory = directory.ok_or(io::ErrorKind::NotFound)?;
+        fchdir(directory)?;
+        Ok(directory)
+    }
+
+    /// Resolves an output's path; none: the job did not create it.
+    fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<Found<'a>>, String> {
+        let path = &output.path;
+        let found = match &output.source {
+            Source::Volume => return Err(format!("{path} is on a volume, and stays there")),
+            Source::Permanent => fs::canonicalize(&output.job_path).map(|real| Ok((None, real))),
+            Source::Temporary(place) => self.enter(place.base).and_then(|base| {
+                let relative = Path::new(".").join(&place.path);
+                let real = real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
+                Ok(match real.strip_prefix(real_path(base)?) {
+                    Ok(below) => Ok((Some(place.base), Path::new(".").join(below))),
+                    Err(_) => Err(real),
+                })
+            }),
+        };
+        match found {
+            Ok(Ok((base, path))) => Ok(Some(Found { output, base, path })),
+            Ok(Err(real)) => {
+                let real = real.display();
+                Err(format!("{path} links to {real}, outside the working directory; not collected"))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot collect {path}: {error}")),
+        }
+    }
+
+    /// The contents of a directory, or a single file, become the output.
+    fn collect_output(&self, found: &Found<'_>, how: Transfer) -> Result<(), String> {
+        let PathOutput { name, path, job_path, .. } = found.output;
+        let failed =
+            |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
+        found.base.map(|base| self.enter(base)).transpose().map_err(|error| failed(&error))?;
+        let destination = Path::new(&self.plan.destination).join(name);
+        if fs::canonicalize(&destination).is_ok_and(|real| real.starts_with(&found.path)) {
+            return Err(failed(&"it contains the agent's own directory"));
+        }
+        let is_unchanged = !self.has_new_files(found).unwrap_or(true);
+        let to = match Path::new(path).file_name() {
+            Some(file) if !found.path.is_dir() => destination.join(file),
+            Some(_) | None => destination.clone(),
+        };
+        let transferred = transfer(&found.path, &to, how);
+        retarget_links(&destination, Path::new(job_path));
+        transferred.map_err(|cause| failed(&cause))?;
+        if is_unchanged && !is_empty(&destination) {
+            return Err(format!("the job did not write to {path}; these files existed before"));
+        }
+        Ok(())
+    }
+
+    /// Removes the link that led to a collected output, so that it is not reported as undeclared.
+    fn remove_link(&self, output: &PathOutput, found: &[Found<'_>]) {
+        if let Source::Temporary(Place { base, path }) = &output.source
+            && found.iter().any(|one| one.output.name == output.name)
+            && self.enter(*base).is_ok()
+            && Path::new(path).is_symlink()
+        {
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    fn has_new_files(&self, found: &Found<'_>) -> io::Result<bool> {
+        let searched = self.plan.searched.as_ref().map(|place| Path::new(".").join(&place.path));
+        let prefix = searched.and_then(|root| found.path.strip_prefix(root).ok());
+        let (prefix, root) = (prefix.unwrap_or(&found.path), Root::of(&found.path)?);
+        if !found.path.is_dir() {
+            return Ok(self.baseline.is_new(root.entry(), prefix));
+        }
+        let stop = &mut |_: &Path| ControlFlow::Break(());
+        Ok(self.baseline.search(root.entry().enter()?, prefix, &[], stop).is_break())
+    }
+
+    /// Moves all new files that remain, with their paths.
+    fn collect_undeclared(&self, place: &Place) -> Result<(), String> {
+        let directory = self.enter(place.base).and_then(|base| place.enter(base.try_clone()?));
+        // The job removed the directory, or wrote nothing to that part of its image.
+        let Ok(directory) = directory else { return Ok(()) };
+        fchdir(&directory).map_err(|errno| errno.to_string())?;
+        let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_name);
+        let mut outcome = Ok(());
+        let _ = self.baseline.search(directory, Path::new(""), skipped_in(place), &mut |path| {
+            let to = destination.join(path);
+            // If this fails, so does the transfer, which reports it.
+            let _ = to.parent().map(fs::create_dir_all);
+            let moved = transfer(path, &to, Transfer::Move);
+            if outcome.is_ok() {
+                outcome = moved;
+            }
+            ControlFlow::Continue(())
+        });
+        outcome
+    }
+}
+
+/// The path of an open file, without links.
+fn real_path(file: &OwnedFd) -> io::Result<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}

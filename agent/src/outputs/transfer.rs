@@ -1,0 +1,120 @@
+//! Moves and copies directory trees. Runs as the job's user, and follows no link within a tree.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+/// What happens to the original.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Transfer {
+    /// It is renamed where possible, and otherwise copied and removed.
+    Move,
+    Copy,
+}
+
+/// Transfers a file, link or directory. Directories that exist are merged, so that a second run
+/// completes one that was interrupted.
+///
+/// # Errors
+/// The first path that failed, with the cause. All other paths were transferred.
+pub(super) fn transfer(from: &Path, to: &Path, how: Transfer) -> Result<(), String> {
+    let mut waiting = vec![(from.to_path_buf(), to.to_path_buf())];
+    let mut outcome = Ok(());
+    while let Some((from, to)) = waiting.pop() {
+        if let Err(error) = transfer_entry(&from, &to, how, &mut waiting) {
+            outcome = outcome.and(Err(format!("{}: {error}", from.display())));
+        }
+    }
+    outcome
+}
+
+fn transfer_entry(
+    from: &Path,
+    to: &Path,
+    how: Transfer,
+    waiting: &mut Vec<(PathBuf, PathBuf)>,
+) -> io::Result<()> {
+    let kind = from.symlink_metadata()?.file_type();
+    let merges = kind.is_dir() && to.symlink_metadata().is_ok_and(|found| found.is_dir());
+    if how == Transfer::Move && !merges && fs::rename(from, to).is_ok() {
+        return Ok(());
+    }
+    if kind.is_dir() {
+        if !merges {
+            fs::create_dir(to)?;
+        }
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            waiting.push((from.join(&name), to.join(&name)));
+        }
+        return Ok(());
+    }
+    let _ = fs::remove_file(to);
+    if kind.is_symlink() {
+        symlink(fs::read_link(from)?, to)?;
+    } else if kind.is_file()
+        && let Err(error) = fs::copy(from, to)
+    {
+        // A truncated file must not pass for the original.
+        let _ = fs::remove_file(to);
+        return Err(error);
+    }
+    if how == Transfer::Move {
+        let _ = fs::remove_file(from);
+    }
+    Ok(())
+}
+
+/// Makes absolute links below `root` relative if they point into `old_root`, where the tree was.
+pub(super) fn retarget_links(root: &Path, old_root: &Path) {
+    let mut waiting = vec![(root.to_path_buf(), PathBuf::new())];
+    while let Some((directory, up)) = waiting.pop() {
+        for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
+            let (Ok(kind), path) = (entry.file_type(), entry.path()) else { continue };
+            if kind.is_dir() {
+                waiting.push((path, up.join("..")));
+            } else if kind.is_symlink()
+                && let Ok(target) = fs::read_link(&path)
+                && let Ok(below) = target.strip_prefix(old_root)
+                && !below.as_os_str().is_empty()
+            {
+                let _ = fs::remove_file(&path).and_then(|()| symlink(up.join(below), &path));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moved_tree_is_merged_and_its_absolute_links_still_work() {
+        let place = tempfile::tempdir().unwrap();
+        let (from, to) = (place.path().join("out"), place.path().join("model"));
+        fs::create_dir_all(from.join("a")).unwrap();
+        fs::create_dir_all(to.join("a")).unwrap();
+        fs::write(to.join("a/earlier"), "1").unwrap();
+        fs::write(from.join("epoch-2"), "2").unwrap();
+        symlink(from.join("epoch-2"), from.join("a/last")).unwrap();
+        symlink("/data/set", from.join("data")).unwrap();
+        transfer(&from, &to, Transfer::Move).unwrap();
+        retarget_links(&to, &from);
+        assert!(!from.join("epoch-2").exists() && to.join("a/earlier").exists());
+        assert_eq!(fs::read_link(to.join("a/last")).unwrap(), Path::new("../epoch-2"));
+        assert_eq!(fs::read_link(to.join("data")).unwrap(), Path::new("/data/set"));
+    }
+
+    #[test]
+    fn one_failure_is_reported_and_does_not_stop_the_copy() {
+        let place = tempfile::tempdir().unwrap();
+        let (from, to) = (place.path().join("out"), place.path().join("model"));
+        fs::create_dir(&from).unwrap();
+        fs::create_dir_all(to.join("b")).unwrap();
+        ["a", "b", "c"].iter().for_each(|name| fs::write(from.join(name), name).unwrap());
+        let problem = transfer(&from, &to, Transfer::Copy).unwrap_err();
+        assert!(problem.contains("out/b: "), "{problem}");
+        assert!(to.join("a").exists() && to.join("c").exists() && from.join("a").exists());
+    }
+}

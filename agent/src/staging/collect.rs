@@ -1,0 +1,138 @@
+//! Collects outputs and undeclared files from the working directory, records how long the node
+//! keeps them, and queues the outputs for copying.
+
+use super::{Stage, Staged, Waiting, copy_queue};
+use crate::launch::make_dir;
+use crate::outputs::listing::is_empty;
+use crate::outputs::{KeptOutput, Notes, PLAN, Plan, Record, Undeclared, has_work};
+use crate::sys::wall_ms;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{PermissionsExt, lchown};
+use std::path::Path;
+use std::process::Stdio;
+use tokio::process::Command;
+use tokio::task::spawn_blocking;
+use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
+use yard_core::launch::{LaunchSpec, OutputPlace, OutputSpec};
+
+pub(super) struct Collect;
+
+/// Whether a job may leave files that the node must keep.
+pub(crate) fn collects(launch: &LaunchSpec) -> bool {
+    launch.code.is_some() || launch.image.is_some() || kept(launch).next().is_some()
+}
+
+/// The outputs that the cluster keeps.
+pub(super) fn kept(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
+    launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
+}
+
+impl Stage for Collect {
+    fn name(&self) -> &'static str {
+        "outputs"
+    }
+
+    fn concerns(&self, launch: &LaunchSpec) -> bool {
+        collects(launch)
+    }
+
+    fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
+        Box::pin(async move {
+            collect(staged).await;
+            Vec::new()
+        })
+    }
+
+    /// The plan is still there if saving took too long, or was skipped after a reboot.
+    fn release<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, ()> {
+        Box::pin(async move {
+            if staged.home.join(PLAN).exists() {
+                collect(staged).await;
+            }
+        })
+    }
+}
+
+async fn collect(staged: &Staged) {
+    let Some(key) = copy_queue::Key::of(staged) else { return };
+    let mut record = new_record(staged);
+    let home = staged.home.clone();
+    let plan = spawn_blocking(move || Plan::read(&home).filter(|plan| has_work(plan, &home))).await;
+    if let Ok(Some(plan)) = plan {
+        let directory = Path::new(&plan.destination).join(&plan.undeclared_name);
+        let mut notes = run_collector(staged, &plan, &directory).await.unwrap_or_else(|error| {
+            let names = plan.outputs.iter().map(|output| &output.name);
+            let names = names.chain(plan.searched.as_ref().map(|_| &plan.undeclared_name));
+            names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
+        });
+        let mut note = |name: &str| short(&notes.remove(name).unwrap_or_default());
+        record.outputs.iter_mut().for_each(|output| output.note = note(&output.name));
+        let note = note(&plan.undeclared_name);
+        if is_empty(&directory) && note.is_empty() {
+            let _ = fs::remove_dir(&directory);
+        } else {
+            let until_wall_ms = record.until_wall_ms.min(wall_ms() + UNDECLARED_KEPT_MS);
+            record.undeclared =
+                Some(Undeclared { name: plan.undeclared_name, note, until_wall_ms });
+        }
+    }
+    if !record.outputs.is_empty() || record.undeclared.is_some() {
+        let paths = staged.shared.paths.clone();
+        let store = move || {
+            let has_outputs = !record.outputs.is_empty();
+            Record::update(&key.directory(&paths), |stored| merged(record, stored))?;
+            if has_outputs { key.enqueue(&paths) } else { Ok(()) }
+        };
+        if let Ok(Err(error)) = spawn_blocking(store).await {
+            tracing::warn!(job = %key.job, %error, "cannot write the record of a job's outputs");
+        }
+    }
+    let _ = fs::remove_file(staged.home.join(PLAN));
+}
+
+/// The record of an attempt that ends now, without notes and copies.
+pub(super) fn new_record(staged: &Staged) -> Record {
+    let output = |spec: &OutputSpec| KeptOutput { name: spec.id.to_string(), ..Default::default() };
+    Record {
+        until_wall_ms: wall_ms().saturating_add(staged.launch.output.keep_ms.min(ENDED_LIFE_MS)),
+        assignment: staged.orders.id,
+        login: staged.orders.assignment.login.clone(),
+        outputs: kept(&staged.launch).map(output).collect(),
+        undeclared: None,
+    }
+}
+
+/// Keeps what an earlier agent, or another assignment of the gang, has noted. Earlier copies do
+/// not count, since files may have been added.
+fn merged(mut record: Record, stored: Option<Record>) -> Record {
+    let Some(stored) = stored else { return record };
+    for output in record.outputs.iter_mut().filter(|output| output.note.is_empty()) {
+        output.note = stored.output(&output.name).map(|old| old.note.clone()).unwrap_or_default();
+    }
+    record.undeclared = record.undeclared.or(stored.undeclared);
+    record
+}
+
+/// Cuts a message to the length that a record holds.
+pub(super) fn short(text: &str) -> String {
+    text[..text.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].to_string()
+}
+
+async fn run_collector(staged: &Staged, plan: &Plan, undeclared: &Path) -> io::Result<Notes> {
+    // Only the agent can create entries here. Without the directory, declared outputs are still
+    // collected, and the collector reports the files that it could not keep.
+    let made = make_dir(undeclared, 0o700);
+    let _ = fs::set_permissions(&plan.destination, fs::Permissions::from_mode(0o711));
+    if let (Ok(()), Some((uid, gid, _))) = (made, &plan.identity) {
+        lchown(undeclared, Some(*uid), Some(*gid))?;
+    }
+    let mut command = Command::new(&staged.shared.program);
+    command.arg("collect-outputs").arg(&staged.home).current_dir("/").env_clear();
+    let ended = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    if !ended.status.success() {
+        let cause = String::from_utf8_lossy(&ended.stderr);
+        return Err(io::Error::other(format!("{} ({})", cause.trim(), ended.status)));
+    }
+    Ok(serde_json::from_slice(&ended.stdout)?)
+}

@@ -1,0 +1,108 @@
+//! Retries the copies of outputs after their attempts have ended.
+//!
+//! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
+//! leaves it when all copies exist, or when the node no longer has its outputs.
+
+use super::Staged;
+use super::outputs::{Outcome, copy_missing};
+use crate::outputs::Record;
+use crate::paths::Paths;
+use crate::session::Shared;
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use yard_common::id::{AttemptNumber, JobId, TaskIndex};
+use yard_runtime::backoff::Backoff;
+use yard_runtime::files;
+
+/// How often the queue is read.
+const POLL: Duration = Duration::from_secs(1);
+/// The first and the longest pause between two tries for one attempt, in milliseconds.
+const RETRY_MS: (u64, u64) = (2_000, 300_000);
+
+/// An attempt with outputs on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) job: JobId,
+    pub(super) task: TaskIndex,
+    pub(super) attempt: AttemptNumber,
+}
+
+impl Key {
+    /// The first task of an assignment. Jobs with outputs have only one.
+    pub(super) fn of(staged: &Staged) -> Option<Key> {
+        let (task, attempt) = staged.orders.chain.tasks().next()?;
+        Some(Key { job: staged.orders.assignment.job, task, attempt })
+    }
+
+    fn parse(name: &str) -> Option<Key> {
+        let (job, rest) = name.split_once('.')?;
+        let (task, attempt) = rest.split_once('.')?;
+        let (job, attempt) = (JobId(job.parse().ok()?), AttemptNumber(attempt.parse().ok()?));
+        Some(Key { job, task: task.parse().ok()?, attempt })
+    }
+
+    /// The directory with the attempt's logs and record.
+    pub(super) fn directory(self, paths: &Paths) -> PathBuf {
+        paths.attempt_logs(self.job, self.task, self.attempt)
+    }
+
+    fn entry(self, paths: &Paths) -> PathBuf {
+        paths.copy_queue().join(format!("{}.{}.{}", self.job, self.task, self.attempt))
+    }
+
+    pub(super) fn enqueue(self, paths: &Paths) -> io::Result<()> {
+        fs::create_dir_all(paths.copy_queue())?;
+        fs::File::create(self.entry(paths))?;
+        files::flush_folder(&paths.copy_queue()).map_err(io::Error::other)
+    }
+
+    pub(super) fn dequeue(self, paths: &Paths) {
+        let _ = fs::remove_file(self.entry(paths));
+    }
+}
+
+/// Works through the queue, one attempt at a time, until the task is dropped.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let mut retries = std::collections::BTreeMap::<Key, (Instant, Backoff)>::new();
+    loop {
+        sleep(POLL).await;
+        let paths = shared.paths.clone();
+        let queued = tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
+        retries.retain(|key, _| queued.binary_search(key).is_ok());
+        for key in queued {
+            let first = || (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
+            let (due, backoff) = retries.entry(key).or_insert_with(first);
+            if *due <= Instant::now() && retry(&shared, key).await {
+                *due = Instant::now() + backoff.next(rand::random());
+            }
+        }
+    }
+}
+
+/// Tries an attempt's missing copies. Returns false if its assignment is still doing that itself.
+async fn retry(shared: &Shared, key: Key) -> bool {
+    let Some(mut record) = Record::read(&key.directory(&shared.paths)) else {
+        key.dequeue(&shared.paths);
+        return true;
+    };
+    if shared.paths.shim(record.assignment).exists() {
+        return false;
+    }
+    if copy_missing(shared, key, &mut record).await == Outcome::Done {
+        tracing::info!(job = %key.job, task = key.task, "the outputs of a job are copied");
+    }
+    true
+}
+
+/// The attempts in the queue, sorted.
+fn queued(paths: &Paths) -> Vec<Key> {
+    let entries = fs::read_dir(paths.copy_queue()).into_iter().flatten().flatten();
+    let keys = entries.filter_map(|entry| Key::parse(entry.file_name().to_str()?));
+    let mut keys: Vec<Key> = keys.collect();
+    keys.sort_unstable();
+    keys
+}
