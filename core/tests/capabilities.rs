@@ -157,3 +157,20 @@ fn what_brings_data_waits_until_all_coordinators_know_of_it() {
         assert!(is_refused, "{name}: {:?}", asked.reply);
     }
 }
+
+#[test]
+fn python_options_and_conda_wait_until_all_coordinators_can_read_them() {
+    let mut lab = Lab::at_level(FeatureLevel(9));
+    for (python, is_new) in [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]
+    {
+        let yaml = format!("command: a\ncode: .\npython: {python}");
+        let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
+        let mut plan = needy();
+        let compiled = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
+        plan.shape.place.needs = compiled.shape.place.needs;
+        let (request, new) = (lab.request(), Box::new(lab.submission(plan)));
+        let asked = lab.apply(lab.user(), Some(request), Command::Job(JobCommand::Submit(new)));
+        let is_refused = matches!(asked.reply, Err(Rejection::FeatureLevelTooLow { .. }));
+        assert_eq!(is_refused, is_new, "{python}: {:?}", asked.reply);
+    }
+}

@@ -93,6 +93,7 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         wrappers,
         code,
         packages,
+        python,
         mounts,
         inputs,
         outputs,
@@ -133,7 +134,10 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         format!("shell {shell}"),
         format!("preflight {preflight}"),
         format!("code {code:?}"),
-        format!("packages {packages:?}"),
+        format!(
+            "packages {packages:?}{}",
+            python.as_ref().map_or(String::new(), |it| format!(" {it:?}"))
+        ),
         format!("mounts {mounts:?}"),
         format!("inputs {inputs:?}"),
         format!("outputs {outputs:?}"),

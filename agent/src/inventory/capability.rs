@@ -189,19 +189,24 @@ mod tests {
             ("files", ""),
             ("gang", "7101"),
             ("inputs", ""),
+            ("inputs.jobs", ""),
             ("launch", ""),
             ("launch.frameworks", ""),
             ("launch.mpi", &mpirun),
             ("launch.pmi", ""),
+            ("outputs.path", ""),
             ("packages", ""),
+            ("packages.conda", ""),
             ("packages.locked", ""),
+            ("packages.options", ""),
             ("save", ""),
             ("secrets", ""),
+            ("secrets.mask", ""),
         ];
         assert_eq!(told, expected);
         let lacks = after.iter().filter(|one| one.lacks.is_some());
         let lacks: Vec<_> = lacks.map(|one| &*one.name).collect();
-        assert_eq!(lacks, ["packages", "packages.locked"]);
+        assert_eq!(lacks, ["packages", "packages.conda", "packages.locked"]);
     }
 
     #[test]

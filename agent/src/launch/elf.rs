@@ -28,7 +28,7 @@ pub(crate) fn needed(path: &Path) -> Vec<String> {
 
 /// The directories in which a program looks for libraries before it looks elsewhere. `file` is
 /// where this process finds it.
-pub(super) fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
+pub(crate) fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
     let own = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
     let all = texts(file, &RUN_PATHS);
     let parts = all.iter().flat_map(|path| path.split(':'));

@@ -41,3 +41,4 @@ pub use mpi_kind::MpiError;
 pub use orders::{NodeSettings, Orders};
 pub(crate) use sandbox::Sandbox;
 pub(crate) use task::{OutputPipe, Part, Process, TaskPlan, text};
+pub(crate) use virtual_env::Activation;

@@ -73,7 +73,7 @@ pub(crate) struct Sandbox {
     /// Its image; none: it has none, or not yet.
     pub(crate) container: Option<Container>,
     /// The virtual environment of its packages; none: it has none, or not yet.
-    pub(crate) virtual_env: Option<PathBuf>,
+    pub(crate) virtual_env: Option<super::Activation>,
     /// The secret values to mask in its logs; none: logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
     /// What all nodes of the gang offer, in their order; empty until they have met.

@@ -211,11 +211,13 @@ impl Sandbox {
             let process = process(Some(local_rank), &words, &variables, streams)?;
             processes.push(Process { cpus: self.cpus(local_rank), ..process });
         }
-        let is_activated = self.virtual_env.is_none() && self.container.is_none();
-        if let Some(first) = processes.first_mut().filter(|_| is_activated) {
+        if let Some(first) = processes.first_mut().filter(|_| self.container.is_none()) {
             let outside = |path: &Path| self.outside(path);
             let node = &self.orders.settings.node;
-            first.remark = virtual_env::remark(&self.launch.env, outside, node);
+            first.remark = match &self.virtual_env {
+                Some(own) => own.remark(),
+                None => virtual_env::remark(&self.launch.env, outside, node),
+            };
         }
         if let Some(process) = processes.first_mut() {
             self.add_checkpoint_notes(&mut process.remark);

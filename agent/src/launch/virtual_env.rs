@@ -1,5 +1,5 @@
-//! Virtual environments that were active where a job was submitted: their programs come first, as
-//! they do there, where the node has them.
+//! Activates the Python environment of a job: the one that the node prepared for it, or the one
+//! that was active at submission, if the node has it.
 
 use super::environment::Variables;
 use std::io::ErrorKind;
@@ -8,6 +8,38 @@ use yard_core::launch::Variable;
 
 /// Variables that name such an environment, the one whose programs come first in front.
 const NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+
+/// What the processes of a job need to use the environment that was prepared for it. The job's user
+/// wrote it, so it is trusted no more than the job's `env`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Activation {
+    pub(crate) directory: PathBuf,
+    pub(crate) is_conda: bool,
+    /// Directories that precede the environment's own in `PATH`.
+    pub(crate) paths: Vec<String>,
+    pub(crate) variables: Vec<(String, String)>,
+    /// How the environment differs from what the job asked for.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Activation {
+    /// The line in which the installing program reports it.
+    pub(crate) fn line(&self) -> String {
+        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings]).to_string()
+    }
+
+    /// Reads the report for the environment in a directory.
+    pub(crate) fn read(directory: PathBuf, line: &str) -> Option<Activation> {
+        let (is_conda, paths, variables, warnings) = serde_json::from_str(line).ok()?;
+        Some(Activation { directory, is_conda, paths, variables, warnings })
+    }
+
+    /// The warnings for the standard error of the first rank, where `yard run` shows them.
+    pub(super) fn remark(&self) -> Option<String> {
+        let lines = self.warnings.iter().map(|line| format!("yard: warning: python: {line}\n"));
+        Some(lines.collect::<String>()).filter(|text| !text.is_empty())
+    }
+}
 
 /// Puts the programs of the environments in front of all others. A job that sets `PATH` has said it
 /// itself. What its processes find at a path lies where `outside` says, or where nobody else looks.
@@ -24,16 +56,19 @@ pub(super) fn activate(
     }
 }
 
-/// Puts the programs of the environment in front that was made for the job.
-pub(super) fn enter(own: &Path, all: &mut Variables) {
-    let others = all.get("PATH").map_or("", String::as_str);
-    let path = format!("{}/bin:{others}", own.display());
-    all.insert("PATH".into(), path);
-    all.insert("VIRTUAL_ENV".into(), own.display().to_string());
+/// Activates the environment that was prepared for the job.
+pub(super) fn enter(own: &Activation, all: &mut Variables) {
     // With the modules of another Python, this one does not start.
-    for name in ["CONDA_PREFIX", "PYTHONHOME"] {
+    for name in NAMES.into_iter().chain(["PYTHONHOME"]) {
         all.remove(name);
     }
+    all.extend(own.variables.iter().cloned());
+    let directory = own.directory.display();
+    let first: String = own.paths.iter().map(|path| format!("{path}:")).collect();
+    let others = all.get("PATH").map_or("", String::as_str);
+    all.insert("PATH".into(), format!("{first}{directory}/bin:{others}"));
+    let name = if own.is_conda { "CONDA_PREFIX" } else { "VIRTUAL_ENV" };
+    all.insert(name.into(), directory.to_string());
 }
 
 /// What to tell of environments that this node lacks.
@@ -119,7 +154,7 @@ mod tests {
     fn an_environment_of_the_job_has_nothing_of_others() {
         let pairs = [("PATH", "/bin"), ("PYTHONHOME", "/opt/python"), ("CONDA_PREFIX", "/c")];
         let mut all: Variables = pairs.map(|(name, value)| (name.into(), value.into())).into();
-        enter(Path::new("/env"), &mut all);
+        enter(&Activation { directory: "/env".into(), ..Activation::default() }, &mut all);
         let expected = [("PATH", "/env/bin:/bin"), ("VIRTUAL_ENV", "/env")];
         assert_eq!(all, expected.map(|(name, value)| (name.into(), value.into())).into());
     }

@@ -1,8 +1,8 @@
 //! Where packages come from: what the job says in `PIP_*` or `UV_*`, else what the node's agent is
 //! told, else what pip is told on the machine. uv reads nothing of pip's, so it is told the same.
 
-use super::Settings;
 use super::wanted::{Form, Wanted};
+use super::{Settings, local};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,9 +27,12 @@ const NO_INDEX: &str = "PIP_NO_INDEX";
 const TRUST: [&str; 2] = ["UV_SYSTEM_CERTS", "UV_NATIVE_TLS"];
 /// Certificates of the job's own.
 const CERTIFICATES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+/// Variables by which a job adds an index to the default one.
+const EXTRA: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_INDEX"];
 
-/// Adds the settings of the node to the variables of a job.
-pub(super) fn add_settings(settings: &Settings, all: &mut Variables) {
+/// Adds the settings of the node to the variables of a job. Returns whether the node's directory of
+/// wheels is used together with an index that the job names.
+pub(super) fn add_settings(settings: &Settings, wanted: &Wanted, all: &mut Variables) -> bool {
     let mut add = |name: &str, value: &str| {
         all.entry(name.into()).or_insert_with(|| value.into());
     };
@@ -38,19 +41,47 @@ pub(super) fn add_settings(settings: &Settings, all: &mut Variables) {
         add("SSL_CERT_FILE", ca);
     }
     let has_own = OWN.iter().any(|name| all.contains_key(*name));
-    let Some(index) = settings.index.as_ref().filter(|_| !has_own) else { return };
-    match index.starts_with('/') {
-        true => {
-            all.insert(NO_INDEX.into(), "1".into());
-            // What the job names goes on to count.
-            let own = all.entry("PIP_FIND_LINKS".into()).or_default();
-            *own = format!("{own} {index}").trim_start().into();
-            if let Some(own) = all.get_mut("UV_FIND_LINKS") {
-                *own = format!("{own},{index}");
-            }
-        }
-        false => drop(all.insert("PIP_INDEX_URL".into(), index.clone())),
+    let Some(index) = settings.index.as_ref().filter(|_| !has_own) else { return false };
+    if !index.starts_with('/') {
+        all.insert("PIP_INDEX_URL".into(), index.clone());
+        return false;
     }
+    append(all, "PIP_FIND_LINKS", index);
+    if let Some(own) = all.get_mut("UV_FIND_LINKS") {
+        *own = format!("{own},{index}");
+    }
+    let names_index = wanted.names_index || EXTRA.iter().any(|name| all.contains_key(*name));
+    // `--no-index` would also disable the job's index, so the directory replaces only the default.
+    match names_index {
+        true => all.insert("PIP_INDEX_URL".into(), local::file_url(Path::new(index))),
+        false => all.insert(NO_INDEX.into(), "1".into()),
+    };
+    names_index
+}
+
+/// Gives pip the indexes that the job names for uv, and lets it use a node's index without TLS.
+pub(super) fn tell_pip(settings: &Settings, all: &mut Variables) {
+    let alike = OWN_OF_UV.map(|of_uv| (OWN[0], of_uv)).into_iter().chain([(EXTRA[0], EXTRA[1])]);
+    for (of_pip, of_uv) in alike {
+        if let Some(value) = all.get(of_uv).cloned() {
+            all.entry(of_pip.into()).or_insert(value);
+        }
+    }
+    if let Some(rest) = settings.index.as_ref().and_then(|url| url.strip_prefix("http://")) {
+        let authority = rest.split('/').next().unwrap_or(rest);
+        append(all, "PIP_TRUSTED_HOST", authority.rsplit('@').next().unwrap_or(authority));
+    }
+}
+
+/// A text with the values of the variables that it names as `${NAME}`, as installers read it.
+pub(super) fn expanded(text: &str, all: &Variables) -> String {
+    let named = all.iter().filter(|_| text.contains("${"));
+    named.fold(text.into(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
+}
+
+fn append(all: &mut Variables, name: &str, word: &str) {
+    let own = all.entry(name.into()).or_default();
+    *own = format!("{own} {word}").trim_start().into();
 }
 
 /// Tells uv what pip would know. Returns whether it asks no index at all.
@@ -59,7 +90,7 @@ pub(super) fn tell_uv(wanted: &Wanted, configured: &Variables, all: &mut Variabl
     for (name, of_pip, of_uv) in ALIKE {
         let is_index = name.ends_with("index-url");
         // For uv they go over what a file says, and for pip the file goes over them.
-        if all.contains_key(of_uv) || is_index && (has_own || wanted.names_index) {
+        if all.contains_key(of_uv) || is_index && (has_own || wanted.replaces_index) {
             continue;
         }
         if let Some(value) = all.get(of_pip).or_else(|| configured.get(name)).cloned() {
@@ -68,7 +99,7 @@ pub(super) fn tell_uv(wanted: &Wanted, configured: &Variables, all: &mut Variabl
             all.insert(of_uv.into(), words.join(separator));
         }
     }
-    if wanted.form == Form::Requirements {
+    if matches!(wanted.form, Form::Requirements | Form::Preinstall) {
         // pip takes the best version of all indexes, and so must uv: nodes with either make the
         // same.
         all.entry("UV_INDEX_STRATEGY".into()).or_insert_with(|| "unsafe-best-match".into());
@@ -134,7 +165,7 @@ mod tests {
     use super::*;
 
     fn list() -> Wanted {
-        Wanted::new(Form::Requirements, "r.txt")
+        Wanted::default()
     }
 
     fn all(pairs: &[(&str, &str)]) -> Variables {
@@ -146,7 +177,7 @@ mod tests {
         let settings =
             Settings { index: Some("https://own/simple".into()), ca: Some("/ca".into()) };
         let mut none = Variables::new();
-        add_settings(&settings, &mut none);
+        add_settings(&settings, &list(), &mut none);
         let expected = [
             ("PIP_CERT", "/ca"),
             ("PIP_INDEX_URL", "https://own/simple"),
@@ -157,7 +188,7 @@ mod tests {
             let mut job =
                 all(&[(own, "https://job/simple"), ("PIP_CERT", "/job"), ("SSL_CERT_FILE", "")]);
             let before = job.clone();
-            add_settings(&settings, &mut job);
+            add_settings(&settings, &list(), &mut job);
             assert_eq!(job, before);
         }
     }
@@ -166,14 +197,37 @@ mod tests {
     fn a_directory_stands_for_all_indexes() {
         let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
         let mut job = Variables::new();
-        add_settings(&settings, &mut job);
+        add_settings(&settings, &list(), &mut job);
         assert_eq!(job, all(&[("PIP_FIND_LINKS", "/srv/wheels"), ("PIP_NO_INDEX", "1")]));
         assert!(tell_uv(&list(), &Variables::new(), &mut job));
         assert_eq!(job["UV_FIND_LINKS"], "/srv/wheels");
         let mut job = all(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
-        add_settings(&settings, &mut job);
+        add_settings(&settings, &list(), &mut job);
         assert_eq!(job["PIP_FIND_LINKS"], "own /srv/wheels");
         assert_eq!(job["UV_FIND_LINKS"], "own,/srv/wheels");
+    }
+
+    #[test]
+    fn a_directory_does_not_disable_the_index_of_a_job() {
+        let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
+        let named = Wanted { names_index: true, ..list() };
+        for (wanted, mut job) in [(named, all(&[])), (list(), all(&[(EXTRA[0], "https://a")]))] {
+            assert!(add_settings(&settings, &wanted, &mut job));
+            assert!(!tell_uv(&wanted, &Variables::new(), &mut job));
+            assert_eq!(job["UV_INDEX_URL"], "file:///srv/wheels", "and not the public index");
+        }
+    }
+
+    #[test]
+    fn pip_trusts_the_http_index_of_the_node_and_uses_the_index_named_for_uv() {
+        let told = |index: &str| {
+            let mut job = all(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
+            tell_pip(&Settings { index: Some(index.into()), ca: None }, &mut job);
+            assert_eq!(job["PIP_INDEX_URL"], "https://b");
+            job["PIP_TRUSTED_HOST"].clone()
+        };
+        assert_eq!(told("http://ann:word@mirror:3141/simple"), "a mirror:3141");
+        assert_eq!(told("https://mirror/simple"), "a");
     }
 
     #[test]
@@ -201,17 +255,21 @@ mod tests {
     fn the_index_of_a_file_goes_before_that_of_the_node() {
         let own = |job: &[(&str, &str)], wanted: &Wanted| {
             let mut job = all(job);
-            add_settings(&Settings { index: Some("https://own".into()), ca: None }, &mut job);
+            add_settings(
+                &Settings { index: Some("https://own".into()), ca: None },
+                wanted,
+                &mut job,
+            );
             tell_uv(wanted, &Variables::new(), &mut job);
             job
         };
-        let named = Wanted { names_index: true, ..list() };
+        let named = Wanted { replaces_index: true, ..list() };
         assert!(!own(&[], &named).contains_key("UV_INDEX_URL"));
         for more in ["UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_A_PASSWORD"] {
             assert_eq!(own(&[(more, "x")], &list())["UV_INDEX_URL"], "https://own", "{more}");
         }
         assert_eq!(own(&[], &list())["UV_INDEX_STRATEGY"], "unsafe-best-match");
-        let project = Wanted::new(Form::Package, "pyproject.toml");
+        let project = Wanted { form: Form::Package, ..list() };
         assert!(!own(&[], &project).contains_key("UV_INDEX_STRATEGY"));
     }
 

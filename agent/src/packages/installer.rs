@@ -1,32 +1,21 @@
-//! Runs the programs that make an environment: uv where the node has it, else pip.
+//! The commands that install packages: uv where the node has it, else pip, and conda for its files.
 
-use super::index::{Variables, add_settings, configured, tell_uv, texts};
+use super::index::{self, Variables};
+use super::overlay::{self, Project};
+use super::process::{self, Ended};
 use super::python::Python;
-use super::requirements::index_options;
-use super::wanted::{Form, Wanted};
-use super::{ENVIRONMENT, Failure, Settings, verdict};
+use super::wanted::{Form, Wanted, with_extras};
+use super::{ENVIRONMENT, Failure, Order, verdict};
 use crate::cache::key;
-use crate::disk;
-use std::fs::{self, Permissions};
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::time::{Duration, Instant};
-use yard_common::limits::DISK_RESERVE_PERCENT;
+use std::process::{Command, Stdio};
 
-/// How much of its words is looked at after it has failed.
-const SAID_BYTES_MAX: usize = 64 * 1024;
-/// How much of a line is waited for.
-const LINE_BYTES_MAX: u64 = 8 * 1024;
-/// What a project depends on, in an entry.
-const LIST: &str = "dependencies.txt";
-/// Between two looks at the disk.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long the disk may be nearly full: meanwhile the agent removes what nobody uses.
-const SHORT_MAX: Duration = Duration::from_secs(15);
+/// Temporary files for the installer. They are in its working directory, because `-r` in them is
+/// relative to the file.
+const LIST: &str = ".yard-requirements.txt";
+const PINS: &str = ".yard-constraints.txt";
 /// Variables that builds of packages read, and how the names of others begin.
 const OF_BUILDS: [&str; 9] = [
     "CC",
@@ -64,177 +53,252 @@ const OTHERS: [&str; 8] = [
     "PIP_PREFIX",
     "PIP_ROOT",
 ];
+/// How the settings of installers begin.
+const SETTINGS: [&str; 6] =
+    ["PIP_", "UV_", "CONDA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR", "MAMBA_CHANNEL"];
 
-/// How packages are installed on this node, for this job.
-pub(super) struct Installer {
-    /// None: pip does it.
-    uv: Option<PathBuf>,
-    python: Python,
-    node: String,
-    variables: Variables,
-    /// Whether no index is asked.
-    is_offline: bool,
-    /// Whether the node has an index of its own.
-    has_index: bool,
+/// What creates environments on this node.
+pub(super) enum Tool {
+    Uv(PathBuf, Python),
+    Pip(Python),
+    /// micromamba, mamba or conda, and then the pip of the environment.
+    Conda(PathBuf),
 }
 
-/// Where an environment is made.
+/// Installs one [`Wanted`].
+pub(super) struct Installer<'a> {
+    tool: &'a Tool,
+    pub(super) wanted: &'a Wanted,
+    order: &'a Order,
+    variables: Variables,
+    /// Whether uv must use no index.
+    is_offline: bool,
+    /// Whether the node's directory of wheels is used together with the job's index.
+    has_fallback: bool,
+}
+
+/// Where an environment is created. It stays there: its scripts name their Python by its path.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
-    /// The files of the job.
-    pub(super) code: &'a Path,
     pub(super) entry: &'a Path,
-    /// What the next one may need too.
+    /// The caches of the installers.
     pub(super) downloads: &'a Path,
 }
 
-/// What a program wrote last, and how it ended.
-struct Ended {
-    status: ExitStatus,
-    said: String,
+impl Place<'_> {
+    fn python(self) -> PathBuf {
+        self.entry.join(ENVIRONMENT).join("bin/python")
+    }
 }
 
-impl Installer {
+impl<'a> Installer<'a> {
     pub(super) fn new(
-        uv: Option<PathBuf>,
-        python: Python,
-        settings: &Settings,
-        node: &str,
-        wanted: &Wanted,
-    ) -> Installer {
-        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        let own = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-        let mut variables: Variables = own.collect();
-        add_settings(settings, &mut variables);
-        let configured = configured(&home_of(&variables));
-        let is_offline = uv.is_some() && tell_uv(wanted, &configured, &mut variables);
-        let has_index = settings.index.is_some();
-        Installer { uv, python, node: node.into(), variables, is_offline, has_index }
+        tool: &'a Tool,
+        wanted: &'a Wanted,
+        order: &'a Order,
+        mut variables: Variables,
+    ) -> Installer<'a> {
+        let has_fallback = index::add_settings(&order.settings, wanted, &mut variables);
+        let configured = index::configured(&home_of(&variables));
+        let is_offline = match tool {
+            Tool::Uv(..) => index::tell_uv(wanted, &configured, &mut variables),
+            Tool::Pip(_) | Tool::Conda(_) => {
+                index::tell_pip(&order.settings, &mut variables);
+                false
+            }
+        };
+        Installer { tool, wanted, order, variables, is_offline, has_fallback }
     }
 
-    /// All that an environment depends on. `directory`: where it is installed from.
-    pub(super) fn marks(&self, wanted: &Wanted, directory: &Path) -> Vec<String> {
+    /// All that the environment depends on.
+    pub(super) fn marks(&self) -> Vec<String> {
         let counts = |name: &str| {
-            let is_setting = name.starts_with("PIP_") || name.starts_with("UV_");
-            is_setting && !LOGINS.iter().any(|end| name.ends_with(end)) || is_of_builds(name)
+            let is_setting = SETTINGS.iter().any(|begin| name.starts_with(begin));
+            let is_login = LOGINS.iter().any(|end| name.ends_with(end));
+            is_setting && !is_login && !verdict::sets_version(name) || is_of_builds(name)
         };
         let variables = self.variables.iter().filter(|(name, _)| counts(name));
         let variables = variables.map(|(name, value)| format!("{name}={value}"));
+        let home = home_of(&self.variables);
         let named = FILES.iter().filter_map(|name| self.variables.get(*name));
         let named = named.flat_map(|value| value.split_whitespace());
-        let named = named.map(|path| fs::read_to_string(directory.join(path)).unwrap_or_default());
-        let program = if self.uv.is_some() { "uv" } else { "pip" };
-        let python = self.python.path.display().to_string();
-        let own = [program.into(), python, self.python.version.clone()];
-        let home = home_of(&self.variables);
-        let texts = texts(&home).chain(wanted.texts.iter().cloned());
-        let all = own.into_iter().chain(variables).chain(named).chain(texts);
-        // Who asks changes nothing, and some logins are new each hour.
-        all.map(|text| verdict::hidden(&self.filled(text))).collect()
-    }
-
-    /// A text with the values of variables that it names, as installers read it.
-    fn filled(&self, text: String) -> String {
-        let named = |text: &str, name: &str| text.contains("${") && text.contains(name);
-        self.variables.iter().fold(text, |text, (name, value)| match named(&text, name) {
-            true => text.replace(&format!("${{{name}}}"), value),
-            false => text,
-        })
-    }
-
-    /// Makes an environment in an entry of the cache. It stays where it is made: its programs name
-    /// their Python by its path.
-    pub(super) fn make(&self, wanted: &Wanted, place: Place<'_>) -> Result<(), Failure> {
-        if let Form::Dependencies(names) = &wanted.form {
-            let written = fs::write(place.entry.join(LIST), names.join("\n") + "\n");
-            written.map_err(|error| Failure::of_node(error.to_string()))?;
-        }
-        for command in self.commands(wanted, place)? {
-            self.run(command, wanted, place).map_err(|mut failure| {
-                if wanted.form == Form::Lock && self.has_index && !failure.is_of_job {
-                    failure.why += "; uv.lock says where its packages are, whatever \
-                                    packages.index of the node is: make it with that index";
-                }
-                failure
-            })?;
-        }
-        let at = place.entry.join(ENVIRONMENT);
-        close(&at).map_err(|error| Failure::of_node(format!("{}: {error}", at.display())))
-    }
-
-    /// What is run for it, one after the other.
-    fn commands(&self, wanted: &Wanted, place: Place<'_>) -> Result<Vec<Command>, Failure> {
-        let at = place.entry.join(ENVIRONMENT);
-        let list = place.entry.join(LIST).to_string_lossy().into_owned();
-        let what: &[&str] = match &wanted.form {
-            Form::Requirements => &["-r", &wanted.file],
-            // uv finds there where they come from.
-            Form::Dependencies(_) if self.uv.is_some() => &["-r", "pyproject.toml"],
-            Form::Dependencies(_) => &["-r", &list],
-            Form::Package => &["."],
-            Form::Lock => &[],
-        };
-        let mut commands = match (&self.uv, wanted.only_uv) {
-            (Some(uv), _) if wanted.form == Form::Lock => vec![self.sync(uv)],
-            (Some(uv), _) => self.by_uv(uv, &at, what),
-            (None, Some(only)) => {
-                let why = format!("{only} is read by uv, which node {} has not", self.node);
-                return Err(Failure::of_job(why));
+        let mut named: Vec<PathBuf> = named.map(|path| self.wanted.directory.join(path)).collect();
+        let tool = match self.tool {
+            Tool::Uv(_, python) => format!("uv {python:?}"),
+            Tool::Pip(python) => format!("pip {python:?}"),
+            Tool::Conda(conda) => {
+                named.extend([".condarc", ".mambarc"].map(|name| home.join(name)));
+                conda.display().to_string()
             }
-            (None, None) => self.by_pip(&at, what),
         };
-        if let Some(install) = commands.last_mut().filter(|_| self.uv.is_some()) {
-            // It would take what it has built of them before.
-            install.args((!wanted.of_node.is_empty()).then_some("--refresh"));
-            // What travels with the job goes with it.
-            install.args(wanted.has_neighbours.then_some("--no-editable"));
+        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        let texts = index::texts(&home).chain(self.wanted.texts.iter().cloned());
+        let all = [tool].into_iter().chain(variables).chain(named.iter().map(read)).chain(texts);
+        // Neither a login nor the directory of this job changes what is installed.
+        let code = self.wanted.code.to_string_lossy();
+        let plain = |text: String| index::expanded(&text, &self.variables).replace(&*code, "");
+        all.map(|text| verdict::hidden(&plain(text))).collect()
+    }
+
+    /// The variables that give the job's own projects their version.
+    pub(super) fn version_variables(&self) -> Vec<u8> {
+        let all = self.variables.iter().filter(|(name, _)| verdict::sets_version(name));
+        all.flat_map(|(name, value)| format!("{name}={value}\0").into_bytes()).collect()
+    }
+
+    /// Creates the environment, with its conda packages if it has any.
+    pub(super) fn create(&self, place: Place<'_>) -> Result<(), Failure> {
+        let mut command = match self.tool {
+            Tool::Uv(uv, python) => {
+                let mut uv = self.command(uv, place, &[]);
+                uv.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
+                uv
+            }
+            Tool::Pip(python) => {
+                let mut python = self.command(&python.path, place, &[]);
+                python.args(["-I", "-m", "venv"]);
+                python
+            }
+            Tool::Conda(conda) => {
+                let file = place.entry.join("environment.yml");
+                let text = self.wanted.conda.as_ref().map(|file| file.conda_part());
+                fs::write(&file, text.unwrap_or_default()).map_err(Failure::at(&file))?;
+                let mut conda = self.command(conda, place, &[]);
+                conda.args(["env", "create", "--file"]).arg(file).arg("--prefix");
+                conda
+            }
+        };
+        command.arg(place.entry.join(ENVIRONMENT));
+        self.run(command, place).map(drop)
+    }
+
+    /// Installs what is wanted. `installed`: what the environment has already. Returns a warning.
+    pub(super) fn install(
+        &self,
+        place: Place<'_>,
+        installed: &[String],
+    ) -> Result<Option<String>, Failure> {
+        if self.wanted.form == Form::List && self.wanted.lines.is_empty() {
+            return Ok(None);
         }
-        for command in &mut commands {
-            command.current_dir(wanted.directory(place.code));
-            self.set_variables(command, place);
+        let command = || self.install_command(place, installed);
+        let (output, warning) = self.run_with(&self.wanted.lines, place, command)?;
+        // For installers this is only a warning, and the job would run without those packages.
+        let mut extras =
+            self.order.options.extras.iter().filter(|_| self.wanted.form == Form::Package);
+        match extras.find(|extra| verdict::lacks_extra(&output, extra)) {
+            Some(extra) => {
+                Err(Failure::of_job(format!("{} has no extra {extra}", self.wanted.file)))
+            }
+            None => Ok(warning),
         }
-        Ok(commands)
     }
 
-    fn by_uv(&self, uv: &Path, at: &Path, what: &[&str]) -> Vec<Command> {
-        let (mut make, mut install) = (Command::new(uv), Command::new(uv));
-        make.args(["venv", "--quiet", "--no-project", "--python"]).arg(&self.python.path).arg(at);
-        install.args(["pip", "install", "--python"]).arg(at.join("bin/python"));
-        install.args(self.is_offline.then_some("--no-index")).args(what);
-        vec![make, install]
+    /// Installs the job's own projects into a prefix, without their dependencies.
+    pub(super) fn install_projects(
+        &self,
+        place: Place<'_>,
+        projects: &[Project],
+        prefix: &Path,
+    ) -> Result<Option<String>, Failure> {
+        let own = projects.iter().map(|project| project.requirement(&self.wanted.code));
+        let lines: Vec<String> = self.wanted.index_lines.iter().cloned().chain(own).collect();
+        let installed = overlay::distributions(&place.entry.join(ENVIRONMENT));
+        let command = || {
+            let mut command = self.pip("install", place, &installed);
+            command.args(["--no-deps", "-r", LIST, "--prefix"]).arg(prefix);
+            command.args(self.builds_in_place().then_some("--no-build-isolation"));
+            // pip would otherwise uninstall a package of the same name from the environment.
+            let of_pip = ["--ignore-installed", "--no-warn-script-location", "--no-warn-conflicts"];
+            command.args(of_pip.into_iter().filter(|_| !self.is_uv()));
+            command
+        };
+        Ok(self.run_with(&lines, place, command)?.1)
     }
 
-    fn sync(&self, uv: &Path) -> Command {
-        let mut sync = Command::new(uv);
-        sync.args(["sync", "--frozen", "--no-editable", "--python"]).arg(&self.python.path);
-        sync.args(self.is_offline.then_some("--no-index"));
-        sync
+    pub(super) fn uninstall(&self, place: Place<'_>, names: &[String]) -> Result<(), Failure> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut command = self.pip("uninstall", place, &[]);
+        command.args((!self.is_uv()).then_some("--yes")).args(names);
+        self.run(command, place).map(drop)
     }
 
-    /// With `-I`, Python takes no module from where it stands: there is the code of the job. An
-    /// empty target goes over that of a file with settings.
-    fn by_pip(&self, at: &Path, what: &[&str]) -> Vec<Command> {
-        let mut make = Command::new(&self.python.path);
-        make.args(["-I", "-m", "venv"]).arg(at);
-        let mut install = Command::new(at.join("bin/python"));
-        install.args(["-I", "-m", "pip", "install", "--target="]).args(what);
-        vec![make, install]
+    fn is_uv(&self) -> bool {
+        matches!(self.tool, Tool::Uv(..))
     }
 
-    fn set_variables(&self, command: &mut Command, place: Place<'_>) {
-        command.envs(&self.variables);
-        // With other settings, a build comes to something else.
+    /// Whether builds see the packages of the environment.
+    fn builds_in_place(&self) -> bool {
+        self.order.options.no_build_isolation && self.wanted.form != Form::Preinstall
+    }
+
+    fn install_command(&self, place: Place<'_>, installed: &[String]) -> Command {
+        let (wanted, options) = (self.wanted, &self.order.options);
+        let extras = options.extras.iter().map(|name| format!("--extra={name}"));
+        let groups = options.groups.iter().map(|name| format!("--group={name}"));
+        let mut command = match (self.tool, wanted.form) {
+            (Tool::Uv(uv, python), Form::Lock) => {
+                let mut sync = self.command(uv, place, installed);
+                sync.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
+                sync
+            }
+            _ => self.pip("install", place, installed),
+        };
+        match wanted.form {
+            Form::Requirements => command.args(["-r", &wanted.file]),
+            Form::Preinstall => command.args(["-r", LIST, "-c", PINS]),
+            Form::Lock => command.args(extras).args(groups),
+            // uv reads the project itself, to apply its sources.
+            Form::Package if self.is_uv() => {
+                command.args(["-e", &with_extras(&options.extras)]).args(groups)
+            }
+            Form::Dependencies if self.is_uv() => {
+                command.args(["-r", "pyproject.toml"]).args(extras).args(groups)
+            }
+            Form::Package | Form::Dependencies | Form::List => command.args(["-r", LIST]),
+        };
+        command.args(self.builds_in_place().then_some("--no-build-isolation"));
+        // uv would reuse its earlier build of a directory.
+        command.args((self.is_uv() && !wanted.of_node.is_empty()).then_some("--refresh"));
+        command
+    }
+
+    /// `uv pip VERB` or `pip VERB`. With `-I`, Python imports nothing from the job's code. An empty
+    /// target overrides one in a configuration file.
+    fn pip(&self, verb: &str, place: Place<'_>, installed: &[String]) -> Command {
+        if let Tool::Uv(uv, _) = self.tool {
+            let mut command = self.command(uv, place, installed);
+            command.args(["pip", verb, "--python"]).arg(place.python());
+            return command;
+        }
+        let mut command = self.command(&place.python(), place, installed);
+        command.args(["-I", "-m", "pip", verb]).args((verb == "install").then_some("--target="));
+        command
+    }
+
+    fn command(&self, program: &Path, place: Place<'_>, installed: &[String]) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(&self.wanted.directory).envs(&self.variables);
+        // Installers cache the wheels that they build, whatever those were built with or against.
         let of_builds = self.variables.iter().filter(|(name, _)| is_of_builds(name));
-        let of_builds: Vec<String> =
-            of_builds.map(|(name, value)| format!("{name}={value}")).collect();
+        let of_builds = of_builds.map(|(name, value)| format!("{name}={value}"));
+        let against = installed.iter().filter(|_| self.builds_in_place()).cloned();
+        let of_builds: Vec<String> = of_builds.chain(against).collect();
         let suffix = match of_builds.is_empty() {
             true => String::new(),
-            false => format!("-{}", key(of_builds.iter().map(|one| one.as_bytes()))),
+            false => format!("-{}", key(of_builds.iter().map(String::as_bytes))),
         };
-        let downloads = |name: &str| place.downloads.join(format!("{name}{suffix}"));
+        let downloads = |name: &str| place.downloads.join(name).to_string_lossy().into_owned();
         let usual = [
-            ("UV_CACHE_DIR", downloads("uv").to_string_lossy().into_owned()),
-            ("PIP_CACHE_DIR", downloads("pip").to_string_lossy().into_owned()),
+            ("UV_CACHE_DIR", downloads(&format!("uv{suffix}"))),
+            ("PIP_CACHE_DIR", downloads(&format!("pip{suffix}"))),
+            ("CONDA_PKGS_DIRS", downloads("conda")),
+            ("MAMBA_ROOT_PREFIX", downloads("mamba")),
+            ("CONDA_ALWAYS_YES", "true".into()),
+            ("MAMBA_ALWAYS_YES", "true".into()),
+            ("CONDA_REGISTER_ENVS", "false".into()),
             ("UV_NO_PROGRESS", "1".into()),
             ("PIP_PROGRESS_BAR", "off".into()),
             ("PIP_NO_INPUT", "1".into()),
@@ -242,96 +306,91 @@ impl Installer {
             ("PIP_ROOT_USER_ACTION", "ignore".into()),
             ("NO_COLOR", "1".into()),
         ];
-        let unset = usual.into_iter().filter(|(name, _)| !self.variables.contains_key(*name));
-        command.envs(unset);
-        // An environment is whole, and where we make it, whatever else is set: links would lead to
-        // downloads that may go before it.
+        command.envs(usual.into_iter().filter(|(name, _)| !self.variables.contains_key(*name)));
+        // Symlinks would lead to downloads, which may be removed before the environment.
         let mode = self.variables.get("UV_LINK_MODE").filter(|mode| *mode != "symlink");
         command.env("UV_LINK_MODE", mode.map_or("hardlink", String::as_str));
-        command.env("UV_PROJECT_ENVIRONMENT", place.entry.join(ENVIRONMENT)).env("PIP_USER", "0");
+        let environment = place.entry.join(ENVIRONMENT);
+        command.env("UV_PROJECT_ENVIRONMENT", &environment).env("PIP_USER", "0");
         for name in OTHERS {
             command.env_remove(name);
         }
+        // Builds run programs of the environment, such as ninja or conda's compilers.
+        let path = self.variables.get("PATH").map_or("", String::as_str);
+        command.env("PATH", format!("{}/bin:{path}", environment.display()));
+        command
     }
 
-    fn run(&self, command: Command, wanted: &Wanted, place: Place<'_>) -> Result<(), Failure> {
-        let Ended { status, said } = self.follow(command, place.entry)?;
+    /// Runs an install that may read these lines. Returns its output and a warning.
+    fn run_with(
+        &self,
+        lines: &[String],
+        place: Place<'_>,
+        command: impl Fn() -> Command,
+    ) -> Result<(String, Option<String>), Failure> {
+        let files = [(LIST, lines), (PINS, &self.wanted.pins[..])];
+        let files = files.map(|(name, lines)| (self.wanted.directory.join(name), lines));
+        for (path, lines) in &files {
+            fs::write(path, lines.join("\n") + "\n").map_err(Failure::at(path))?;
+        }
+        let run = |is_offline: bool| {
+            let mut command = command();
+            command.args(is_offline.then_some("--no-index"));
+            self.run(command, place)
+        };
+        let result = match run(self.is_offline) {
+            // The node may have no network. pip continues with the directory by itself.
+            Err(failure)
+                if self.has_fallback && self.is_uv() && verdict::is_unreachable(&failure) =>
+            {
+                let warning =
+                    format!("{}; the node's packages.index was used instead", failure.why);
+                run(true).map(|output| (output, Some(warning))).map_err(|_| failure)
+            }
+            result => result.map(|output| (output, None)),
+        };
+        for (path, _) in &files {
+            fs::remove_file(path).map_err(Failure::at(path))?;
+        }
+        result
+    }
+
+    /// Runs a command, and returns its output.
+    fn run(&self, command: Command, place: Place<'_>) -> Result<String, Failure> {
+        let Ended { status, output } = process::run(command, place.entry, &self.order.node)?;
         if status.success() {
-            return Ok(());
+            return Ok(output);
         }
         if let Some(signal) = status.signal() {
-            let failure = Failure::of_node(format!("the installer was ended by signal {signal}"));
+            let failure = Failure::of_node(format!("the installer was killed by signal {signal}"));
             return Err(Failure { is_killed: signal == 9, ..failure });
         }
-        let failure = verdict::of(&wanted.file, &said);
-        let unknown = verdict::unknown(&said).filter(|_| failure.is_of_job);
-        let Some(name) = unknown else { return Err(failure) };
-        let asked = self.question(name, wanted, place).and_then(|mut ask| ask.output());
-        let said = asked.map(|asked| String::from_utf8_lossy(&asked.stdout).into_owned());
-        let again = verdict::of(&wanted.file, &said.unwrap_or_default());
-        Err(if again.is_of_job { failure } else { again })
-    }
-
-    /// Asks for one package, and where the job does: pip tells of an index that fails only who asks
-    /// for more words. Nothing of what comes is run.
-    fn question(&self, name: &str, wanted: &Wanted, place: Place<'_>) -> io::Result<Command> {
-        let list = place.entry.join("question.txt");
-        let lines: Vec<&str> = index_options(&wanted.texts).chain([name]).collect();
-        fs::write(&list, lines.join("\n") + "\n")?;
-        let mut ask = Command::new(place.entry.join(ENVIRONMENT).join("bin/python"));
-        ask.args(["-I", "-m", "pip", "download", "-vv", "--no-deps", "--only-binary=:all:"]);
-        ask.arg("--dest").arg(place.entry).arg("-r").arg(list).stdin(Stdio::null());
-        ask.current_dir(wanted.directory(place.code));
-        self.set_variables(&mut ask, place);
-        Ok(ask)
-    }
-
-    /// Runs a program to its end, and shows what it writes.
-    fn follow(&self, mut command: Command, entry: &Path) -> Result<Ended, Failure> {
-        let name = command.get_program().to_string_lossy().into_owned();
-        let failed = |error: io::Error| Failure::of_node(format!("{name}: {error}"));
-        let (reader, writer) = io::pipe().map_err(failed)?;
-        command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(failed)?).stdout(writer);
-        let mut child = command.spawn().map_err(failed)?;
-        // Our ends of the pipe go with it: so it ends with the last who writes.
-        drop(command);
-        let (lines, mut said, mut short) = (read(reader), Vec::new(), None);
-        let mut due = Instant::now() + LOOK;
-        loop {
-            match lines.recv_timeout(due.saturating_duration_since(Instant::now())) {
-                Ok(line) => {
-                    // Nobody may read it any more.
-                    let _ = io::stdout().write_all(line.as_bytes());
-                    said.extend_from_slice(line.as_bytes());
-                    let more = said.len().saturating_sub(SAID_BYTES_MAX);
-                    said.drain(..more);
-                }
-                Err(RecvTimeoutError::Disconnected) => break,
-                // What it has left behind may keep the pipe open.
-                Err(RecvTimeoutError::Timeout) if child.try_wait().map_err(failed)?.is_some() => {
-                    break;
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-            }
-            if Instant::now() < due {
-                continue;
-            }
-            due = Instant::now() + LOOK;
-            let Some(shortage) = disk::shortage(entry) else {
-                short = None;
-                continue;
-            };
-            if short.get_or_insert_with(Instant::now).elapsed() >= SHORT_MAX {
-                let _ = child.kill();
-                return Err(Failure::of_node(format!(
-                    "packages need more room: less than {DISK_RESERVE_PERCENT} % of the {shortage} \
-                     of the disk of node {} are free",
-                    self.node
-                )));
-            }
+        let judge = |output: &str| verdict::of(self.wanted, output);
+        let mut failure = judge(&output);
+        if let Some(name) = verdict::unknown(&output).filter(|_| failure.is_of_job) {
+            let again = self.ask_again(name, place).map(|output| judge(&output));
+            failure = again.filter(|again| !again.is_of_job).unwrap_or(failure);
         }
-        let status = child.wait().map_err(failed)?;
-        Ok(Ended { status, said: String::from_utf8_lossy(&said).into_owned() })
+        let has_index = self.order.settings.index.is_some();
+        if self.wanted.form == Form::Lock && has_index && verdict::is_unreachable(&failure) {
+            failure.why += "; uv.lock says where its packages are, whatever packages.index of the \
+                            node is: create it with that index";
+        }
+        Err(failure)
+    }
+
+    /// Asks the job's indexes for one package, since pip reports a failing index only with `-vv`.
+    /// Nothing that is downloaded runs.
+    fn ask_again(&self, name: &str, place: Place<'_>) -> Option<String> {
+        let directory = self.wanted.code.with_file_name("pip-download");
+        let list = directory.join("requirements.txt");
+        let lines = self.wanted.index_lines.iter().map(String::as_str).chain([name]);
+        fs::create_dir_all(&directory).ok()?;
+        fs::write(&list, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
+        let mut ask = self.pip("download", place, &[]);
+        ask.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(list);
+        let output = ask.arg("--dest").arg(directory).stdin(Stdio::null()).output().ok()?;
+        Some(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 
@@ -343,162 +402,5 @@ fn is_of_builds(name: &str) -> bool {
     OF_BUILDS.contains(&name) || BEGIN_OF_BUILDS.iter().any(|begin| name.starts_with(begin))
 }
 
-/// Reads a pipe to its end, line by line: a login within one is not shown.
-fn read(from: io::PipeReader) -> Receiver<String> {
-    let (lines, read) = sync_channel(16);
-    std::thread::spawn(move || {
-        let (mut from, mut line) = (BufReader::new(from), Vec::new());
-        while let Ok(1..) = from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-            if lines.send(verdict::hidden(&String::from_utf8_lossy(&line))).is_err() {
-                return;
-            }
-            line.clear();
-        }
-    });
-    read
-}
-
-/// Nothing more is installed into an environment by mistake: it is that of other jobs too. Modules
-/// may still be compiled when they are used first.
-fn close(environment: &Path) -> io::Result<()> {
-    for version in fs::read_dir(environment.join("lib"))? {
-        let packages = version?.path().join("site-packages");
-        if packages.is_dir() {
-            fs::create_dir_all(packages.join("__pycache__"))?;
-            fs::set_permissions(packages, Permissions::from_mode(0o555))?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn place(entry: &Path) -> Place<'_> {
-        Place { code: Path::new("/code"), entry, downloads: Path::new("/cache/downloads") }
-    }
-
-    fn run_by(installer: &Installer, wanted: &Wanted) -> Result<Vec<Command>, Failure> {
-        installer.commands(wanted, place(Path::new("/cache/a")))
-    }
-
-    fn installer(uv: Option<&str>, variables: &[(&str, &str)]) -> Installer {
-        let pairs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-        let python = Python { path: "/usr/bin/python3".into(), version: "3.12".into() };
-        Installer {
-            uv: uv.map(PathBuf::from),
-            python,
-            node: "n1".into(),
-            variables: pairs.collect(),
-            is_offline: false,
-            has_index: false,
-        }
-    }
-
-    fn list(text: &str) -> Wanted {
-        Wanted { texts: vec![text.into()], ..Wanted::new(Form::Requirements, "r.txt") }
-    }
-
-    fn words(command: &Command) -> String {
-        let words = command.get_args().map(|word| word.to_string_lossy());
-        words.collect::<Vec<_>>().join(" ")
-    }
-
-    fn variable(command: &Command, wanted: &str) -> Option<String> {
-        let found = command.get_envs().find(|(name, _)| *name == wanted);
-        found.and_then(|(_, value)| Some(value?.to_string_lossy().into_owned()))
-    }
-
-    #[test]
-    fn no_setting_leads_out_of_the_environment() {
-        let set = [
-            ("UV_PROJECT_ENVIRONMENT", "/home/ann/venv"),
-            ("UV_LINK_MODE", "symlink"),
-            ("PIP_TARGET", "/home/ann/lib"),
-            ("PIP_USER", "1"),
-        ];
-        for uv in [Some("uv"), None] {
-            let commands = run_by(&installer(uv, &set), &list("")).unwrap();
-            let last = commands.last().unwrap();
-            let found = set.map(|(name, _)| variable(last, name));
-            let own = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
-            assert_eq!(found.each_ref().map(Option::as_deref), own);
-        }
-        let copies = run_by(&installer(None, &[("UV_LINK_MODE", "copy")]), &list(""));
-        assert_eq!(variable(&copies.unwrap()[0], "UV_LINK_MODE").unwrap(), "copy");
-    }
-
-    #[test]
-    fn a_project_is_read_by_who_understands_it() {
-        let project = || {
-            let form = Form::Dependencies(vec!["b".into()]);
-            let has_neighbours = true;
-            Wanted { only_uv: Some("it"), has_neighbours, ..Wanted::new(form, "a/pyproject.toml") }
-        };
-        let commands = run_by(&installer(Some("uv"), &[]), &project()).unwrap();
-        assert!(words(&commands[1]).ends_with("-r pyproject.toml --no-editable"));
-        assert_eq!(commands[1].get_current_dir(), Some(Path::new("/code/a")));
-        let failure = run_by(&installer(None, &[]), &project()).unwrap_err();
-        assert_eq!(failure, Failure::of_job("it is read by uv, which node n1 has not"));
-        let plain = Wanted { only_uv: None, ..project() };
-        let commands = run_by(&installer(None, &[]), &plain).unwrap();
-        assert!(words(&commands[1]).ends_with("-r /cache/a/dependencies.txt"));
-    }
-
-    #[test]
-    fn what_is_on_the_node_is_not_taken_from_downloads() {
-        let wanted = Wanted { of_node: vec!["/home/ann/mylib".into()], ..list("") };
-        let commands = run_by(&installer(Some("uv"), &[]), &wanted).unwrap();
-        assert!(words(&commands[1]).ends_with("-r r.txt --refresh"));
-        let cache = |set: &[(&str, &str)]| {
-            let commands = run_by(&installer(Some("uv"), set), &list("")).unwrap();
-            variable(&commands[1], "UV_CACHE_DIR").unwrap()
-        };
-        assert_eq!(cache(&[("A", "1")]), "/cache/downloads/uv");
-        let [one, two] = ["1", "2"].map(|value| cache(&[("HOROVOD_GPU", value)]));
-        assert!(one.starts_with("/cache/downloads/uv-") && one != two, "{one} {two}");
-    }
-
-    #[test]
-    fn pip_asks_again_only_where_the_job_asks() {
-        let entry = tempfile::tempdir().unwrap();
-        let wanted = list("--no-index\nsix\n--find-links=wheels\n");
-        let ask = installer(None, &[]).question("gret==1.0", &wanted, place(entry.path())).unwrap();
-        assert!(words(&ask).contains(" --only-binary=:all: "), "it would run what it gets");
-        let list = fs::read_to_string(entry.path().join("question.txt")).unwrap();
-        assert_eq!(list, "--no-index\n--find-links=wheels\ngret==1.0\n");
-    }
-
-    #[test]
-    fn the_key_counts_what_is_installed_and_not_who_asks() {
-        let place = tempfile::tempdir().unwrap();
-        fs::write(place.path().join("c.txt"), "six==1").unwrap();
-        let wanted = list("a @ git+https://${TOKEN}@host/a@${REF}");
-        let marks = |name: &str, value: &str| {
-            let usual = [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt")];
-            let mut installer = installer(None, &usual);
-            installer.variables.insert(name.into(), value.into());
-            installer.marks(&wanted, place.path())
-        };
-        let before = marks("A", "1");
-        assert_eq!(marks("TOKEN", "t1"), before);
-        assert_eq!(marks("UV_INDEX_OWN_PASSWORD", "t1"), before);
-        assert_ne!(marks("REF", "next"), before);
-        assert_ne!(marks("DS_BUILD_OPS", "1"), before);
-        let index = |login: &str| marks("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
-        assert_eq!(index("ann:1"), index("ann:2"));
-        fs::write(place.path().join("c.txt"), "six==2").unwrap();
-        assert_ne!(marks("A", "1"), before);
-    }
-
-    #[test]
-    fn an_installer_that_is_killed_says_so() {
-        let entry = tempfile::tempdir().unwrap();
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", "echo https://t0@host; kill -9 $$"]);
-        let ran = installer(None, &[]).run(shell, &list(""), place(entry.path()));
-        let failure = ran.unwrap_err();
-        assert!(failure.is_killed && !failure.is_of_job, "{failure:?}");
-    }
-}
+mod tests;

@@ -1,46 +1,56 @@
-//! Python packages of jobs: a virtual environment for each file that lists some, made once for an
-//! account and kept for its next jobs (`crate::cache`).
+//! Python environments of jobs. Dependencies are installed once for an account and cached for its
+//! next jobs (`crate::cache`). Projects that are part of the job's code are installed for each job,
+//! into an overlay in its scratch directory (docs/adr/0056).
 //!
-//! The program `yard python-packages` makes it, as the job's user and where ranks will run, since
-//! installing runs code of the packages.
+//! The program `yard python-packages` does this as the job's user and where the ranks will run,
+//! because installing runs code of the packages.
 //!
-//! - `wanted` reads what is asked for: a file of requirements, a project, or a lock file.
-//! - `requirements` are files in the form of pip, as people write and save them.
-//! - `local` says what files of the node are like that are installed.
-//! - `python` finds the Python that the environment is of.
-//! - `index` says where packages come from, and tells uv what pip would read by itself.
-//! - `installer` runs uv or pip, and `verdict` says in one line what has failed, and whose fault
-//!   that is.
+//! - `wanted` reads what the job asks for, through `requirements`, `pyproject` and `conda`.
+//! - `local` fingerprints files that are installed, and `python` selects the interpreter.
+//! - `index` decides where packages come from, so that pip and uv agree.
+//! - `environment` finds or creates the cached environment, and `overlay` the job's own part.
+//! - `snapshot` saves an overlay for the next job with the same code.
+//! - `installer` builds the commands of uv, pip and conda, and `process` runs them.
+//! - `verdict` says in one line what failed, and whose fault that is.
 //!
-//! **Invariant:** the key of an environment counts all that it depends on: the texts, the files of
-//! the job if any of them is installed, the Python, the installer, and every setting of it.
+//! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
+//! interpreter, the installer and its settings. No cached environment refers to a job's directory.
 
+mod conda;
+mod environment;
 mod index;
 mod installer;
 mod local;
+mod overlay;
+mod process;
+mod pyproject;
 mod python;
 mod requirements;
+mod snapshot;
 mod verdict;
 mod wanted;
 
-use crate::cache::{Answer, Entry, key, take_order};
+use crate::cache::{Answer, take_order};
 use crate::mounts::MISTAKE;
-use installer::{Installer, Place};
+use environment::Builder;
+use index::Variables;
+use installer::{Installer, Tool};
 use minicbor::{Decode, Encode};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use wanted::Wanted;
+use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
 
 /// The directory of the environment, within its entry of the cache.
 pub(crate) const ENVIRONMENT: &str = "env";
-/// The entry with what was downloaded, which the next environment may need too.
-const DOWNLOADS: &str = "downloads";
 /// How a program ends that tells of another one that was killed: the shim knows why.
 const KILLED: u8 = 137;
-/// The programs that make environments, the better one first.
-pub(crate) const PROGRAMS: [&str; 2] = ["uv", "python3"];
+/// The programs that create environments.
+pub(crate) const PROGRAMS: [&str; 5] = ["uv", "python3", CONDAS[0], CONDAS[1], CONDAS[2]];
+/// The programs that read conda environment files, the fastest first.
+const CONDAS: [&str; 3] = ["micromamba", "mamba", "conda"];
 
 /// Where packages come from, unless the job says so itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -73,6 +83,8 @@ pub(crate) struct Order {
     /// The name of the node, for people.
     #[n(5)]
     pub(crate) node: String,
+    #[n(6)]
+    pub(crate) options: PythonOptions,
 }
 
 /// Why there is no environment.
@@ -86,6 +98,11 @@ struct Failure {
 }
 
 impl Failure {
+    /// An error of the node's disk, at this path.
+    fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
+        move |error| Failure::of_node(format!("cannot write {}: {error}", path.display()))
+    }
+
     fn of_job(why: impl Into<String>) -> Failure {
         Failure { why: why.into(), is_of_job: true, is_killed: false }
     }
@@ -113,33 +130,61 @@ pub fn main() -> ExitCode {
 }
 
 fn make(order: &Order, answer: &mut Answer) -> Result<(), Failure> {
+    // Installers record paths without symlinks, and `snapshot` must recognize them.
     let code = Path::new(&order.code);
-    let path = std::env::var("PATH").unwrap_or_default();
-    let uv = program("uv", &path);
-    let wanted = Wanted::read(code, &order.file)?;
-    let python = python::find(&path, uv.as_deref(), &wanted.directory(code), &order.node)?;
-    let installer = Installer::new(uv, python, &order.settings, &order.node, &wanted);
-    let tree: &[u8] = if wanted.has_own_code { &order.tree } else { &[] };
-    let marks = installer.marks(&wanted, &wanted.directory(code));
-    let parts = marks.iter().map(|mark| mark.as_bytes()).chain([tree]);
-    let (cache, key) = (Path::new(&order.cache), key(parts));
-    let failed = |error: io::Error| {
-        Failure::of_node(format!("no environment can be made in {}: {error}", cache.display()))
+    let code = code.canonicalize().map_err(Failure::at(code))?;
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let own = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    let mut variables: Variables = own.collect();
+    variables.insert("YARD_CODE_DIR".into(), code.display().to_string());
+    let wanted = Wanted::read(&code, &order.file, &order.options, &variables)?;
+    let uv = program("uv", variables.get("PATH").map_or("", String::as_str));
+    let (tool, warning) = tool(&wanted, uv.clone(), &variables, &order.node)?;
+    let installer = |wanted| Installer::new(&tool, wanted, order, variables.clone());
+    let builder = Builder {
+        order,
+        main: installer(&wanted),
+        first: wanted.preinstall.as_deref().map(installer),
     };
-    let waits = || println!("another job makes the same environment: this one waits for it");
-    let entry = Entry::take(cache, &key, waits).map_err(failed)?;
-    answer.add(&key).map_err(failed)?;
-    if entry.is_whole() {
-        return entry.touch().map_err(failed);
+    let ready = builder.prepare(answer).map_err(|mut failure| {
+        failure.why.extend(warning.iter().map(|warning| format!("; {warning}")));
+        failure
+    })?;
+    let mut activation = match &wanted.conda {
+        Some(file) => file.activate(&ready.directory, &variables)?,
+        None => Default::default(),
+    };
+    activation.warnings.extend(warning.into_iter().chain(ready.warnings));
+    let overlay = overlay::Overlay::beside(&code);
+    overlay.activate(&ready.directory, uv.as_deref(), &order.options, &mut activation)?;
+    let failed = |error| Failure::of_node(format!("cannot report the environment: {error}"));
+    answer.add(&activation.line()).map_err(failed)
+}
+
+/// What creates the environment on this node, and a warning if its Python is the wrong one.
+fn tool(
+    wanted: &Wanted,
+    uv: Option<PathBuf>,
+    variables: &Variables,
+    node: &str,
+) -> Result<(Tool, Option<String>), Failure> {
+    let path = variables.get("PATH").map_or("", String::as_str);
+    if wanted.conda.is_some() {
+        let conda = CONDAS.iter().find_map(|name| program(name, path)).ok_or_else(|| {
+            let why = format!("node {node} has no micromamba, mamba or conda in {path}");
+            Failure::of_job(format!("{why}; add its directory to env.PATH"))
+        })?;
+        return Ok((Tool::Conda(conda), None));
     }
-    entry.clear().map_err(failed)?;
-    let downloads = Entry::share(cache, DOWNLOADS).map_err(failed)?;
-    let place = Place { code, entry: entry.path(), downloads: downloads.path() };
-    let made = installer.make(&wanted, place);
-    // It counts as used now, whatever came of it.
-    downloads.touch().map_err(failed)?;
-    made?;
-    entry.finish().map_err(failed)
+    let request = python::Request::of(wanted, variables)?;
+    let (python, warning) = python::find(&request, path, uv.as_deref(), node)?;
+    match (uv, wanted.only_uv) {
+        (Some(uv), _) => Ok((Tool::Uv(uv, python), warning)),
+        (None, None) => Ok((Tool::Pip(python), warning)),
+        (None, Some(only)) => {
+            Err(Failure::of_job(format!("{only} needs uv, which node {node} does not have")))
+        }
+    }
 }
 
 /// Where a program is, in the directories in which the job looks for them.
@@ -151,7 +196,7 @@ fn program(name: &str, path: &str) -> Option<PathBuf> {
 }
 
 /// What a machine can do for jobs with packages: `found` says where the [`PROGRAMS`] are.
-pub(crate) fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capability; 2] {
+pub(crate) fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
     let (uv, python) = (found("uv"), found("python3"));
     let capability = |name: &str, found: Result<String, String>| Capability {
         name: name.into(),
@@ -167,5 +212,12 @@ pub(crate) fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capabilit
             false => Ok(python),
         },
     };
-    [capability(capability::PACKAGES, any), capability(capability::PACKAGES_LOCKED, lock)]
+    let conda = CONDAS.into_iter().find_map(&found);
+    let lacks = "there is no micromamba, mamba or conda in job_path of agent.toml: install one";
+    [
+        capability(capability::PACKAGES, any),
+        capability(capability::PACKAGES_CONDA, conda.ok_or(lacks.into())),
+        capability(capability::PACKAGES_LOCKED, lock),
+        capability(capability::PACKAGES_OPTIONS, Ok(String::new())),
+    ]
 }

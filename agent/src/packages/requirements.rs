@@ -1,191 +1,240 @@
-//! Lists of packages in the form of pip, with all that they include.
+//! Requirements files, with all that they include.
 //!
-//! They are read as people save them: with a byte-order mark, line ends of Windows, or the UTF-16
-//! of `pip freeze >` in PowerShell. An environment outlives the job that it is made for, so what
-//! travels with the job and is installed in place (`-e .`) is copied instead. Where that changes a
-//! file, it is written anew among the job's own copies, line for line, so that an installer tells
-//! of the same lines.
+//! The installer reads them itself. They are read here to find what an environment depends on, and
+//! to explain a path that was not uploaded.
 
-use super::wanted::text_of;
+use super::index::{Variables, expanded};
+use super::overlay::Project;
+use super::wanted::{replace, text_of};
 use super::{Failure, local};
-use std::fmt::Write;
 use std::path::{Component, Path, PathBuf};
 use yard_common::limits::PACKAGE_FILES_MAX;
+
+const INCLUDE: [&str; 2] = ["-r", "--requirement"];
+const CONSTRAINT: [&str; 2] = ["-c", "--constraint"];
+const LINKS: [&str; 2] = ["-f", "--find-links"];
+const EDITABLE: [&str; 2] = ["-e", "--editable"];
+/// Options that name an index; the first two replace the default one.
+const INDEXES: [&str; 3] = ["-i", "--index-url", "--extra-index-url"];
 
 /// What was read.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
-    /// Of each file, as it is installed.
+    /// Each line without its comment, and the hashes of the job's files that are installed.
     pub(super) texts: Vec<String>,
-    /// Whether something that travels with the job is itself installed.
-    pub(super) has_own_code: bool,
-    /// What is installed of the node's own files.
+    /// The requirements that can serve as constraints.
+    pub(super) pins: Vec<String>,
+    /// The directories of the job's code that are installed.
+    pub(super) projects: Vec<Project>,
+    /// The lines that say where packages come from.
+    pub(super) index_lines: Vec<String>,
+    /// The node's own files that are installed.
     pub(super) of_node: Vec<PathBuf>,
 }
 
-/// Options that name another file, or a directory with packages.
-const INCLUDES: [&str; 4] = ["-r", "--requirement", "-c", "--constraint"];
-const LINKS: [&str; 2] = ["-f", "--find-links"];
-const EDITABLE: [&str; 2] = ["-e", "--editable"];
-/// Options that say where packages come from, beside `--no-index`; first those that replace what
-/// the node has.
-const INDEXES: [&str; 6] =
-    ["-i", "--index-url", "--extra-index-url", "-f", "--find-links", "--trusted-host"];
-/// How packages end that are files.
-const ARCHIVES: [&str; 5] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".tgz"];
+/// Reads the requirements of a job.
+pub(super) struct Reader<'a> {
+    pub(super) code: &'a Path,
+    /// Where the installer runs, relative to the code directory.
+    pub(super) below: &'a Path,
+    pub(super) variables: &'a Variables,
+}
 
-impl Requirements {
-    /// Reads a file below the files of a job.
-    pub(super) fn read(code: &Path, file: &str) -> Result<Requirements, Failure> {
-        let mut found = Requirements::default();
-        let mut files = vec![file.to_string()];
-        let mut at = 0;
-        while let Some(file) = files.get(at).cloned() {
+/// A file to read.
+#[derive(Clone, PartialEq, Eq)]
+struct Source {
+    name: String,
+    /// Its directory, relative to the code directory.
+    directory: PathBuf,
+    /// Whether it only limits versions, and installs nothing.
+    is_constraint: bool,
+}
+
+impl Reader<'_> {
+    pub(super) fn file(&self, file: &str) -> Result<Requirements, Failure> {
+        self.read(Source::of(file.into(), false), self.text(file)?)
+    }
+
+    /// Reads lines that are in no file of their own. `name`: what messages call them.
+    pub(super) fn list(&self, name: &str, lines: &[String]) -> Result<Requirements, Failure> {
+        let directory = self.below.into();
+        self.read(Source { name: name.into(), directory, is_constraint: false }, lines.join("\n"))
+    }
+
+    /// The text of a file. uv refuses `-e git+...`, which `pip freeze` writes, so the job's copy of
+    /// the file loses that `-e`.
+    fn text(&self, file: &str) -> Result<String, Failure> {
+        let text = text_of(self.code, file)?;
+        let is_remote = |target: &&str| local_path(target, true).is_none();
+        let plain = text
+            .split('\n')
+            .map(|line| option(line.trim_start(), &EDITABLE).filter(is_remote).unwrap_or(line));
+        let plain = plain.collect::<Vec<_>>().join("\n");
+        if plain != text {
+            replace(&self.code.join(file), &plain)?;
+        }
+        Ok(plain)
+    }
+
+    fn read(&self, first: Source, text: String) -> Result<Requirements, Failure> {
+        let (mut found, mut sources, mut at) = (Requirements::default(), vec![first], 0);
+        let mut text = Some(text);
+        while let Some(source) = sources.get(at).cloned() {
             at += 1;
-            let raw = std::fs::read(code.join(&file)).unwrap_or_default();
-            let text = text_of(code, &file)?;
-            let mut out = String::new();
-            for (number, line) in (1..).zip(text.lines()) {
-                let reader = Line { code, file: &file, number, text: line };
-                let Read { line, includes, is_own_code, of_node } = reader.read()?;
-                // Writing to a string does not fail.
-                let _ = writeln!(out, "{line}");
-                found.has_own_code |= is_own_code;
-                found.of_node.extend(of_node);
-                files.extend(includes.filter(|file| !files.contains(file)));
+            let text = text.take().map_or_else(|| self.text(&source.name), Ok)?;
+            for (number, line) in logical_lines(&text) {
+                let included = self.line(&source, &line, &mut found).map_err(|why| {
+                    Failure::of_job(format!("{} line {number}: {why}", source.name))
+                })?;
+                sources.extend(included.filter(|one| !sources.contains(one)));
+                found.texts.push(format!("{at} {line}"));
             }
-            if files.len() > PACKAGE_FILES_MAX {
-                let why = format!("{file} includes more than {PACKAGE_FILES_MAX} files");
+            if sources.len() > PACKAGE_FILES_MAX {
+                let why = format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
                 return Err(Failure::of_job(why));
             }
-            if out.trim_end().as_bytes() != raw.trim_ascii_end() {
-                replace(&code.join(&file), &out)
-                    .map_err(|error| Failure::of_node(format!("{file}: {error}")))?;
-            }
-            found.texts.push(out);
         }
         Ok(found)
     }
-}
 
-/// The lines of lists that say where packages come from.
-pub(super) fn index_options(texts: &[String]) -> impl Iterator<Item = &str> {
-    let lines = texts.iter().flat_map(|text| text.lines()).map(str::trim);
-    lines.filter(|line| line.starts_with("--no-index") || option(line, &INDEXES).is_some())
-}
-
-/// Whether they say which index is asked in place of the usual one.
-pub(super) fn name_index(texts: &[String]) -> bool {
-    index_options(texts).any(|line| option(line, &INDEXES[..2]).is_some())
-}
-
-/// Writes a file anew. A link may lead to one that is not the job's.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
-    let beside = path.with_extension("yard");
-    std::fs::write(&beside, text)?;
-    std::fs::rename(&beside, path)
-}
-
-struct Line<'a> {
-    code: &'a Path,
-    file: &'a str,
-    number: usize,
-    text: &'a str,
-}
-
-/// What a line came to.
-struct Read {
-    line: String,
-    /// Another file to read.
-    includes: Option<String>,
-    is_own_code: bool,
-    /// Files of the node that count for it.
-    of_node: Vec<PathBuf>,
-}
-
-/// Where something comes from that is installed.
-enum Source {
-    /// An index or a server.
-    Elsewhere,
-    /// It travels with the job.
-    Job,
-    /// A path of the node.
-    Node(PathBuf),
-}
-
-impl Line<'_> {
-    fn read(&self) -> Result<Read, Failure> {
-        let plain = match self.text.find(" #") {
-            _ if self.text.trim_start().starts_with('#') => "",
-            Some(at) => &self.text[..at],
-            None => self.text,
-        };
-        // It may go on with the next one.
-        let plain = plain.trim().trim_end_matches('\\').trim_end();
-        let as_it_is = |is_own_code| {
-            let of_node = Vec::new();
-            Read { line: self.text.into(), includes: None, is_own_code, of_node }
-        };
-        if let Some(path) = option(plain, &INCLUDES) {
-            let includes = if path.contains("://") { None } else { Some(self.included(path)?) };
-            return Ok(Read { includes, ..as_it_is(false) });
+    /// Records what a line says, and returns the file that it includes.
+    fn line(
+        &self,
+        source: &Source,
+        written: &str,
+        found: &mut Requirements,
+    ) -> Result<Option<Source>, String> {
+        let line = &*expanded(written, self.variables);
+        let constraint = option(line, &CONSTRAINT);
+        if let Some(path) = option(line, &INCLUDE).or(constraint) {
+            if path.contains("://") {
+                return Ok(None);
+            }
+            let file = self.inside(&source.directory, path).ok_or_else(|| not_uploaded(path))?;
+            return Ok(Some(Source::of(file, source.is_constraint || constraint.is_some())));
         }
-        if let Some(path) = option(plain, &LINKS) {
-            return Ok(as_it_is(!path.contains("://") && !path.starts_with('/')));
+        if let Some(path) = option(line, &LINKS) {
+            // Installers look next to the file first.
+            let inside = [&*source.directory, self.below].into_iter();
+            let inside = inside.filter_map(|from| self.inside(from, path)).next();
+            let inside = inside.map(|path| self.code.join(path));
+            found.texts.extend(inside.as_deref().map(local::of_links));
+            let absolute = inside.map(|path| format!("--find-links {}", local::file_url(&path)));
+            found.index_lines.push(absolute.unwrap_or_else(|| written.into()));
+        } else if names_index(line)
+            || ["--no-index", "--trusted-host"].iter().any(|it| line.starts_with(it))
+        {
+            found.index_lines.push(written.into());
+        } else if let Some(target) = option(line, &EDITABLE) {
+            self.package(source, (written, target), true, found)?;
+        } else if !line.starts_with('-') {
+            found.pins.extend(pin(written));
+            self.package(source, (written, line), false, found)?;
         }
-        if let Some(editable) = option(plain, &EDITABLE) {
-            return Ok(match self.checked(editable)? {
-                Source::Elsewhere => Read { line: editable.into(), ..as_it_is(false) },
-                Source::Job => Read { line: editable.into(), ..as_it_is(true) },
-                // It stays where it is, and so do its changes.
-                Source::Node(at) => Read { of_node: local::of_editable(&at), ..as_it_is(false) },
-            });
-        }
-        if plain.is_empty() || plain.starts_with('-') {
-            return Ok(as_it_is(false));
-        }
-        Ok(match self.checked(plain)? {
-            Source::Elsewhere => as_it_is(false),
-            Source::Job => as_it_is(true),
-            Source::Node(at) => Read { of_node: vec![at], ..as_it_is(false) },
-        })
+        Ok(None)
     }
 
-    fn failure(&self, why: &str) -> Failure {
-        Failure::of_job(format!("{} line {}: {why}", self.file, self.number))
-    }
-
-    /// The path of an included file below the files of the job: it counts from this one.
-    fn included(&self, path: &str) -> Result<String, Failure> {
-        let at = Path::new(self.file).parent().unwrap_or(Path::new("")).join(path);
-        let inside = normal(&at).filter(|at| self.code.join(at).is_file());
-        let found = inside.ok_or_else(|| {
-            self.failure(&format!("{path} does not travel with the job: is it below code?"))
-        })?;
-        Ok(found.to_string_lossy().into_owned())
-    }
-
-    /// Checks what is installed.
-    fn checked(&self, requirement: &str) -> Result<Source, Failure> {
-        let Some(path) = local_path(requirement) else { return Ok(Source::Elsewhere) };
+    /// Records a package that is a file or a directory.
+    fn package(
+        &self,
+        source: &Source,
+        (written, target): (&str, &str),
+        is_editable: bool,
+        found: &mut Requirements,
+    ) -> Result<(), String> {
+        let Some(path) = local_path(target, is_editable) else { return Ok(()) };
         if path.contains('\\') {
-            let path = path.replace('\\', "/");
-            return Err(self.failure(&format!("this is a path of Windows; write {path}")));
+            return Err(format!("this is a Windows path; write {}", path.replace('\\', "/")));
         }
-        let is_of_node = path.starts_with('/');
-        let at = if is_of_node { Some(path.into()) } else { normal(Path::new(path)) };
-        if at.is_some_and(|at| self.code.join(at).exists()) {
-            return Ok(if is_of_node { Source::Node(path.into()) } else { Source::Job });
+        let at = Path::new(&path);
+        match self.inside(self.below, &path) {
+            Some(file) if self.code.join(&file).is_file() => {
+                found.texts.push(local::hash(&self.code.join(file)));
+            }
+            Some(_) if source.is_constraint => {}
+            Some(path) => {
+                found.projects.push(Project { path, line: Some(written.into()), is_editable });
+            }
+            None if at.is_absolute() && at.exists() => match is_editable {
+                // Its code is read where it is, so only its metadata counts.
+                true => found.of_node.extend(local::of_editable(at)),
+                false => found.of_node.push(at.into()),
+            },
+            // The marker may exclude it on this node.
+            None if target.contains(';') => {}
+            None if at.is_absolute() => return Err(not_on_node(target, &path)),
+            None => return Err(not_uploaded(&path)),
         }
-        let name = requirement.split_once('@').map(|(name, _)| name.trim());
-        Err(self.failure(&match name.filter(|name| !name.is_empty() && is_of_node) {
-            Some(name) => format!(
-                "{name} is a file of the machine where this was written; write {name}==VERSION, as \
-                 `pip list --format=freeze` does"
-            ),
-            None if is_of_node => format!("{path} is not on this node"),
-            None => format!("{path} does not travel with the job: is it in .gitignore?"),
-        }))
+        Ok(())
+    }
+
+    /// A path that exists in the job's code, relative to the code directory.
+    fn inside(&self, from: &Path, path: &str) -> Option<String> {
+        let joined = from.join(path);
+        let inside = normal(joined.strip_prefix(self.code).unwrap_or(&joined))?;
+        self.code.join(&inside).exists().then(|| inside.to_string_lossy().into_owned())
+    }
+}
+
+impl Source {
+    fn of(name: String, is_constraint: bool) -> Source {
+        let directory = Path::new(&name).parent().unwrap_or(Path::new("")).into();
+        Source { name, directory, is_constraint }
+    }
+}
+
+/// Whether a line replaces the default index.
+pub(super) fn replaces_index(line: &str) -> bool {
+    option(line, &INDEXES[..2]).is_some()
+}
+
+/// Whether a line names an index.
+pub(super) fn names_index(line: &str) -> bool {
+    option(line, &INDEXES).is_some()
+}
+
+/// A requirement as a constraint, which may have neither extras nor options; none: it is no
+/// package of an index.
+pub(super) fn pin(line: &str) -> Option<String> {
+    let line = line.split(" --").next()?.trim();
+    let named = line.split(';').next()?;
+    if named.contains(['@', '/', ':']) || !named.contains(['=', '<', '>']) {
+        return None;
+    }
+    let extras =
+        line.split_once('[').and_then(|(name, rest)| Some((name, rest.split_once(']')?.1)));
+    Some(extras.map_or(line.into(), |(name, rest)| format!("{name}{rest}")))
+}
+
+/// The lines as pip sees them: continued lines are joined, and comments and blank lines are
+/// dropped. Each has the number of its first line.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
+    let (mut all, mut is_continued) = (Vec::<(usize, String)>::new(), false);
+    for (number, line) in (1..).zip(text.lines()) {
+        let is_comment = |(at, _): &(usize, &str)| *at == 0 || line[..*at].ends_with([' ', '\t']);
+        let line = line.match_indices('#').find(is_comment).map_or(line, |(at, _)| &line[..at]);
+        let part = line.strip_suffix('\\');
+        match all.last_mut().filter(|_| is_continued) {
+            Some((_, last)) => *last += part.unwrap_or(line),
+            None => all.push((number, part.unwrap_or(line).into())),
+        }
+        is_continued = part.is_some();
+    }
+    let trimmed = all.into_iter().map(|(number, line)| (number, line.trim().to_string()));
+    trimmed.filter(|(_, line)| !line.is_empty()).collect()
+}
+
+fn not_uploaded(path: &str) -> String {
+    format!("{path} is not in the job's code; check that `yard submit --dry-run` uploads it")
+}
+
+fn not_on_node(requirement: &str, path: &str) -> String {
+    match requirement.split_once('@').map(|(name, _)| name.trim()).filter(|it| !it.is_empty()) {
+        Some(name) => format!(
+            "{name} is a file of the machine where this was written; write {name}==VERSION, as \
+             `pip list --format=freeze` does"
+        ),
+        None => format!("{path} is not on this node"),
     }
 }
 
@@ -201,27 +250,31 @@ fn option<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
 }
 
 /// The path of a requirement that is a file or directory; none: it comes from an index or a server.
-fn local_path(requirement: &str) -> Option<&str> {
+fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     let target = match requirement.split_once('@') {
-        // `name @ file:///path`; what has no name before it is a revision or a login.
+        // `name @ file:///path`. Without a name before it, `@` starts a revision or ends a login.
         Some((name, target)) if !name.contains(['/', ':']) => target.trim(),
         _ => requirement,
     };
-    // Markers, hashes and extras stand behind it.
-    let target = target.split([';', ' ']).next().unwrap_or(target);
-    let target = target.split(['[', '#']).next().unwrap_or(target);
+    // Markers, options and extras follow it.
+    let target = target.split(';').next().unwrap_or(target);
+    let target = target.split(" --").next().unwrap_or(target);
+    let target = target.split(['[', '#']).next().unwrap_or(target).trim().trim_matches(['"', '\'']);
     if let Some(path) = target.strip_prefix("file:") {
         let path = path.strip_prefix("//").unwrap_or(path);
-        return Some(path.strip_prefix("localhost").unwrap_or(path));
+        return Some(local::decoded(path.strip_prefix("localhost").unwrap_or(path)));
     }
-    let is_path = target.starts_with(['.', '/', '\\'])
+    // The argument of `-e` is never the name of a package.
+    let is_path = is_editable
+        || target.starts_with('.')
         || target.contains(['/', '\\'])
-        || ARCHIVES.iter().any(|end| target.ends_with(end));
-    (is_path && !target.contains("://")).then_some(target)
+        || local::is_archive(target);
+    let is_remote = target.contains("://") || target.starts_with("git+");
+    (is_path && !is_remote).then(|| target.into())
 }
 
 /// A path without `..`; none: it leads out.
-fn normal(path: &Path) -> Option<PathBuf> {
+pub(super) fn normal(path: &Path) -> Option<PathBuf> {
     let mut out = PathBuf::new();
     for part in path.components() {
         match part {
@@ -253,82 +306,104 @@ mod tests {
         code
     }
 
+    fn read(code: &tempfile::TempDir, file: &str) -> Result<Requirements, Failure> {
+        let variables = [("YARD_CODE_DIR".into(), code.path().display().to_string())].into();
+        Reader { code: code.path(), below: Path::new(""), variables: &variables }.file(file)
+    }
+
     fn utf16(text: &str) -> Vec<u8> {
         let units = std::iter::once(0xfeff).chain(text.encode_utf16());
         units.flat_map(u16::to_le_bytes).collect()
     }
 
     #[test]
-    fn files_of_windows_are_as_others() {
+    fn files_are_read_as_any_editor_saves_them() {
         let plain = "six==1.16.0\ntorch>=2 # the latest\n";
-        let windows = plain.replace('\n', "\r\n");
-        let marked = [b"\xef\xbb\xbf", plain.as_bytes()].concat();
-        for bytes in [plain.as_bytes(), windows.as_bytes(), &marked, &utf16(&windows)] {
-            let code = code(&[("requirements.txt", bytes)]);
-            let found = Requirements::read(code.path(), "requirements.txt").unwrap();
-            assert_eq!((found.texts, found.has_own_code), (vec![plain.to_string()], false));
-            assert_eq!(fs::read_to_string(code.path().join("requirements.txt")).unwrap(), plain);
+        let (windows, mac) = (plain.replace('\n', "\r\n"), plain.replace('\n', "\r"));
+        let marked = format!("\u{feff}{}", plain.replace("torch", "\u{feff}torch"));
+        for bytes in [plain.into(), utf16(&windows), windows.into(), mac.into(), marked.into()] {
+            let code = code(&[("r.txt", &bytes)]);
+            assert_eq!(read(&code, "r.txt").unwrap().pins, ["six==1.16.0", "torch>=2"]);
+            assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), plain);
+        }
+        let mixed = code(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
+        let why = read(&mixed, "r.txt").unwrap_err().why;
+        assert!(why.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{why}");
+    }
+
+    #[test]
+    fn the_argument_of_editable_is_a_directory_in_every_spelling() {
+        for line in [
+            "-e mylib",
+            "-emylib[a,b]",
+            "--editable=./mylib/",
+            "-e file:mylib#egg=mylib",
+            "-e 'mylib' --config-settings editable_mode=compat",
+            "-e ${YARD_CODE_DIR}/mylib",
+        ] {
+            let text = format!("{line}\t# ours");
+            let code = code(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
+            let own = Project { path: "mylib".into(), line: Some(line.into()), is_editable: true };
+            assert_eq!(read(&code, "a/r.txt").unwrap().projects, [own]);
+        }
+        let code = code(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
+        assert_eq!(read(&code, "r.txt").unwrap().projects, [], "without -e it is a name");
+    }
+
+    #[test]
+    fn included_files_and_wheels_count_and_other_files_do_not() {
+        let code = code(&[
+            ("envs/all.txt", b"-r base.txt\n--constraint=../pins.txt\n-r https://a/b.txt\n-f .\n"),
+            ("envs/base.txt", b"a[x]==1 \\\n  --hash=sha256:00\n-r all.txt\n./c-1.whl"),
+            ("pins.txt", b"six==1.16.0\n./envs"),
+            ("envs/b-1.whl", b""),
+            ("c-1.whl", b""),
+        ]);
+        let found = read(&code, "envs/all.txt").unwrap();
+        assert_eq!((found.pins.join(" "), found.projects), ("a==1 six==1.16.0".into(), vec![]));
+        for (file, counts) in
+            [("envs/a.py", false), ("envs/b-1.whl", true), ("c-1.whl", true), ("pins.txt", true)]
+        {
+            let before = read(&code, "envs/all.txt").unwrap().texts;
+            fs::write(code.path().join(file), "changed").unwrap();
+            assert_eq!(read(&code, "envs/all.txt").unwrap().texts != before, counts, "{file}");
         }
     }
 
     #[test]
-    fn what_is_included_counts_and_what_travels_is_copied() {
-        let code = code(&[
-            ("envs/all.txt", b"-r base.txt\n--constraint=../pins.txt\n-r https://a/b.txt\n-e .\n"),
-            ("envs/base.txt", b"six\n-r all.txt\n"),
-            ("pins.txt", b"six==1.16.0"),
-        ]);
-        let found = Requirements::read(code.path(), "envs/all.txt").unwrap();
-        assert_eq!(found.texts.len(), 3);
-        assert!(found.has_own_code && found.texts[0].ends_with("\n.\n"), "{found:?}");
-        let written = fs::read_to_string(code.path().join("envs/all.txt")).unwrap();
-        assert_eq!(written, found.texts[0]);
-        assert_eq!(fs::read(code.path().join("pins.txt")).unwrap(), b"six==1.16.0");
-    }
-
-    #[test]
-    fn what_lies_elsewhere_is_named_with_its_line_and_what_to_write() {
+    fn a_missing_path_is_reported_with_its_line() {
         let home = "file:///home/ann/feedstock/numpy";
         for (line, why) in [
             (&*format!("numpy @ {home}"), "numpy is a file of the machine where this was written"),
-            ("./libs/a", "./libs/a does not travel with the job"),
-            ("-e ../a", "../a does not travel with the job"),
-            (".\\libs", "this is a path of Windows; write ./libs"),
+            ("./libs/a", "./libs/a is not in the job's code"),
+            ("-e ../a", "../a is not in the job's code"),
+            ("-e mylib", "mylib is not in the job's code"),
+            (".\\libs", "this is a Windows path; write ./libs"),
             ("/nowhere/a-1.whl", "/nowhere/a-1.whl is not on this node"),
-            ("-r more.txt", "more.txt does not travel with the job"),
-            ("-r ../../etc/passwd", "../../etc/passwd does not travel"),
+            ("-r more.txt", "more.txt is not in the job's code"),
+            ("-r ../../more.txt", "../../more.txt is not in the job's code"),
         ] {
             let code = code(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
-            let failure = Requirements::read(code.path(), "r.txt").unwrap_err();
+            let failure = read(&code, "r.txt").unwrap_err();
             let begin = format!("r.txt line 2: {why}");
             assert!(failure.is_of_job && failure.why.starts_with(&begin), "{failure:?}");
         }
     }
 
-    /// `pip freeze` writes them where a home is shared.
+    /// `pip freeze` writes such lines where a home is shared.
     #[test]
     fn a_library_of_the_node_is_used_as_it_is_now() {
         let home = tempfile::tempdir().unwrap();
         let at = home.path().display();
-        let [own, copied] = [format!("-e {at}"), format!("mylib @ file://{at}")];
-        let code = code(&[("r.txt", format!("{own}\n{copied}\n").as_bytes())]);
-        let found = Requirements::read(code.path(), "r.txt").unwrap();
-        assert_eq!(found.texts, [format!("{own}\n{copied}\n")], "it is not copied");
+        let code = code(&[("r.txt", format!("-e {at}\nmylib @ file://{at}\n").as_bytes())]);
+        let found = read(&code, "r.txt").unwrap();
         let counted = ["pyproject.toml", "setup.py", "setup.cfg", ""];
         assert_eq!(found.of_node, counted.map(|name| home.path().join(name)));
-        assert!(!found.has_own_code);
+        assert_eq!(found.projects, []);
     }
 
     #[test]
-    fn where_packages_come_from_is_found_in_lists() {
-        let texts = ["six\n--no-index\n -f wheels\n".to_string(), "--pre\n-i https://a\n".into()];
-        let found: Vec<&str> = index_options(&texts).collect();
-        assert_eq!(found, ["--no-index", "-f wheels", "-i https://a"]);
-        assert!(name_index(&texts) && !name_index(&texts[..1]));
-    }
-
-    #[test]
-    fn what_comes_from_servers_is_left_alone() {
+    fn packages_from_servers_are_left_to_the_installer() {
         for line in [
             "six",
             "torch==2.1.0+cu118 ; python_version < '3.12'",
@@ -340,17 +415,25 @@ mod tests {
             "six==1.16.0\\",
         ] {
             let code = code(&[("r.txt", line.as_bytes())]);
-            let found = Requirements::read(code.path(), "r.txt").unwrap();
-            assert_eq!((found.has_own_code, &*found.texts[0]), (false, &*format!("{line}\n")));
+            assert_eq!(read(&code, "r.txt").unwrap().projects, []);
+            assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), line);
         }
     }
 
     #[test]
-    fn options_are_read_in_all_ways_to_write_them() {
+    fn an_editable_repository_is_installed_as_a_copy() {
+        let code = code(&[("r.txt", b"six\n-e git+https://host/a.git#egg=a\n")]);
+        read(&code, "r.txt").unwrap();
+        let written = fs::read_to_string(code.path().join("r.txt")).unwrap();
+        assert_eq!(written, "six\ngit+https://host/a.git#egg=a\n");
+    }
+
+    #[test]
+    fn options_are_read_in_every_spelling() {
         for line in ["-r a", "-ra", "--requirement a", "--requirement=a", "-r  \"a\""] {
-            assert_eq!(option(line, &INCLUDES), Some("a"), "{line}");
+            assert_eq!(option(line, &INCLUDE), Some("a"), "{line}");
         }
-        assert_eq!(option("--require-hashes", &INCLUDES), None);
-        assert_eq!(option("--extra-index-url x", &EDITABLE), None);
+        assert_eq!(option("--require-hashes", &INCLUDE), None);
+        assert_eq!(option("--extra-index-url a", &EDITABLE), None);
     }
 }

@@ -1,12 +1,18 @@
 //! What an installer's words come to: one line that says what is wrong, and whose fault it is.
 
 use super::Failure;
+use super::pyproject::normalized;
+use super::wanted::Wanted;
 
 /// What is told of an installer's words.
 const SAID_MAX: usize = 400;
 
 /// What shows that an index or a server did not answer, which another try may change.
-const SILENT: [&str; 15] = [
+const SILENT: [&str; 19] = [
+    "condahttperror: http 000",
+    "could not resolve host",
+    "couldn't resolve host",
+    "could not connect to server",
     "connection broken",
     "network timeout",
     "response body",
@@ -27,17 +33,28 @@ const SILENT: [&str; 15] = [
 /// What shows that the disk, or the user's part of it, is full.
 const FULL: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
+/// What a failure says if an index is unreachable.
+const UNREACHABLE: &str = "does not answer";
+
 /// What people write, or a tool wrote for them, and what to write instead.
-const FIXES: [(&str, &str); 5] = [
-    ("--no-editable", "uv of this node is too old for packages that lie beside a project"),
+const FIXES: [(&str, &str); 2] = [
     ("pkg-resources==0.0.0", "delete that line: pip freeze of Debian writes it by mistake"),
     ("pkg_resources==0.0.0", "delete that line: pip freeze of Debian writes it by mistake"),
-    ("+cu", "versions with + are on an index of their own: name it with --extra-index-url"),
-    ("+cpu", "versions with + are on an index of their own: name it with --extra-index-url"),
+];
+
+/// Build plugins that take the version from git: what their error contains, in lower case, and the
+/// variable that gives them the version instead.
+const FROM_GIT: [(&str, &str); 6] = [
+    ("unable to detect version", "SETUPTOOLS_SCM_PRETEND_VERSION"),
+    ("cannot find the version from scm", "PDM_BUILD_SCM_VERSION"),
+    ("versioning for this project requires", "PBR_VERSION"),
+    ("uv_dynamic_versioning", "UV_DYNAMIC_VERSIONING_BYPASS"),
+    ("uv-dynamic-versioning", "UV_DYNAMIC_VERSIONING_BYPASS"),
+    ("poetry_dynamic_versioning", "POETRY_DYNAMIC_VERSIONING_BYPASS"),
 ];
 
 /// Judges the end of what an installer of packages wrote.
-pub(super) fn of(file: &str, said: &str) -> Failure {
+pub(super) fn of(wanted: &Wanted, said: &str) -> Failure {
     let lines = unwrapped(said);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let is_full = |line: &&&str| FULL.iter().any(|mark| line.to_lowercase().contains(mark));
@@ -57,13 +74,61 @@ pub(super) fn of(file: &str, said: &str) -> Failure {
             .rev()
             .find_map(|line| heads.iter().find_map(|head| Some(line.split_once(head)?.1.trim())));
         let index = index.map_or(String::new(), |index| format!(" at {index}"));
-        let why = format!("the index of packages{index} does not answer: {}", reason(line));
+        let why = format!("the index of packages{index} {UNREACHABLE}: {}", reason(line));
         return Failure::of_node(shown(&why));
     }
     let why = shown(&cause(&lines));
-    let fix = FIXES.iter().find(|(part, _)| why.contains(part));
-    let fix = fix.map_or(String::new(), |(_, fix)| format!("; {fix}"));
-    Failure::of_job(format!("{file}: {why}{fix}"))
+    let fix = fix(wanted, &why, &lines).map_or(String::new(), |fix| format!("; {fix}"));
+    Failure::of_job(format!("{}: {why}{fix}", wanted.file))
+}
+
+pub(super) fn is_unreachable(failure: &Failure) -> bool {
+    !failure.is_of_job && failure.why.contains(UNREACHABLE)
+}
+
+/// Whether a variable gives a project the version that it would take from git.
+pub(super) fn sets_version(name: &str) -> bool {
+    let mut names = FROM_GIT.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
+    names.any(|begin| name.starts_with(begin))
+}
+
+/// Whether pip or uv has warned that a package has no such extra.
+pub(super) fn lacks_extra(said: &str, extra: &str) -> bool {
+    let heads = ["does not provide the extra ", "does not have an extra named "];
+    let mut named = said.lines().filter_map(|line| heads.iter().find_map(|it| line.split_once(it)));
+    named.any(|(_, name)| normalized(name.trim_matches(['\'', '`'])) == normalized(extra))
+}
+
+/// What to do about a cause.
+fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
+    if let Some(build) = build_output(lines) {
+        let build = build.join("\n").to_lowercase();
+        let needs_git = ["git", "version control", "scm"].iter().any(|word| build.contains(word));
+        let found = FROM_GIT.iter().find(|(part, _)| needs_git && build.contains(part));
+        if let Some((_, name)) = found {
+            return Some(format!(
+                "it takes its version from git, and .git is not uploaded: add --env \
+                 {name}=$(git describe --tags --abbrev=0)"
+            ));
+        }
+        if build.contains("not a git repository") {
+            return Some("its build runs git, and .git is not uploaded".into());
+        }
+        return why.contains("No module named").then(|| {
+            "if its build imports another package, list that one in python.preinstall".into()
+        });
+    }
+    let untrusted = lines.iter().find_map(|line| {
+        line.split_once("repository located at ")?.1.split_once(" is not a trusted")
+    });
+    if let Some((host, _)) = untrusted {
+        return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
+    }
+    if !wanted.names_index && ["+cu", "+cpu", "+rocm"].iter().any(|local| why.contains(local)) {
+        let fix = "versions with + are on an index of their own: name it with --extra-index-url";
+        return Some(fix.into());
+    }
+    FIXES.iter().find(|(part, _)| why.contains(part)).map(|(_, fix)| (*fix).into())
 }
 
 /// The package that pip found no version of: there is none, or an index has failed without a word.
@@ -118,39 +183,79 @@ fn reason(line: &str) -> &str {
 
 /// The line that names the cause.
 fn cause(lines: &[&str]) -> String {
-    if let Some(inner) = of_build(lines) {
+    if let Some(inner) = build_output(lines).and_then(error_of_build) {
         let name = package(lines).unwrap_or("a package");
         return format!("{name} cannot be built: {}", bare(inner));
     }
-    if let Some(error) = lines.iter().rev().find_map(|line| line.strip_prefix("ERROR: ")) {
-        return error.into();
+    // What follows these headings explains them, up to pip's general advice.
+    let explained = ["The conflict is caused by:", "Could not solve for", "PackagesNotFoundError"];
+    if let Some(at) = lines.iter().position(|line| explained.iter().any(|it| line.contains(it))) {
+        let ends = ["To fix this", "Current channels", "critical "];
+        let parts = lines[at..].iter().take_while(|it| !ends.iter().any(|end| it.starts_with(end)));
+        let words = parts.flat_map(|line| bare(line).split_whitespace());
+        return words.collect::<Vec<_>>().join(" ");
+    }
+    // pip and uv only report the exit code of git.
+    if let Some(line) = lines.iter().rev().find(|line| line.trim_start().starts_with("fatal: ")) {
+        return format!("git: {}", line.trim());
+    }
+    let heads = ["ERROR: ", "critical libmamba "];
+    let error = |line: &&str| heads.iter().find_map(|head| Some(line.strip_prefix(head)?.into()));
+    if let Some(error) = lines.iter().rev().find_map(error) {
+        return error;
     }
     // uv says what it did, and then why.
     let begins = |line: &&str| line.starts_with("error: ") || line.trim_start().starts_with('×');
-    let last = lines.iter().rposition(|line| !line.is_empty()).unwrap_or(0);
-    let at = lines.iter().rposition(begins).unwrap_or(last);
+    let Some(at) = lines.iter().rposition(begins) else {
+        let last = lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
+        return last.map_or("the installer failed without any output".into(), |last| {
+            format!("the installer failed, and its last line was: {last}")
+        });
+    };
     // Behind the causes stands what the package was needed for.
     let tells = |line: &&str| !line.is_empty() && !line.starts_with("help: ");
     let parts = lines[at..].iter().map(|line| bare(line).trim_end_matches(':')).filter(tells);
     parts.take(4).collect::<Vec<_>>().join(": ")
 }
 
-/// The last line of a build that failed: pip frames it, and uv shows it behind a heading.
-fn of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
-    let is = |wanted: &'static str| move |line: &&str| line.trim().ends_with(wanted);
-    let framed = lines.iter().position(|line| is("[end of output]")(line));
-    let end =
-        framed.or_else(|| lines.iter().any(|line| is("[stderr]")(line)).then_some(lines.len()))?;
-    let tells = |line: &&&str| !bare(line).is_empty() && !line.trim_start().starts_with("hint:");
-    lines[..end].iter().rev().find(tells).copied()
+/// The output of a build that failed: pip frames it, and uv shows it below a heading.
+fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
+    let ends_with = |wanted: &'static str| move |line: &&str| line.trim().ends_with(wanted);
+    if let Some(end) = lines.iter().position(ends_with("[end of output]")) {
+        let start = lines[..end].iter().rposition(ends_with("lines of output]"));
+        return Some(&lines[start.map_or(0, |at| at + 1)..end]);
+    }
+    let is_of_git = lines.iter().any(|line| line.contains("Git operation failed"));
+    let heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
+    let rest = &lines[lines.iter().position(heading).filter(|_| !is_of_git)? + 1..];
+    let is_advice = |line: &&str| ["hint:", "help:"].iter().any(|it| line.trim().starts_with(it));
+    Some(&rest[..rest.iter().position(is_advice).unwrap_or(rest.len())])
+}
+
+/// The first error of a compiler, else the last exception or error, else the last line. Advice
+/// often follows the exception.
+fn error_of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
+    let of_compiler = |line: &&str| line.contains(": fatal error: ") || line.contains(": error: ");
+    let is_error = |line: &&str| {
+        let first = line.split_whitespace().next().unwrap_or_default();
+        first == "error:" || first.ends_with("Error:") || first.ends_with("Exception:")
+    };
+    let all = || lines.iter().copied();
+    let last = || all().rfind(|line| !bare(line).is_empty());
+    all().find(of_compiler).or_else(|| all().rfind(is_error)).or_else(last)
 }
 
 /// The package that was worked on last.
 fn package<'a>(lines: &[&'a str]) -> Option<&'a str> {
-    let heads = ["Building wheel for ", "Collecting ", "Processing "];
-    lines.iter().rev().find_map(|line| {
-        let rest = heads.iter().find_map(|head| line.trim_start().strip_prefix(head))?;
-        rest.split_whitespace().next()
+    let of_uv = ["Failed to build `", "Failed to download and build `"];
+    let of_pip = ["Building wheel for ", "Collecting ", "Processing ", "Obtaining "];
+    let end = lines.iter().position(|line| line.ends_with("[end of output]"));
+    lines[..end.unwrap_or(lines.len())].iter().rev().find_map(|line| {
+        let mut heads = of_uv.iter().chain(&of_pip);
+        let name =
+            heads.find_map(|head| bare(line).strip_prefix(head))?.split([' ', '`']).next()?;
+        // The directory of the job says nothing.
+        Some(name.strip_prefix("file://").and_then(|it| it.rsplit('/').next()).unwrap_or(name))
     })
 }
 
@@ -167,12 +272,16 @@ fn shown(text: &str) -> String {
     if text.chars().count() > SAID_MAX {
         shown.push_str("...");
     }
-    if shown.is_empty() { "it failed without a word".into() } else { shown }
+    shown
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn of(file: &str, said: &str) -> Failure {
+        super::of(&Wanted { file: file.into(), ..Wanted::default() }, said)
+    }
 
     /// What the installers wrote, and what people are told of it.
     #[test]
@@ -223,10 +332,53 @@ mod tests {
                 "ERROR: No matching distribution found for torch==2.1.0+cu118\n",
                 "r.txt: No matching distribution found for torch==2.1.0+cu118; versions with +",
             ),
-            ("", "r.txt: it failed without a word"),
+            ("", "r.txt: the installer failed without any output"),
         ] {
             let failure = of("r.txt", said);
             assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn the_real_error_is_quoted_and_not_the_lines_around_it() {
+        let scm = "   LookupError: setuptools-scm was unable to detect version for /c.\n\n   \
+                   Alternatively, set the version in the environment\n";
+        let no_git = "cannot be built: LookupError: setuptools-scm was unable to detect version \
+                      for /c.; it takes its version from git, and .git is not uploaded: add --env \
+                      SETUPTOOLS_SCM_PRETEND_VERSION=";
+        for (said, why) in [
+            (
+                &*format!("Obtaining file:///c\n ╰─> [3 lines of output]\n{scm} [end of output]"),
+                no_git,
+            ),
+            (
+                &*format!("error: Failed to build `a @ file:///c`\n\n [stderr]\n{scm}hint: a"),
+                no_git,
+            ),
+            (
+                "error: Failed to build `a==1`\n\n [stderr]\n a.c:1:10: fatal error: Python.h: No \
+                 such file\n error: command 'gcc' failed\n",
+                "a==1 cannot be built: a.c:1:10: fatal error: Python.h: No such file",
+            ),
+            (
+                "ERROR: Cannot install a and b\n\nThe conflict is caused by:\n    a 1 depends on \
+                 c<2\n    b 1 depends on c>=2\n\nTo fix this:\nERROR: ResolutionImpossible: see",
+                "The conflict is caused by: a 1 depends on c<2 b 1 depends on c>=2",
+            ),
+            (
+                "WARNING: The repository located at own is not a trusted or secure host\nERROR: No \
+                 matching distribution found for torch==2+cpu",
+                "torch==2+cpu; pip ignores the http:// index at own: add --trusted-host own",
+            ),
+            (
+                "error    libmamba Could not solve for environment specs\n    └─ torhc =* * does \
+                 not exist\ncritical libmamba Could not solve for environment specs",
+                "torhc =* * does not exist",
+            ),
+            ("Using Python 3.11.2\n", "the installer failed, and its last line was: Using Python"),
+        ] {
+            let failure = of("r.txt", said);
+            assert!(failure.is_of_job && failure.why.contains(why), "{failure:?}");
         }
     }
 

@@ -3,7 +3,7 @@
 
 use super::{Step, StepProgram, code};
 use crate::cache::{self, Kind, directory_of};
-use crate::launch::{PrepareError, Sandbox, text};
+use crate::launch::{Activation, PrepareError, Sandbox, text};
 use crate::packages::{ENVIRONMENT, Order};
 use crate::paths::Paths;
 use std::path::PathBuf;
@@ -29,6 +29,7 @@ impl Step for Packages {
             file: file.to_string(),
             settings: sandbox.orders.settings.packages.clone(),
             node: sandbox.orders.settings.node.clone(),
+            options: sandbox.launch.python.as_deref().cloned().unwrap_or_default(),
         };
         let order = cache::ask(&sandbox.home, Kind::Packages, &order)?;
         let limit_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
@@ -57,12 +58,17 @@ impl Step for Environment {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.packages.is_some() {
             let answers = cache::answers(&sandbox.home, Kind::Packages);
-            let entry = answers.into_iter().find(|line| cache::is_key(line));
+            let entry = answers.iter().rfind(|line| cache::is_key(line));
             let own = directory(sandbox)?;
             if let Some(entry) = entry.map(|entry| own.join(entry)) {
                 let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
                 super::note_kept(sandbox, key, &entry);
-                sandbox.virtual_env = Some(entry.join(ENVIRONMENT));
+                let report = answers.last().map_or("", String::as_str);
+                sandbox.virtual_env = Activation::read(entry.join(ENVIRONMENT), report);
+            }
+            if sandbox.virtual_env.is_none() {
+                let source = std::io::Error::other("the installer reported no Python environment");
+                return Err(PrepareError::Code(source));
             }
         }
         Ok(())

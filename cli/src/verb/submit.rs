@@ -207,7 +207,7 @@ async fn ask(
 
 /// Refuses a package list that is not uploaded, before each node fails on it.
 pub(super) fn check_python(spec: &JobSpec, code: &Shipped) -> Result<(), Failure> {
-    let Some(file) = &spec.python else { return Ok(()) };
+    let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
     let entries = code.manifest.entries().iter();
     let names: Vec<&str> = entries.filter_map(|one| std::str::from_utf8(&one.path).ok()).collect();

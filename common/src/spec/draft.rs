@@ -341,6 +341,9 @@ impl Draft {
         if path.starts_with("outputs.") {
             self.lengthen_outputs();
         }
+        if path.starts_with("python.") {
+            self.lengthen("python", "file");
+        }
         if path.starts_with("image.") {
             self.lengthen("image", "ref");
         }

@@ -5,6 +5,7 @@ use super::declare::record;
 use super::gang::{Alternative, NodeSelector, Nodes, RanksPerNode, Resources, Role};
 use super::json::Json;
 use super::policy::{After, Checkpoint, Isolation, Notify, Priority, Stall, Stop};
+use super::python::Python;
 use super::retry::Retry;
 use super::rules::check_job;
 use super::run::{
@@ -13,9 +14,7 @@ use super::run::{
 use super::scalar::{Auto, Count};
 use super::storage::{Input, Logs, Mount, Outputs};
 use super::text::Word;
-use super::text::{
-    AnyPath, EnvName, Ident, LabelKey, LabelValue, LocalPath, Name, RelPath, Text, Umask,
-};
+use super::text::{AnyPath, EnvName, Ident, LabelKey, LabelValue, LocalPath, Name, Text, Umask};
 use super::time::{DurationMs, NotBefore};
 use super::tree::Node;
 use super::walk::{Detail, Part, Walk};
@@ -88,8 +87,8 @@ record! {
         prepare_timeout: DurationMs = DurationMs::minutes(15),
         /// Whether nodes are checked before the start.
         preflight: bool = false,
-        /// The file of the code that lists its Python packages; none: no environment is made.
-        python: Option<RelPath> = None,
+        /// The Python environment that each node installs; none: no environment is made.
+        python: Option<Python> = None,
         /// The directory to ship; none: nothing.
         code: Option<LocalPath> = None,
         /// Where ranks start; none: the code's root, else the directory of submission.

@@ -49,6 +49,7 @@ pub mod placeholder;
 pub mod policy;
 pub mod problem;
 pub mod producer;
+pub mod python;
 pub mod retry;
 pub mod run;
 pub mod scalar;

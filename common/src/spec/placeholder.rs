@@ -47,8 +47,14 @@ pub const PLACEHOLDERS: &[&str] = &[
 ];
 
 /// Further variables of a rank, which only its environment has.
-pub const ENVIRONMENT_ONLY: &[&str] =
-    &["YARD_ASSIGNMENT", "YARD_IMAGE_DIGEST", "YARD_MASTER_PORT", "YARD_ROLE_RANK", "YARD_RSH"];
+pub const ENVIRONMENT_ONLY: &[&str] = &[
+    "YARD_ASSIGNMENT",
+    "YARD_IMAGE_DIGEST",
+    "YARD_MASTER_PORT",
+    "YARD_PYTHON_OVERLAY",
+    "YARD_ROLE_RANK",
+    "YARD_RSH",
+];
 
 /// Prefixes of variables that a job declares itself: parameters, inputs, outputs.
 pub const PARAM_PREFIX: &str = "YARD_PARAM_";

@@ -26,16 +26,11 @@ use crate::gpu::GpuCount;
 use crate::limits::GANG_NODES_MAX;
 
 /// Files that list packages for other tools, and what to name instead.
-const OF_OTHER_TOOLS: [(&str, &str); 7] = [
-    ("environment.yml", OF_CONDA),
-    ("environment.yaml", OF_CONDA),
-    ("conda.yaml", OF_CONDA),
-    ("conda.yml", OF_CONDA),
+const OF_OTHER_TOOLS: [(&str, &str); 3] = [
     ("poetry.lock", "name pyproject.toml, or what `poetry export -o requirements.txt` writes"),
     ("Pipfile", "name what `pipenv requirements > requirements.txt` writes"),
     ("Pipfile.lock", "name what `pipenv requirements > requirements.txt` writes"),
 ];
-const OF_CONDA: &str = "name what `pip list --format=freeze > requirements.txt` writes there";
 
 /// A rule's view of the job.
 struct Rules<'r, 'w, 'n> {
@@ -396,7 +391,7 @@ impl<'n> Rules<'_, '_, 'n> {
             let fix = "write prepare: pip install --user -r FILE; or image: host";
             self.report("python", Issue::new(ErrorCode::Conflict, message, fix));
         }
-        let python = self.job.python.as_ref().map_or("", |file| file.as_str());
+        let python = self.job.python.as_ref().map_or("", |python| python.file.as_str());
         let name = python.rsplit('/').next().unwrap_or(python);
         if let Some((_, fix)) = OF_OTHER_TOOLS.iter().find(|(other, _)| *other == name) {
             let message = format!("{name} is read by neither pip nor uv");

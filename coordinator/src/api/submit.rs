@@ -23,9 +23,11 @@ use yard_common::spec::each::Each;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::storage::Output;
 use yard_common::spec::{Draft, Features, JobSpec};
-use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply, Role, Submit};
+use yard_core::command::{
+    Actor, Command, Envelope, Incapacity, JobCommand, Rejection, Reply, Role, Submit,
+};
 use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Context, Isolation, IsolationClass, Shape, compile};
+use yard_core::job::{Context, Group, Isolation, IsolationClass, Shape, compile};
 use yard_core::launch::{self, CodeRef, Sources};
 use yard_core::scheduler::{Constraint, Policy, explain};
 use yard_core::state::{Job, Made, Queue, State};
@@ -295,7 +297,7 @@ impl Api {
     /// The hash of the file that lists the packages of a job. By it the scheduler finds nodes that
     /// have them.
     async fn packages_of(&self, who: &ApiCaller, read: &Read) -> Option<Hash> {
-        let (file, code) = (read.spec.python.as_ref()?, read.code.as_ref()?);
+        let (file, code) = (&read.spec.python.as_ref()?.file, read.code.as_ref()?);
         let list = self.packs.list((who.user().ok()?, code.tree)).await.ok()??;
         let manifest = self.manifest(list).await.ok()?;
         let mut files = manifest.files();
@@ -585,21 +587,41 @@ pub(super) fn lacking(state: &State, queue: &Queue, shape: &Shape) -> Option<War
         let could = |node| fits(node).map_or_else(|why| !why.is_for_ever(), |()| true);
         let fitting = state.nodes.iter().filter(|(_, node)| could(node));
         let found = fitting.take(wanted).count();
+        let is_main = &*group.name == "main";
         (found < wanted).then(|| Warning {
-            field: if &*group.name == "main" {
-                String::new()
-            } else {
-                format!("roles.{}", group.name)
-            },
+            field: if is_main { String::new() } else { format!("roles.{}", group.name) },
             message: format!(
                 "{found} of the {} machines of the cluster could ever run a share of it, and it \
                  needs {wanted}: it will wait",
                 state.nodes.len()
             ),
-            fix: "ask for less on each machine or for fewer machines, or add machines; \
-                  `yard why` tells the numbers"
-                .into(),
+            fix: missing_capability(state, queue, shape, group).unwrap_or_else(|| {
+                "ask for less on each machine or for fewer machines, or add machines; `yard why` \
+                 tells the numbers"
+                    .into()
+            }),
         })
+    })
+}
+
+/// What a node lacks that is large enough for a group, with the fix; none: there is no such node.
+fn missing_capability(
+    state: &State,
+    queue: &Queue,
+    shape: &Shape,
+    group: &Group,
+) -> Option<String> {
+    state.nodes.iter().find_map(|(_, node)| {
+        let is_incapable = fit::allowed(shape, &queue.set.pools, node) == Err(Unfit::Incapable);
+        let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
+        fit::ever(&Demand::of(shape, group, pool), None, node).ok()?;
+        let mut needs = shape.place.needs.iter().flatten();
+        let (name, why) = needs.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
+        let why = match why {
+            Incapacity::Lacks(why) => why.into(),
+            Incapacity::Unknown(version) => format!("its agent ({version}) does not offer that"),
+        };
+        Some(format!("node {} is large enough, but lacks {name}: {why}", node.name))
     })
 }
 

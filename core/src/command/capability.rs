@@ -26,6 +26,10 @@ pub const CODE: &str = "code";
 pub const PACKAGES: &str = "packages";
 /// Machines that report it do so also by a lock file, which uv alone reads.
 pub const PACKAGES_LOCKED: &str = "packages.locked";
+/// Nodes that report it create conda environments.
+pub const PACKAGES_CONDA: &str = "packages.conda";
+/// Agents that report it apply the options of `python`, such as its extras.
+pub const PACKAGES_OPTIONS: &str = "packages.options";
 /// Machines that report it hand secrets to ranks, and keep them in memory.
 pub const SECRETS: &str = "secrets";
 /// Agents that report it mask the values of secrets in logs.

@@ -17,7 +17,7 @@ pub(crate) fn locality_keys(
     let copied = spec.inputs.iter().filter(|(_, input)| input.cache);
     let inputs: Vec<LocalityKey> =
         copied.map(|(_, input)| of_input(input.path.as_str(), &mounts, account)).collect();
-    let file = spec.python.as_ref().zip(packages);
+    let file = spec.python.as_ref().map(|python| &python.file).zip(packages);
     let packages = file.map(|(file, hash)| {
         // The kind of a file shows in its name.
         LocalityKey::of(&("packages", account, file.as_str(), &hash[..]))

@@ -6,6 +6,7 @@ use crate::command::capability;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
+use yard_common::spec::python::{PackageFile, Python};
 use yard_common::spec::storage::Output;
 
 /// Capabilities that a job needs for what it gets and leaves, in no order. A volume that is not
@@ -15,7 +16,8 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
     // A server gets what was written last after the last rank.
     let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
     let writes = volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
-    let python = spec.python.as_ref().map_or("", |file| file.as_str());
+    let python = spec.python.as_ref();
+    let format = python.map(Python::format);
     let image = spec.container();
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
     let is_squashed = matches!(reference, Some(Reference::File(f)) if f.format == Format::Squashfs);
@@ -26,8 +28,10 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (image.is_some_and(|image| image.root) && !is_squashed, capability::IMAGE_ROOT),
         (is_squashed, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
-        (spec.python.is_some(), capability::PACKAGES),
-        (python.ends_with("uv.lock"), capability::PACKAGES_LOCKED),
+        (format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
+        (format == Some(PackageFile::Lock), capability::PACKAGES_LOCKED),
+        (format == Some(PackageFile::Conda), capability::PACKAGES_CONDA),
+        (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (!spec.inputs.is_empty(), capability::INPUTS),

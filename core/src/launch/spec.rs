@@ -10,6 +10,7 @@ use crate::locality::LocalityKeys;
 use crate::retry::CausePattern;
 use minicbor::{Decode, Encode};
 use yard_common::spec::placeholder::{Piece, expand, pieces};
+use yard_common::spec::python::PythonOptions;
 
 /// What an agent carries out for one assignment. Beside it stand the gang, the GPUs and the
 /// amounts.
@@ -78,6 +79,9 @@ pub struct LaunchSpec {
     /// The file of them that lists its Python packages.
     #[n(21)]
     pub packages: Option<Box<str>>,
+    /// How that file is installed; none: without options.
+    #[n(29)]
+    pub python: Option<Box<PythonOptions>>,
     /// Volumes, a directory before what lies below it.
     #[n(22)]
     #[cbor(default)]

@@ -1,5 +1,7 @@
 //! Python packages of jobs: an environment for each list, made once.
 
+mod projects;
+
 use crate::multi_host::hosts::Hosts;
 use crate::world::Cluster;
 use std::fs;

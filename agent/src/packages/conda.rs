@@ -1,0 +1,162 @@
+//! Conda environment files. Conda installs their conda packages. Their `pip:` list is installed
+//! like a requirements file, so that the node's index and local projects work in the same way.
+
+use super::Failure;
+use super::index::Variables;
+use crate::launch::Activation;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use yard_common::spec::python::parse_conda_file;
+use yard_common::spec::tree::{Node, Value};
+
+/// Runs the activation scripts of the packages, as `conda activate` does, and prints the variables.
+const ACTIVATE: &str = r#"for script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
+    [ ! -e "$script" ] || . "$script" >&2
+done
+exec env -0"#;
+/// Variables that the shell sets for itself.
+const OF_SHELL: [&str; 4] = ["_", "SHLVL", "PWD", "OLDPWD"];
+
+/// What an environment file says. Its `name` and `prefix` do not apply to a job.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct CondaFile {
+    channels: Vec<String>,
+    packages: Vec<String>,
+    /// The lines of its `pip:` list.
+    pub(super) pip: Vec<String>,
+    variables: Vec<(String, String)>,
+}
+
+impl CondaFile {
+    /// `needs_pip`: whether pip will run even if the file has no `pip:` list.
+    pub(super) fn parse(file: &str, text: &str, needs_pip: bool) -> Result<CondaFile, Failure> {
+        let root =
+            parse_conda_file(text).map_err(|why| Failure::of_job(format!("{file} {why}")))?;
+        let wrong = |node: &Node, why: &str| {
+            Failure::of_job(format!("{file} line {}: {why}", node.at.line))
+        };
+        let text = |node: &Node| match &node.value {
+            Value::Scalar(text, _) => Ok(text.clone()),
+            _ => Err(wrong(node, "expected a single value")),
+        };
+        let texts = |node: &Node| match &node.value {
+            Value::List(items) => items.iter().map(text).collect::<Result<Vec<_>, _>>(),
+            _ if node.is_null() => Ok(Vec::new()),
+            _ => Err(wrong(node, "expected a list; start each item with a dash")),
+        };
+        let Some(Value::List(items)) = root.get("dependencies").map(|node| &node.value) else {
+            let why = format!("{file} is not a conda environment file: it lists no dependencies");
+            return Err(Failure::of_job(why));
+        };
+        let channels = root.get("channels").map_or(Ok(Vec::new()), texts)?;
+        let mut found = CondaFile { channels, ..CondaFile::default() };
+        for item in items {
+            let Value::Map(entries) = &item.value else {
+                found.packages.push(text(item)?);
+                continue;
+            };
+            for (key, node) in entries {
+                match &*key.text {
+                    "pip" => found.pip.extend(texts(node)?),
+                    "sel(linux)" | "sel(unix)" => found.packages.push(text(node)?),
+                    "sel(osx)" | "sel(win)" => {}
+                    other => return Err(wrong(item, &format!("{other}: is unknown; use pip:"))),
+                }
+            }
+        }
+        if let Some(Value::Map(entries)) = root.get("variables").map(|node| &node.value) {
+            for (key, node) in entries {
+                found.variables.push((key.text.clone(), text(node)?));
+            }
+        }
+        if needs_pip || !found.pip.is_empty() {
+            let name = |spec: &str| spec.rsplit("::").next().map(super::pyproject::name_of);
+            if !found.packages.iter().any(|spec| name(spec).is_some_and(|name| name == "pip")) {
+                found.packages.push("pip".into());
+            }
+        }
+        Ok(found)
+    }
+
+    /// The environment file that conda gets.
+    pub(super) fn conda_part(&self) -> String {
+        let list = |items: &[String]| serde_json::Value::from(items);
+        let channels = match self.channels.is_empty() {
+            true => String::new(),
+            false => format!("channels: {}\n", list(&self.channels)),
+        };
+        format!("{channels}dependencies: {}\n", list(&self.packages))
+    }
+
+    /// What `conda activate` would change in the variables of the job.
+    pub(super) fn activate(&self, prefix: &Path, job: &Variables) -> Result<Activation, Failure> {
+        let mut before = job.clone();
+        let path = format!("{}/bin:{}", prefix.display(), job.get("PATH").map_or("", |it| it));
+        before.insert("PATH".into(), path.clone());
+        before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
+        let mut shell = Command::new("bash");
+        shell.args(["-c", ACTIVATE]).env_clear().envs(self.variables.clone()).envs(&before);
+        // Unlike a virtual environment, it would import the packages in ~/.local first.
+        shell.env("PYTHONNOUSERSITE", job.get("PYTHONNOUSERSITE").map_or("1", |it| it));
+        let output = shell.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
+        let output = output.map_err(|error| Failure::of_node(format!("bash: {error}")))?;
+        if !output.status.success() {
+            let why = format!("an activation script of a conda package failed: {}", output.status);
+            return Err(Failure::of_job(why));
+        }
+        let mut activation = Activation { is_conda: true, ..Activation::default() };
+        let after = String::from_utf8_lossy(&output.stdout);
+        for (name, value) in after.split('\0').filter_map(|pair| pair.split_once('=')) {
+            if name == "PATH" {
+                let new = value.split(':').filter(|one| path.split(':').all(|old| old != *one));
+                activation.paths.extend(new.map(String::from));
+            } else if !OF_SHELL.contains(&name) && before.get(name).is_none_or(|old| old != value) {
+                activation.variables.push((name.into(), value.into()));
+            }
+        }
+        Ok(activation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "name: mine\nchannels:\n  - conda-forge\ndependencies:\n  - python=3.10\n  \
+        - sel(win): pywin32\n  - pip:\n      - -e .\nvariables:\n  A: 1\n  B: 2\nprefix: C:\\e\n";
+
+    #[test]
+    fn conda_gets_the_file_without_its_pip_list() {
+        let file = CondaFile::parse("e.yml", FILE, false).unwrap();
+        let part = "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
+        assert_eq!((&*file.conda_part(), &*file.pip), (part, &["-e .".to_string()][..]));
+    }
+
+    #[test]
+    fn a_file_that_conda_cannot_read_is_refused_with_its_line() {
+        for (text, why) in [
+            ("command: a", "e.yml is not a conda environment file"),
+            ("dependencies:\n  - npm: [a]", "e.yml line 2: npm: is unknown"),
+            ("dependencies:\n  - pip: six", "e.yml line 2: expected a list"),
+            ("dependencies:\n\t- a", "e.yml line 2: "),
+        ] {
+            let failure = CondaFile::parse("e.yml", text, false).unwrap_err();
+            assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn activation_runs_the_scripts_of_packages_and_keeps_the_jobs_variables() {
+        let prefix = tempfile::tempdir().unwrap();
+        let scripts = prefix.path().join("etc/conda/activate.d");
+        std::fs::create_dir_all(&scripts).unwrap();
+        std::fs::write(scripts.join("a.sh"), "export CC=cc$A PATH=/nvvm:$PATH").unwrap();
+        let job = [("PATH", "/usr/bin:/bin"), ("B", "job")].map(|(a, b)| (a.into(), b.into()));
+        let file = CondaFile::parse("e.yml", FILE, false).unwrap();
+        let mut found = file.activate(prefix.path(), &job.into()).unwrap();
+        found.variables.sort();
+        let set = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];
+        assert_eq!(found.variables, set.map(|(a, b)| (a.into(), b.into())));
+        assert_eq!(found.paths, ["/nvvm"]);
+    }
+}

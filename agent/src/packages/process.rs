@@ -1,0 +1,105 @@
+//! Runs an installer: shows its output without logins, keeps the end of it, and watches the disk.
+
+use super::{Failure, verdict};
+use crate::disk;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+use yard_common::limits::DISK_RESERVE_PERCENT;
+
+/// How much of the output is kept to find the cause of a failure.
+const OUTPUT_BYTES_MAX: usize = 64 * 1024;
+/// Longer lines are split.
+const LINE_BYTES_MAX: u64 = 8 * 1024;
+/// The time between two checks of the process and the disk.
+const POLL: Duration = Duration::from_secs(1);
+/// How long output is still read after the exit, if a leftover process keeps the pipe open.
+const DRAIN: Duration = Duration::from_secs(3);
+/// How long the disk may be nearly full: meanwhile the agent removes unused entries.
+const SHORT_MAX: Duration = Duration::from_secs(15);
+
+/// How a program exited, and the end of its output.
+pub(super) struct Ended {
+    pub(super) status: ExitStatus,
+    pub(super) output: String,
+}
+
+/// Runs a program until it exits. `directory`: where it installs.
+pub(super) fn run(mut command: Command, directory: &Path, node: &str) -> Result<Ended, Failure> {
+    let name = command.get_program().to_string_lossy().into_owned();
+    let failed = |error: io::Error| Failure::of_node(format!("{name}: {error}"));
+    let (reader, writer) = io::pipe().map_err(failed)?;
+    command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(failed)?).stdout(writer);
+    let mut child = command.spawn().map_err(failed)?;
+    // Closes our write ends, so that the pipe closes with its last writer.
+    drop(command);
+    let (lines, mut output, mut short, mut exited) = (read(reader), Vec::new(), None, None);
+    let mut due = Instant::now() + POLL;
+    loop {
+        match lines.recv_timeout(due.saturating_duration_since(Instant::now())) {
+            Ok(line) => {
+                // The log may have no reader any more.
+                let _ = io::stdout().write_all(line.as_bytes());
+                output.extend_from_slice(line.as_bytes());
+                output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
+            }
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        if Instant::now() < due {
+            continue;
+        }
+        due = Instant::now() + POLL;
+        if child.try_wait().map_err(failed)?.is_some() {
+            // Its last lines, which name the error, may still be in the pipe.
+            if exited.get_or_insert_with(Instant::now).elapsed() >= DRAIN {
+                break;
+            }
+            continue;
+        }
+        let Some(shortage) = disk::shortage(directory) else {
+            short = None;
+            continue;
+        };
+        if short.get_or_insert_with(Instant::now).elapsed() >= SHORT_MAX {
+            let _ = child.kill();
+            return Err(Failure::of_node(format!(
+                "packages need more room: less than {DISK_RESERVE_PERCENT} % of the {shortage} of \
+                 the disk of node {node} are free"
+            )));
+        }
+    }
+    let status = child.wait().map_err(failed)?;
+    Ok(Ended { status, output: String::from_utf8_lossy(&output).into_owned() })
+}
+
+/// Reads a pipe line by line, and hides the logins in URLs.
+fn read(from: io::PipeReader) -> Receiver<String> {
+    let (lines, read) = sync_channel(16);
+    std::thread::spawn(move || {
+        let (mut from, mut line) = (BufReader::new(from), Vec::new());
+        while let Ok(1..) = from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+            if lines.send(verdict::hidden(&String::from_utf8_lossy(&line))).is_err() {
+                return;
+            }
+            line.clear();
+        }
+    });
+    read
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The same order of events as when the reading thread is late on a busy node.
+    #[test]
+    fn output_that_arrives_after_the_exit_is_kept() {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "echo Using Python; (sleep 1.2; echo error: the cause) & exit 1"]);
+        let ended = run(shell, &std::env::temp_dir(), "n1").unwrap();
+        assert_eq!(ended.output, "Using Python\nerror: the cause\n");
+    }
+}

@@ -1,0 +1,232 @@
+//! `pyproject.toml` and `uv.lock`: what a project depends on, with its extras and groups.
+
+use super::wanted::text_of;
+use super::{Failure, local};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use toml::{Table, Value};
+use yard_common::decode;
+use yard_common::spec::python::PythonOptions;
+
+pub(super) const FILE: &str = "pyproject.toml";
+const EXTRAS: [&str; 2] = ["project", "optional-dependencies"];
+const GROUPS: [&str; 1] = ["dependency-groups"];
+/// The parts of the file that decide which dependencies are installed.
+const OF_DEPENDENCIES: [&[&str]; 6] = [
+    &["project", "name"],
+    &["project", "dependencies"],
+    &["project", "requires-python"],
+    &EXTRAS,
+    &GROUPS,
+    &["tool", "uv"],
+];
+
+/// A parsed `pyproject.toml`.
+pub(super) struct Pyproject {
+    /// Its path in the job's code.
+    file: String,
+    all: Table,
+    /// Whether the project itself is installed, and not only its dependencies.
+    pub(super) is_package: bool,
+}
+
+impl Pyproject {
+    pub(super) fn read(code: &Path, file: &str) -> Result<Pyproject, Failure> {
+        let all = parse(file, &text_of(code, file)?)?;
+        let says = get(&all, &["tool", "uv", "package"]).and_then(Value::as_bool);
+        let has_setup = || code.join(file).with_file_name("setup.py").exists();
+        let is_package = says.unwrap_or_else(|| all.contains_key("build-system") || has_setup());
+        Ok(Pyproject { file: file.into(), all, is_package })
+    }
+
+    pub(super) fn requires_python(&self) -> Option<String> {
+        Some(get(&self.all, &["project", "requires-python"])?.as_str()?.into())
+    }
+
+    /// Whether it tells uv where packages come from, which pip would ignore.
+    pub(super) fn has_uv_sources(&self) -> bool {
+        let keys = ["sources", "index", "index-url", "extra-index-url"];
+        keys.iter().any(|key| get(&self.all, &["tool", "uv", key]).is_some())
+    }
+
+    /// Refuses a project that is no package and lists nothing to install.
+    pub(super) fn check_not_empty(&self, options: &PythonOptions) -> Result<(), Failure> {
+        let has_choice = !options.extras.is_empty() || !options.groups.is_empty();
+        if self.is_package || has_choice || get(&self.all, OF_DEPENDENCIES[1]).is_some() {
+            return Ok(());
+        }
+        let fix = "write dependencies = [...] there, or a [build-system] if it is a package";
+        Err(Failure::of_job(format!("{}: [project] names no dependencies; {fix}", self.file)))
+    }
+
+    /// Its dependencies and those of these extras, as far as the file lists them.
+    pub(super) fn dependencies(&self, extras: &[String]) -> Result<Vec<String>, Failure> {
+        let mut all: Vec<String> = strings(get(&self.all, OF_DEPENDENCIES[1])).collect();
+        let mut dynamic = strings(get(&self.all, &["project", "dynamic"]));
+        // The build backend knows them, and the installer reports an unknown one.
+        if !self.all.contains_key("project") || dynamic.any(|field| field == EXTRAS[1]) {
+            return Ok(all);
+        }
+        let own = get(&self.all, OF_DEPENDENCIES[0]).and_then(Value::as_str).map(normalized);
+        let (mut left, mut seen) = (extras.to_vec(), BTreeSet::new());
+        while let Some(extra) = left.pop() {
+            if !seen.insert(normalized(&extra)) {
+                continue;
+            }
+            for line in strings(Some(self.named(&EXTRAS, "extra", &extra)?)) {
+                // `all = ["project[a,b]"]` selects other extras, and nothing from an index.
+                match line.split(['[', ']']).nth(1).filter(|_| Some(name_of(&line)) == own) {
+                    Some(others) => left.extend(others.split(',').map(|it| it.trim().to_string())),
+                    None => all.push(line),
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// The requirements of dependency groups (PEP 735), which pip reads only since 25.1.
+    pub(super) fn groups(&self, groups: &[String]) -> Result<Vec<String>, Failure> {
+        let (mut all, mut left, mut seen) = (Vec::new(), groups.to_vec(), BTreeSet::new());
+        let of_uv = get(&self.all, &["tool", "uv", "dev-dependencies"]);
+        while let Some(group) = left.pop() {
+            if !seen.insert(normalized(&group)) {
+                continue;
+            }
+            let named = self.named(&GROUPS, "dependency group", &group);
+            let items = named.or_else(|none| of_uv.filter(|_| group == "dev").ok_or(none))?;
+            all.extend(strings(Some(items)));
+            let items = items.as_array().into_iter().flatten();
+            left.extend(
+                items.filter_map(|it| Some(it.get("include-group")?.as_str()?.to_string())),
+            );
+        }
+        Ok(all)
+    }
+
+    fn named(&self, table: &[&str], what: &str, name: &str) -> Result<&Value, Failure> {
+        let all = || get(&self.all, table).and_then(Value::as_table).into_iter().flatten();
+        let found = all().find(|(key, _)| normalized(key) == normalized(name));
+        found.map(|(_, value)| value).ok_or_else(|| {
+            let names = all().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ");
+            let names = if names.is_empty() { "none" } else { &names };
+            Failure::of_job(format!("{} has no {what} {name}; it has: {names}", self.file))
+        })
+    }
+}
+
+/// The packages of a `uv.lock`.
+pub(super) struct Lock(Vec<Value>);
+
+impl Lock {
+    pub(super) fn parse(file: &str, text: &str) -> Result<Lock, Failure> {
+        match parse(file, text)?.remove("package") {
+            Some(Value::Array(packages)) => Ok(Lock(packages)),
+            _ => Ok(Lock(Vec::new())),
+        }
+    }
+
+    /// The first of these requirements that it lacks. uv would install the others.
+    pub(super) fn lacks(&self, requirements: &[String]) -> Option<String> {
+        let locked: BTreeSet<String> = self.0.iter().filter_map(name_in).collect();
+        // One with a marker may be for other platforms.
+        let mut names = requirements.iter().filter(|it| !it.contains(';')).map(|it| name_of(it));
+        names.find(|name| !locked.contains(name))
+    }
+
+    /// `name==version` for each package from an index that has only one version.
+    pub(super) fn pins(&self) -> Vec<String> {
+        let mut versions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for package in self.0.iter().filter(|it| source(it, "registry").is_some()) {
+            let version = package.get("version").and_then(Value::as_str);
+            versions.entry(name_in(package).unwrap_or_default()).or_default().extend(version);
+        }
+        let single = versions.into_iter().filter(|(_, versions)| versions.len() == 1);
+        single.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
+    }
+
+    /// Its packages that are files or directories.
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        let path = |it| ["editable", "directory", "path"].iter().find_map(|key| source(it, key));
+        self.0.iter().filter_map(path).map(PathBuf::from).collect()
+    }
+}
+
+/// What the settings of uv in a directory say about indexes: whether they replace the default one,
+/// and whether they name any.
+pub(super) fn uv_indexes(directory: &Path) -> (bool, bool) {
+    let (own, project) = (table(&directory.join("uv.toml")), table(&directory.join(FILE)));
+    let tool = get(&project, &["tool", "uv"]).and_then(Value::as_table);
+    let (mut replaces, mut adds) = (false, false);
+    for uv in tool.into_iter().chain([&own]) {
+        let has = |key: &str| uv.contains_key(key) || get(uv, &["pip", key]).is_some();
+        let is_default = |index: &Value| index.get("default") == Some(&Value::Boolean(true));
+        let indexes = uv.get("index").and_then(Value::as_array);
+        replaces |= has("index-url") || indexes.is_some_and(|all| all.iter().any(is_default));
+        adds |= has("extra-index-url") || indexes.is_some();
+    }
+    (replaces, replaces || adds)
+}
+
+/// The files and directories that `[tool.uv.sources]` of the project in a directory names.
+pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
+    let project = table(&directory.join(FILE));
+    let sources = get(&project, &["tool", "uv", "sources"]).and_then(Value::as_table);
+    // There may be one for each platform.
+    let sources = sources
+        .into_iter()
+        .flat_map(Table::values)
+        .flat_map(|source| source.as_array().map_or(std::slice::from_ref(source), Vec::as_slice));
+    sources.filter_map(|source| Some(source.get("path")?.as_str()?.into())).collect()
+}
+
+/// What decides the dependencies of the project in a directory. A new version number, a comment or
+/// the settings of another tool leave it unchanged.
+pub(super) fn fingerprint(directory: &Path) -> String {
+    let project = table(&directory.join(FILE));
+    let parts = OF_DEPENDENCIES.map(|path| get(&project, path));
+    let files = source_paths(directory).into_iter().map(|path| directory.join(path));
+    let files: Vec<String> = files.filter(|it| it.is_file()).map(|it| local::hash(&it)).collect();
+    format!("{parts:?} {files:?} {:?}", table(&directory.join("uv.toml")))
+}
+
+/// A name as indexes compare it (PEP 503).
+pub(super) fn normalized(name: &str) -> String {
+    name.to_lowercase().replace(['_', '.'], "-")
+}
+
+/// The normalized name of the package in a requirement.
+pub(super) fn name_of(requirement: &str) -> String {
+    let ends = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
+    normalized(requirement.trim().split(ends).next().unwrap_or_default())
+}
+
+fn parse(file: &str, text: &str) -> Result<Table, Failure> {
+    text.parse().map_err(|error: toml::de::Error| {
+        let line = error.span().map_or(0, |span| text[..span.start].lines().count().max(1));
+        Failure::of_job(format!("{file} line {line}: {}", error.message()))
+    })
+}
+
+/// A file that need not exist. The installer reports one that it cannot parse.
+fn table(path: &Path) -> Table {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    decode::text(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
+}
+
+fn get<'a>(table: &'a Table, path: &[&str]) -> Option<&'a Value> {
+    let (first, rest) = path.split_first()?;
+    rest.iter().try_fold(table.get(*first)?, |value, key| value.get(key))
+}
+
+fn strings(list: Option<&Value>) -> impl Iterator<Item = String> {
+    let items = list.and_then(Value::as_array).into_iter().flatten();
+    items.filter_map(Value::as_str).map(String::from)
+}
+
+fn name_in(package: &Value) -> Option<String> {
+    Some(normalized(package.get("name")?.as_str()?))
+}
+
+fn source<'a>(package: &'a Value, key: &str) -> Option<&'a str> {
+    package.get("source")?.get(key)?.as_str()
+}

@@ -1,0 +1,140 @@
+use super::*;
+
+const OWN: &str = "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
+const BUILD: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
+const CHOICES: &str = "[project.optional-dependencies]\nGPU_x = [\"torch[opt]==2.6\"]\n\
+    all = [\"A[gpu-x,all]\", \"wandb\"]\n\
+    [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
+
+fn read_with(files: &[(&str, &str)], options: &PythonOptions) -> Result<Wanted, Failure> {
+    let code = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        fs::write(code.path().join(name), text).unwrap();
+    }
+    Wanted::read(code.path(), files[0].0, options, &Variables::new())
+}
+
+/// Reads the first of these files.
+fn read(files: &[(&str, &str)]) -> Result<Wanted, Failure> {
+    read_with(files, &PythonOptions::default())
+}
+
+fn project(text: &str) -> Wanted {
+    read(&[("pyproject.toml", text)]).unwrap()
+}
+
+fn choosing(extra: &str, group: &str) -> PythonOptions {
+    PythonOptions { extras: vec![extra.into()], groups: vec![group.into()], ..Default::default() }
+}
+
+#[test]
+fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
+    let wanted = project(OWN);
+    assert_eq!((wanted.form, wanted.lines), (Form::Dependencies, vec!["six".into()]));
+    let wanted = project(&format!("\u{feff}{OWN}{BUILD}"));
+    assert_eq!((wanted.form, wanted.lines), (Form::Package, vec!["-e .".into()]));
+    let wanted = project(&format!("{OWN}{BUILD}[tool.uv]\npackage = false\n"));
+    assert_eq!((wanted.form, wanted.projects), (Form::Dependencies, vec![]));
+}
+
+#[test]
+fn only_the_dependencies_of_a_project_change_its_environment() {
+    let before = project(OWN).texts;
+    assert_eq!(project(&(OWN.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts, before);
+    assert_ne!(project(&OWN.replace("six", "six>1")).texts, before);
+    assert_ne!(project(&format!("{OWN}{BUILD}")).texts, before);
+}
+
+#[test]
+fn extras_and_groups_are_expanded_for_pip() {
+    let lines = |text: &str| {
+        let wanted = read_with(&[("pyproject.toml", text)], &choosing("all", "dev"));
+        wanted.unwrap().lines.join(" ")
+    };
+    assert_eq!(lines(&format!("{OWN}{CHOICES}")), "six wandb torch[opt]==2.6 ruff pytest");
+    assert_eq!(lines(&format!("{OWN}{CHOICES}{BUILD}")), "-e .[all] ruff pytest");
+}
+
+#[test]
+fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
+    let text = format!("{OWN}{CHOICES}");
+    let why = |options| read_with(&[("pyproject.toml", &text)], &options).unwrap_err().why;
+    assert_eq!(why(choosing("gpu", "dev")), "pyproject.toml has no extra gpu; it has: GPU_x, all");
+    assert!(why(choosing("all", "doc")).starts_with("pyproject.toml has no dependency group doc"));
+}
+
+#[test]
+fn the_first_step_gets_the_versions_and_indexes_of_the_second() {
+    let first = |line: &str| {
+        let options = PythonOptions { preinstall: vec![line.into()], ..Default::default() };
+        let files = [("r.txt", "-i https://a\ntorch[opt]==2.6\nflash-attn")];
+        read_with(&files, &options).map(|wanted| wanted.preinstall.unwrap())
+    };
+    let torch = first("torch").unwrap();
+    assert_eq!(torch.lines, ["-i https://a", "torch"]);
+    assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
+    assert_eq!(first("-i https://b").unwrap().lines, ["-i https://b"]);
+    assert!(first("-e .").unwrap_err().why.contains("cannot have the editable install -e ."));
+}
+
+#[test]
+fn the_indexes_that_a_job_names_are_found() {
+    for (says, replaces, names) in [
+        ("[tool.uv.sources]\nb = { path = \"libs/b\" }", false, false),
+        ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
+        ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
+    ] {
+        let wanted = project(&format!("{OWN}{says}\n"));
+        let found = (wanted.only_uv.is_some(), wanted.replaces_index, wanted.names_index);
+        assert_eq!(found, (true, replaces, names), "{says}");
+    }
+    for (list, settings, replaces, names) in [
+        ("--no-index\n-f wheels", "", false, false),
+        ("--extra-index-url=https://a", "", false, true),
+        ("-i https://a", "", true, true),
+        ("six", "index-url = \"https://a\"", true, true),
+    ] {
+        let wanted = read(&[("r.txt", list), ("uv.toml", settings)]).unwrap();
+        assert_eq!((wanted.replaces_index, wanted.names_index), (replaces, names), "{list}");
+    }
+}
+
+#[test]
+fn a_change_in_a_library_of_the_node_changes_the_environment() {
+    let home = tempfile::tempdir().unwrap();
+    let at = home.path().display();
+    let own = format!("{OWN}[tool.uv.sources]\nsix = {{ path = \"{at}\" }}\n");
+    let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{at}\" }}\n");
+    let list = format!("six @ file://{at}\n");
+    let files = [("pyproject.toml", &*own), ("uv.lock", &*lock), ("r.txt", &*list)];
+    for (len, file) in (1..).zip(files) {
+        let before = read(&[file, files[0]]).unwrap().texts;
+        fs::write(home.path().join("a.py"), "1".repeat(len)).unwrap();
+        assert_ne!(read(&[file, files[0]]).unwrap().texts, before, "{file:?}");
+    }
+}
+
+#[test]
+fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
+    let read = |depends: &str| {
+        let own = format!("[project]\nname = \"a\"\ndependencies = [{depends}]\n");
+        let lock = "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
+        read(&[("uv.lock", lock), ("pyproject.toml", &own)])
+    };
+    let wanted = read("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
+    assert_eq!(wanted.pins, ["ruamel-yaml==1"]);
+    let why = "uv.lock is older than pyproject.toml: it has no six; run: uv lock";
+    assert_eq!(read("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::of_job(why));
+}
+
+#[test]
+fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
+    for (file, text, why) in [
+        ("pyproject.toml", "[project]\nname = a\n", "pyproject.toml line 2: "),
+        ("pyproject.toml", "[project]\n", "pyproject.toml: [project] names no dependencies; "),
+        ("uv.lock", "", "pyproject.toml cannot be read"),
+    ] {
+        let failure = read(&[(file, text)]).unwrap_err();
+        assert!(failure.is_of_job && failure.why.starts_with(why), "{failure:?}");
+    }
+}

@@ -1,0 +1,278 @@
+//! The Python environment of a job: the file that lists its packages, and how it is installed.
+
+use super::declare::record;
+use super::json::Json;
+use super::problem::{Issue, Problems};
+use super::text::RelPath;
+use super::tree::{Node, Origin, Style, Value, parse_yaml};
+use super::walk::{Detail, MapView, Outline, Part, Reading, Scalar, Walk, long_form};
+use crate::ErrorCode;
+use crate::limits::NAME_BYTES_MAX;
+use minicbor::{Decode, Encode};
+
+record! {
+    /// A Python environment that each node installs before the ranks start.
+    pub struct Python manual check check_python {
+        /// The file in `code` that lists the packages: a requirements file, pyproject.toml, uv.lock
+        /// or a conda environment.yml.
+        file: RelPath,
+        /// Optional dependencies of the project to install.
+        extras: Vec<ExtraName> = Vec::new(),
+        /// Dependency groups of the project to install.
+        groups: Vec<ExtraName> = Vec::new(),
+        /// Requirements to install first, because other packages import them while they build.
+        preinstall: Vec<Requirement> = Vec::new(),
+        /// Whether packages build in a temporary environment; none: unless `preinstall` is set.
+        build_isolation: Option<bool> = None,
+    }
+}
+
+/// The options of a [`Python`] as agents receive them. The default is a plain install.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PythonOptions {
+    /// Optional dependencies of the project.
+    #[n(0)]
+    pub extras: Vec<String>,
+    /// Dependency groups of the project.
+    #[n(1)]
+    pub groups: Vec<String>,
+    /// Requirements that are installed before the file.
+    #[n(2)]
+    pub preinstall: Vec<String>,
+    /// Whether packages build in the environment itself, and not in a temporary one.
+    #[n(3)]
+    pub no_build_isolation: bool,
+}
+
+/// The format of a file that lists packages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PackageFile {
+    /// What `pip install -r` reads.
+    Requirements,
+    /// `pyproject.toml`.
+    Project,
+    /// `uv.lock`.
+    Lock,
+    /// A conda environment file.
+    Conda,
+}
+
+/// The name of an extra or a dependency group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExtraName(String);
+
+/// One line of a requirements file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Requirement(String);
+
+impl PackageFile {
+    /// The format that the name of a file implies.
+    #[must_use]
+    pub fn of(path: &str) -> PackageFile {
+        match path.rsplit('/').next().unwrap_or(path) {
+            "pyproject.toml" => PackageFile::Project,
+            "uv.lock" => PackageFile::Lock,
+            name if name.ends_with(".yml") || name.ends_with(".yaml") => PackageFile::Conda,
+            _ => PackageFile::Requirements,
+        }
+    }
+
+    fn is_project(self) -> bool {
+        matches!(self, PackageFile::Project | PackageFile::Lock)
+    }
+}
+
+impl Python {
+    /// The format of its file.
+    #[must_use]
+    pub fn format(&self) -> PackageFile {
+        PackageFile::of(self.file.as_str())
+    }
+
+    /// Its options; none: only the file is set.
+    #[must_use]
+    pub fn options(&self) -> Option<PythonOptions> {
+        let is_isolated = self.build_isolation.unwrap_or(self.preinstall.is_empty());
+        let options = PythonOptions {
+            extras: self.extras.iter().map(|name| name.0.clone()).collect(),
+            groups: self.groups.iter().map(|name| name.0.clone()).collect(),
+            preinstall: self.preinstall.iter().map(|line| line.0.clone()).collect(),
+            no_build_isolation: !is_isolated,
+        };
+        (options != PythonOptions::default() || self.build_isolation.is_some()).then_some(options)
+    }
+}
+
+/// Parses the YAML of a conda environment file.
+///
+/// # Errors
+/// The first syntax error, with its line.
+pub fn parse_conda_file(text: &str) -> Result<Node, String> {
+    let mut problems = Problems::default();
+    let root = parse_yaml(text, &Origin::File, &mut problems);
+    match (problems.list().first(), root) {
+        (Some(first), _) => {
+            Err(format!("line {}: {}; {}", first.at.line, first.message, first.fix))
+        }
+        (None, root) => root.ok_or_else(|| "it is not YAML".into()),
+    }
+}
+
+impl Part for Python {
+    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Python> {
+        let mut long = match &node.value {
+            Value::Scalar(..) if !node.is_null() => long_form(node, "file"),
+            Value::Scalar(..) | Value::List(_) | Value::Map(_) => node.clone(),
+        };
+        split_extras(&mut long);
+        Python::read_record(&long, walk)
+    }
+
+    /// Without options it is the file alone, which is all that earlier versions read.
+    fn write(&self, detail: Detail) -> Json {
+        if self.options().is_some() { self.write_record(detail) } else { self.file.write(detail) }
+    }
+
+    fn outline() -> Vec<Outline> {
+        Python::fields()
+    }
+}
+
+/// Reads `file: pyproject.toml[a,b]` as that file with `extras: [a, b]`.
+fn split_extras(long: &mut Node) {
+    if long.get("extras").is_some() {
+        return;
+    }
+    let Value::Map(entries) = &mut long.value else { return };
+    let Some((key, node)) = entries.iter_mut().find(|(key, _)| key.text == "file") else { return };
+    let Value::Scalar(text, _) = &mut node.value else { return };
+    let Some((file, extras)) = with_extras(text) else { return };
+    let extras = Value::Scalar(extras.to_string(), Style::Bare);
+    *text = file.to_string();
+    let mut entry = (key.clone(), Node { value: extras, at: node.at.clone() });
+    entry.0.text = "extras".into();
+    entries.push(entry);
+}
+
+fn with_extras(text: &str) -> Option<(&str, &str)> {
+    let (file, extras) = text.strip_suffix(']')?.rsplit_once('[')?;
+    PackageFile::of(file).is_project().then_some((file, extras))
+}
+
+fn check_python(value: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if with_extras(value.file.as_str()).is_some() {
+        let issue = Issue::new(ErrorCode::Conflict, "extras is set too", "list all in extras");
+        walk.within("file", |walk| walk.report(map.at, value.file.to_string(), issue));
+    }
+    for (key, names) in [("extras", &value.extras), ("groups", &value.groups)] {
+        if let Some(first) = names.first().filter(|_| !value.format().is_project()) {
+            let message = format!("{} has no {key}: they belong to a project", value.file);
+            let fix = "set file to pyproject.toml or uv.lock, or write -e .[EXTRA] in the file";
+            let issue = Issue::new(ErrorCode::Conflict, message, fix);
+            walk.within(key, |walk| walk.report(map.at, first.0.clone(), issue));
+        }
+    }
+}
+
+impl Scalar for ExtraName {
+    const WHAT: &'static str = "the name of an extra or a dependency group";
+    const READING: Reading = Reading::Name;
+
+    fn parse(text: &str) -> Result<ExtraName, Issue> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric();
+        let is_name = text.chars().all(|c| is_plain(c) || matches!(c, '-' | '_' | '.'));
+        if is_name && text.starts_with(is_plain) && text.len() <= NAME_BYTES_MAX {
+            return Ok(ExtraName(text.into()));
+        }
+        let message = "a name has 1 to 63 letters, digits, -, _ and ., and starts with no symbol";
+        Err(Issue::new(ErrorCode::BadName, message, "write it as it is in pyproject.toml"))
+    }
+
+    fn print(&self) -> Json {
+        Json::Text(self.0.clone())
+    }
+}
+
+impl Scalar for Requirement {
+    const WHAT: &'static str = "a requirement such as torch==2.6.0";
+    const READING: Reading = Reading::Text;
+
+    fn parse(text: &str) -> Result<Requirement, Issue> {
+        // `[torch>=2,<3]` is two items in YAML.
+        let is_fragment = text.starts_with(['<', '>', '=', '!', '~']);
+        if is_fragment || text.trim().is_empty() || text.contains(char::is_control) {
+            let fix = "write one requirement per item, in quotes if it has a comma";
+            return Err(Issue::new(ErrorCode::UnknownValue, "this is not a requirement", fix));
+        }
+        Ok(Requirement(text.into()))
+    }
+
+    fn print(&self) -> Json {
+        Json::Text(self.0.clone())
+    }
+
+    /// A comma separates requirements, unless it is inside brackets or between two versions.
+    fn split(text: &str) -> Result<Vec<String>, String> {
+        let mut items: Vec<String> = Vec::new();
+        for part in text.split(',').map(str::trim) {
+            let is_open = |last: &str| last.matches('[').count() > last.matches(']').count();
+            let is_version = part.starts_with(['<', '>', '=', '!', '~']);
+            match items.last_mut().filter(|last| is_version || is_open(last)) {
+                Some(last) => *last = format!("{last},{part}"),
+                None => items.push(part.into()),
+            }
+        }
+        Ok(items)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::spec::JobSpec;
+
+    fn read(python: &str) -> Result<String, String> {
+        let spec = JobSpec::from_yaml(&format!("name: a\ncommand: a\ncode: .\npython: {python}"));
+        let spec = spec.map_err(|problems| problems.to_string())?;
+        let json = spec.to_json();
+        assert_eq!(JobSpec::from_json(&json).unwrap(), spec);
+        let (_, rest) = json.split_once("\"python\":").unwrap();
+        Ok(rest.split_once(",\"code\"").unwrap().0.replace('"', ""))
+    }
+
+    #[test]
+    fn a_file_without_options_is_stored_as_earlier_versions_read_it() {
+        assert_eq!(read("requirements.txt").unwrap(), "requirements.txt");
+        assert_eq!(read("{file: environment.yml}").unwrap(), "environment.yml");
+        assert_eq!(read("r[1]").unwrap(), "r[1]");
+    }
+
+    #[test]
+    fn extras_can_follow_the_name_of_a_project_file() {
+        let long = "{file:a/uv.lock,extras:[gpu,train]}";
+        assert_eq!(read("a/uv.lock[gpu, train]").unwrap(), long);
+        assert_eq!(read("{file: a/uv.lock, extras: [gpu, train]}").unwrap(), long);
+    }
+
+    #[test]
+    fn a_comma_inside_a_requirement_does_not_split_it() {
+        let spec = "command: a\ncode: .\npython: {file: r.txt, preinstall: 'a>=2,<3, b[x,y], c'}";
+        let spec = JobSpec::from_yaml(spec).unwrap();
+        let options = spec.python.as_ref().unwrap().options().unwrap();
+        assert_eq!(options.preinstall, ["a>=2,<3", "b[x,y]", "c"]);
+        assert!(options.no_build_isolation, "or builds would not see them");
+    }
+
+    #[test]
+    fn options_that_cannot_apply_are_refused() {
+        for (python, why) in [
+            ("{file: r.txt, extras: [a]}", "r.txt has no extras"),
+            ("{file: environment.yml, groups: [a]}", "environment.yml has no groups"),
+            ("{file: 'uv.lock[a]', extras: [b]}", "extras is set too"),
+            ("{file: uv.lock, extras: [--all]}", "starts with no symbol"),
+            ("{file: r.txt, preinstall: [torch>=2,<3]}", "in quotes if it has a comma"),
+        ] {
+            let found = read(python).unwrap_err();
+            assert!(found.contains(why), "{found}");
+        }
+    }
+}
