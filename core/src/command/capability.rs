@@ -106,7 +106,8 @@ pub fn is_of_data(name: &str) -> bool {
 
 /// Capabilities for job fields that coordinators below feature level 10 cannot read. A job that
 /// needs one is refused until the cluster has that level.
-pub(super) const OF_RESULTS: &[&str] = &[PATH_OUTPUTS, MASK_SECRETS];
+pub(super) const OF_RESULTS: &[&str] =
+    &[JOB_INPUTS, PACKAGES_CONDA, PACKAGES_OPTIONS, PATH_OUTPUTS, MASK_SECRETS];
 
 /// Something that an agent can do for jobs, or could if the machine had what it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

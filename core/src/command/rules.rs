@@ -302,15 +302,6 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
-    // An earlier leader could not read the job's `python`.
-    let of_python = [capability::PACKAGES_CONDA, capability::PACKAGES_OPTIONS];
-    if plan.shape.place.needs.iter().flatten().any(|name| of_python.contains(&&**name)) {
-        return RESULTS_SINCE;
-    }
-    // An earlier coordinator can neither read the job's text nor serve its inputs.
-    if plan.shape.place.needs.iter().flatten().any(|name| **name == *capability::JOB_INPUTS) {
-        return RESULTS_SINCE;
-    }
     let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
     if needs().any(|name| capability::OF_RESULTS.contains(&name)) {
         return RESULTS_SINCE;
