@@ -113,7 +113,7 @@ fn transient(why: String) -> PreflightFailure {
 enum Problem {
     /// It does not exist, or is empty.
     Absent(String),
-    /// A part of it is lost, or may not be read.
+    /// All or a part of it is lost, or may not be read.
     Incomplete(String),
     /// The cluster or this node failed.
     Transient(String),
@@ -123,10 +123,9 @@ impl From<DownloadError<CallError>> for Problem {
     fn from(error: DownloadError<CallError>) -> Problem {
         match error {
             DownloadError::Remote(error) => error.into(),
-            DownloadError::NotFound(why) => Problem::Absent(why),
-            DownloadError::NotAllowed(why) | DownloadError::TooMany(why) => {
-                Problem::Incomplete(why)
-            }
+            DownloadError::NotFound(why)
+            | DownloadError::NotAllowed(why)
+            | DownloadError::TooMany(why) => Problem::Incomplete(why),
             DownloadError::NoSpace(why) => Problem::Transient(why),
             DownloadError::Local(path, error) => {
                 Problem::Transient(format!("cannot write {}: {error}", path.display()))
@@ -138,7 +137,6 @@ impl From<DownloadError<CallError>> for Problem {
 impl From<CallError> for Problem {
     fn from(error: CallError) -> Problem {
         match error.cause().to_string() {
-            why if error.is_not_found() => Problem::Absent(why),
             why if error.is_unreachable() => Problem::Transient(why),
             why => Problem::Incomplete(why),
         }
@@ -191,7 +189,14 @@ impl Source<'_> {
             return Err(Problem::Absent("it ran on no node".into()));
         }
         let output = TaskOutput { coordinators: self.coordinators, place, nodes };
-        let found = locate(&output, self.path).await?;
+        // Every node has a directory for the output, so one that is not found has been lost.
+        let root = locate(&output, "").await?;
+        let found = match locate(&output, self.path).await {
+            Err(DownloadError::NotFound(why)) if root.missing.is_empty() => {
+                return Err(Problem::Absent(why));
+            }
+            found => found?,
+        };
         let free = to.parent().map(|above| disk::free_beyond(above, DISK_RESERVE_PERCENT));
         let options = Options { for_job: true, bytes_max: free };
         if found.kind != Kind::Directory {

@@ -43,7 +43,7 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
     }
     let layout = Layout { per_node: args.per_node, skips_empty: false };
     let (tasks, name) = (named.tasks(session, &args.spot, true).await?, named.name());
-    let [TaskFiles { files, .. }] = tasks.as_slice() else {
+    let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
         return each_task(&tasks, name, &destination(to, name, true), layout).await;
     };
     let files = files.as_ref().map_err(Clone::clone)?;
@@ -111,8 +111,8 @@ async fn each_task(
     layout: Layout,
 ) -> Result<u8, Failure> {
     let mut incomplete = Vec::new();
-    for TaskFiles { index, files } in tasks {
-        let to = if tasks.len() == 1 { to.into() } else { to.join(index.to_string()) };
+    for TaskFiles { index, is_alone, files } in tasks {
+        let to = if *is_alone { to.into() } else { to.join(index.to_string()) };
         let copied = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let found = files.locate().await?;

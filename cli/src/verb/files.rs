@@ -13,7 +13,7 @@ use crate::text;
 use crate::view;
 use std::collections::BTreeMap;
 use yard_proto::v1;
-use yard_runtime::download::Kind;
+use yard_runtime::download::{Kind, Remote};
 
 /// Does what the command line says.
 pub(crate) async fn files(session: &Session, verb: &FilesVerb) -> Result<u8, Failure> {
@@ -35,10 +35,10 @@ async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
     }
     let tasks = place.tasks(session, &args.spot, false).await?;
     let (mut all, mut missing) = (Vec::new(), Vec::new());
-    for TaskFiles { index, files } in &tasks {
+    for TaskFiles { index, is_alone, files } in &tasks {
         let listed = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
-        match (listed.await, tasks.len()) {
-            (listed, 1) => (all, missing) = listed?,
+        match (listed.await, *is_alone) {
+            (listed, true) => (all, missing) = listed?,
             (Ok((entries, lines)), _) => {
                 let named = |entry: v1::FileEntry| v1::FileEntry {
                     name: format!("{index}/{}", entry.name),
@@ -60,7 +60,7 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
     let mut roots = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = logs.first() {
-        for node in 0..yard_runtime::download::Remote::nodes(files).len() {
+        for node in 0..files.nodes().len() {
             let place =
                 v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node, "") };
             for entry in entries(session, &place).await.unwrap_or_default() {
@@ -112,7 +112,7 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     }
     let tasks = Place::read_all(&args.place)?.tasks(session, &args.spot, false).await?;
     let (mut writer, mut missing) = (OutputWriter::open()?, Vec::new());
-    for TaskFiles { index, files } in &tasks {
+    for TaskFiles { index, files, .. } in &tasks {
         let printed = match files {
             _ if writer.is_closed(Pipe::Out) => break,
             Ok(files) => print(session, files, args, &mut writer).await,

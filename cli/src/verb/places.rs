@@ -120,7 +120,7 @@ impl Place {
     ) -> Result<Vec<TaskFiles<'a>>, Failure> {
         let single = |place| {
             let files = Ok(RemoteFiles::new(session, place, Vec::new()));
-            Ok(vec![TaskFiles { index: 0, files }])
+            Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
         let Place::Job(job, path) = self else { return single(self.find(session, spot).await?) };
         let (root, path) = split(path)?;
@@ -137,14 +137,26 @@ impl Place {
                 return single(v1::FilePlace { root, path, ..place.clone() });
             }
         }
-        let mut all = files_of(session, &chosen, place, spot.attempt, all_by_default).await?;
-        for files in all.iter_mut().filter_map(|task| task.files.as_mut().ok()) {
-            if !is_declared {
-                files.keep_nodes_with_root().await;
-            }
-        }
-        Ok(all)
+        let all = files_of(session, &chosen, place, spot.attempt, all_by_default).await?;
+        Ok(if is_declared { all } else { with_undeclared_files(all).await })
     }
+}
+
+/// The tasks that have undeclared files; if none has any, the first, which reports that.
+async fn with_undeclared_files(all: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
+    let (mut kept, mut first) = (Vec::new(), None);
+    for mut task in all {
+        let has_files = match &mut task.files {
+            Ok(files) => files.keep_nodes_with_root().await,
+            Err(_) => false,
+        };
+        if has_files {
+            kept.push(task);
+        } else {
+            first.get_or_insert(TaskFiles { is_alone: true, ..task });
+        }
+    }
+    if kept.is_empty() { Vec::from_iter(first) } else { kept }
 }
 
 async fn files_of<'a>(
@@ -181,7 +193,7 @@ async fn files_of<'a>(
             )),
             _ => Ok(RemoteFiles::new(session, place, nodes.unwrap_or_default())),
         };
-        TaskFiles { index, files }
+        TaskFiles { index, is_alone: tasks.len() == 1, files }
     };
     Ok(tasks.iter().map(files).collect())
 }

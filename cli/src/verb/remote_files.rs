@@ -18,6 +18,8 @@ const OUTPUTS_IN_LOGS: &str = "outputs";
 /// The files of one task of a job.
 pub(super) struct TaskFiles<'a> {
     pub(super) index: u32,
+    /// Whether it is the only selected task, so that its files need no directory of their own.
+    pub(super) is_alone: bool,
     /// An error if the task has not run.
     pub(super) files: Result<RemoteFiles<'a>, Failure>,
 }
@@ -45,20 +47,22 @@ impl<'a> RemoteFiles<'a> {
         RemoteFiles { session, root: v1::FilePlace { path: root, ..place }, nodes, path }
     }
 
-    /// Forgets the nodes that answer that they lack the root. Undeclared files, unlike declared
-    /// outputs, exist only on the nodes that had any.
-    pub(super) async fn keep_nodes_with_root(&mut self) {
+    /// Forgets the nodes that answer that they lack the root, and returns whether any is left.
+    /// Undeclared files, unlike declared outputs, exist only on the nodes that had any.
+    pub(super) async fn keep_nodes_with_root(&mut self) -> bool {
         let mut kept = Vec::new();
-        for (node, name) in self.nodes.iter().enumerate().filter(|_| self.nodes.len() > 1) {
+        for (node, name) in self.nodes.iter().enumerate() {
             // The refusal for a lost node has an error code, and that of an agent has none.
             let listed = self.list(node, "", "", 1).await;
             if !listed.is_err_and(|failure| failure.is_not_found() && failure.code.is_none()) {
                 kept.push(name.clone());
             }
         }
-        if !kept.is_empty() {
-            self.nodes = kept;
+        if kept.is_empty() {
+            return false;
         }
+        self.nodes = kept;
+        true
     }
 
     /// Finds what the user named.

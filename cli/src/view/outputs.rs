@@ -49,7 +49,7 @@ fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -
     let rows: Vec<_> = all.iter().filter(|row| row.name == name).collect();
     let (id, has_ended) = (job.id, has_ended(job));
     if job.is_array {
-        let command = format!("of each task: yard files get '{id}[0]:{name}'");
+        let command = format!("of all tasks: yard files get {id}:{name}");
         return [vec![command], problems(job, (name, output), &rows, all)].concat();
     }
     let is_empty = rows.iter().all(|row| row.files == 0);

@@ -13,6 +13,7 @@ use yard_common::limits::INPUT_TASKS_MAX;
 use yard_common::spec::policy::After;
 use yard_common::spec::producer::{Producer, ProducerJob, output_and_path};
 use yard_common::spec::storage::Input;
+use yard_common::spec::text::AnyPath;
 use yard_common::spec::{JobFields, JobSpec};
 use yard_common::state::JobState;
 use yard_core::command::{Actor, Reply, Role};
@@ -131,7 +132,7 @@ impl Binder<'_> {
         if !after.jobs().any(|other| other == id) {
             after.ok.push(id);
         }
-        let path = path.parse().map_err(|_| self.invalid("the path is not valid"))?;
+        let path: AnyPath = path.parse().map_err(|_| self.invalid("the path is not valid"))?;
         (input.path, input.job) = (path, Some(Producer { job: ProducerJob::Id(id), ..producer }));
         Ok(())
     }
@@ -161,7 +162,7 @@ impl Binder<'_> {
     fn check(&self, id: JobId, job: &Job, task: Option<u32>, name: &str) -> Result<(), Refusal> {
         if !self.view.owns_or_is(job, Role::Operator) {
             let message = format!(
-                "{}: only the owner of job {id} and operators of its workspace may read its outputs",
+                "{}: only the owner of job {id} and operators may read its outputs",
                 self.field
             );
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));

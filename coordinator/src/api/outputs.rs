@@ -29,6 +29,7 @@ use yard_proto::internal::{
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
 use yard_runtime::archive::{Content, Kind, Manifest, list_range};
+use yard_runtime::digest::Hash;
 
 /// A path in a tree that coordinators store.
 pub(super) struct Stored {
@@ -107,7 +108,7 @@ impl Api {
             ..AssignmentRef::default()
         };
         let label = label(NodeId(request.node_id), &at, &request.name);
-        let code = request.code_tree.as_ref().try_into().ok();
+        let code = Hash::try_from(&request.code_tree[..]).ok();
         if label.name.is_empty() && code.is_none() {
             let copies = self.outputs.copies(label).await.unwrap_or_default();
             let names = copies.iter().map(|copy| copy.name.clone()).collect();

@@ -136,4 +136,9 @@ fn a_copy_from_a_public_volume_is_for_all_accounts() {
     let (nobody, second) = read("open");
     assert_ne!(nobody, root);
     assert_eq!(second, first, "it is the same copy");
+    // An account other than root reads the output of another job, which root has downloaded.
+    let small = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\nworkdir: /\n";
+    hosts.run(&format!("{small}outputs: [m]\ncommand: echo 3 > $YARD_OUTPUT_M/w\n")).ok();
+    let next = format!("{small}inputs: {{m: 'last:m'}}\ncommand: cat $YARD_INPUT_M/w\n");
+    assert_eq!(hosts.run(&next).ok().out, "3\n");
 }

@@ -64,6 +64,8 @@ fn a_job_has_its_code_secrets_inputs_outputs_and_prepare_in_an_image() {
         cluster.yard(&["files", "cat", &format!("{job}:model/weights")]).ok().out,
         "inside\n"
     );
+    let fields = format!("image: '{reference}'\ninputs: {{model: '{job}:model'}}");
+    assert_eq!(jobs.output(&fields, "cat $YARD_INPUT_MODEL/weights"), "inside\n");
 }
 
 #[test]

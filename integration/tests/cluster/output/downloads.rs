@@ -1,5 +1,6 @@
 //! Downloads from all nodes and tasks, and outputs as inputs of other jobs.
 
+use crate::user::{User, invite};
 use crate::world::{Cluster, await_true};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -96,7 +97,9 @@ fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
     cluster.yard(&["files", "get", "train:model"]).exits(1).says(&[&lost, "bad\\xff"]);
     assert_eq!(read(&cluster, "model/log"), "0\n");
     cluster.yard(&["files", "ls", "train:model"]).exits(1).says(&[&lost]);
-    write_job(&cluster, "next.yaml", "inputs: {m: 'train:model'}\ncommand: echo started\n");
+    // `optional` allows an output that was never written, not one that was lost.
+    let next = "inputs: {m: {path: 'train:model', optional: true}}\ncommand: echo started\n";
+    write_job(&cluster, "next.yaml", next);
     let ran = cluster.yard(&["run", "next.yaml"]).exits(125);
     ran.says(&["inputs.m", "incomplete", &lost]);
     assert!(!ran.out.contains("started"), "{ran}");
@@ -168,14 +171,23 @@ fn an_output_is_the_input_of_a_job_that_waits_for_it() {
 }
 
 #[test]
-fn the_code_of_a_finished_job_is_downloaded() {
+fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     let cluster = Cluster::start(1);
     let source = cluster.home.work().join("project");
     fs::create_dir_all(source.join("lib")).expect("a directory can be made");
     fs::write(source.join("lib/a.py"), "first").expect("there is space");
-    cluster.yard(&["run", "--code", "project", "--", "true"]).ok();
+    cluster
+        .yard(&["run", "--name", "mine", "--code", "project", "--set", "outputs=[m]", "--", "true"])
+        .ok();
     fs::write(source.join("lib/a.py"), "second").expect("there is space");
     assert!(cluster.yard(&["files", "ls", "last", "-o", "name"]).ok().out.contains("code\n"));
     cluster.yard(&["files", "get", "last:code", "then"]).ok();
     assert_eq!(read(&cluster, "then/lib/a.py"), "first");
+
+    cluster.yard(&["user", "add", "ann", "--role", "user"]).ok();
+    let ann = User::new(&cluster, "ann");
+    ann.login(&invite(&cluster, "ann")).ok();
+    ann.yard(&["files", "cat", "mine:code/lib/a.py"]).exits(77).says(&["only the owner"]);
+    let submit = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
+    ann.yard(&submit).exits(77).says(&["inputs.m", "only the owner"]);
 }
