@@ -47,6 +47,8 @@ pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
         capability::FILES,
         capability::FENCING,
         capability::CHECKPOINT,
+        capability::CHECKPOINT_RESUME,
+        capability::CHECKPOINT_TASKS,
     ];
     let own = own.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
     let found = within(SEARCH_MAX, path, search).unwrap_or_default();
@@ -184,6 +186,8 @@ mod tests {
         let mpirun = tools.path().join("mpirun").display().to_string();
         let expected = [
             ("checkpoint", ""),
+            ("checkpoint.resume", ""),
+            ("checkpoint.tasks", ""),
             ("code", ""),
             ("fencing", ""),
             ("files", ""),

@@ -336,8 +336,9 @@ pub(crate) struct ReportArgs {
     /// How far the job has come, as it counts
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
-    /// Return only when the cluster has published it: older ones may be deleted then
-    #[arg(long, conflicts_with = "progress")]
+    /// Wait until the checkpoint is published, so that older ones may be deleted. With --progress,
+    /// wait until this node's volumes have uploaded all closed files
+    #[arg(long)]
     pub(crate) wait: bool,
     /// A checkpoint is still being written: a stop waits for another checkpoint.notice
     #[arg(long)]

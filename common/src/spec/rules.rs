@@ -303,6 +303,8 @@ impl<'n> Rules<'_, '_, 'n> {
             "YARD_CHECKPOINT_DIR"
             | "YARD_RESUME_FROM"
             | "YARD_RESUME_STEP"
+            | "YARD_RESUME_PREVIOUS"
+            | "YARD_RESUME_PREVIOUS_STEP"
             | "YARD_CHECKPOINT_REQUEST"
                 if job.checkpoint.is_none() && self.is_clean("checkpoint") =>
             {
@@ -458,7 +460,8 @@ impl<'n> Rules<'_, '_, 'n> {
         let job = self.job;
         not_zero("time_limit", job.time_limit, self.map, self.walk);
         not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
-        let notice = job.checkpoint.as_ref().map(|checkpoint| checkpoint.notice);
+        let waits = job.checkpoint.as_ref().filter(|checkpoint| checkpoint.notice_ms() > 0);
+        let notice = waits.map(|checkpoint| checkpoint.notice);
         if let (Some(notice), Some(limit)) = (notice, job.time_limit)
             && notice >= limit
         {

@@ -2,7 +2,7 @@
 
 mod notes;
 
-pub(super) use notes::warnings as note;
+pub(super) use notes::warnings;
 
 use super::Api;
 use super::attempt_location::{name_of, strange, whichever_runs};

@@ -538,7 +538,7 @@ fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     }
     warnings.extend(super::volumes::notes(state, submit.workspace, spec));
     warnings.extend(in_env(spec));
-    warnings.extend(super::checkpoint::note(spec, &submit.plan));
+    warnings.extend(super::checkpoint::warnings(spec, &submit.plan));
     let shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
     if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {

@@ -46,6 +46,13 @@ pub const PATH_OUTPUTS: &str = "outputs.path";
 pub const FILES: &str = "files";
 /// Agents that report it take reports of checkpoints, and ask for one before they stop a job.
 pub const CHECKPOINT: &str = "checkpoint";
+/// Agents that report it support `checkpoint.format`, `resume_flag` and `per_task`, and check that
+/// the nodes of a gang share `checkpoint.dir`.
+pub const CHECKPOINT_RESUME: &str = "checkpoint.resume";
+/// Agents that report it give each task of an array its own directory in simple mode. A job does
+/// so only if its plan needs this, so one that was submitted below feature level 10 keeps its
+/// directory.
+pub const CHECKPOINT_TASKS: &str = "checkpoint.tasks";
 
 /// Machines that report it start ranks in an image.
 pub const IMAGE: &str = "images";
@@ -106,8 +113,15 @@ pub fn is_of_data(name: &str) -> bool {
 
 /// Capabilities for job fields that coordinators below feature level 10 cannot read. A job that
 /// needs one is refused until the cluster has that level.
-pub(super) const OF_RESULTS: &[&str] =
-    &[JOB_INPUTS, PACKAGES_CONDA, PACKAGES_OPTIONS, PATH_OUTPUTS, MASK_SECRETS];
+pub(super) const OF_RESULTS: &[&str] = &[
+    JOB_INPUTS,
+    PACKAGES_CONDA,
+    PACKAGES_OPTIONS,
+    PATH_OUTPUTS,
+    CHECKPOINT_RESUME,
+    CHECKPOINT_TASKS,
+    MASK_SECRETS,
+];
 
 /// Something that an agent can do for jobs, or could if the machine had what it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -353,10 +353,14 @@ impl JobPlan {
         if let Some(needs) = self.needs.as_mut().filter(|_| level < SEVENTH) {
             needs.inputs = None;
         }
-        if level < VOLUMES_SINCE {
+        let is_known = |name: &str| {
+            (level >= VOLUMES_SINCE || !capability::is_volume(name))
+                && name != capability::CHECKPOINT_TASKS
+        };
+        if level < RESULTS_SINCE {
             for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
                 let needs = shape.place.needs.take();
-                let known = needs.into_iter().flatten().filter(|name| !capability::is_volume(name));
+                let known = needs.into_iter().flatten().filter(|name| is_known(name));
                 let known: Vec<Box<str>> = known.collect();
                 shape.place.needs = (!known.is_empty()).then_some(known);
             }

@@ -5,8 +5,9 @@ use super::data::{Sources, mounts};
 use crate::command::capability;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
-use yard_common::spec::policy::Checkpoint;
+use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::python::{PackageFile, Python};
+use yard_common::spec::run::Command;
 use yard_common::spec::storage::Output;
 
 /// Capabilities that a job needs for what it gets and leaves, in no order. A volume that is not
@@ -36,10 +37,32 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
+        (
+            spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_resume_support),
+            capability::CHECKPOINT_RESUME,
+        ),
+        (has_task_directories(spec), capability::CHECKPOINT_TASKS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (writes || !spec.outputs.0.is_empty(), capability::SAVE),
         (spec.outputs.0.values().any(is_path_output), capability::PATH_OUTPUTS),
     ];
     let needs = needs.into_iter().filter(|(is_asked, _)| *is_asked).map(|(_, name)| name.into());
     needs.chain(volumes.iter().map(|volume| capability::of_mount(&volume.kind))).collect()
+}
+
+/// Whether each task gets its own directory below `checkpoint.dir` in simple mode. A command that
+/// builds such a path itself keeps the path that it has always had.
+fn has_task_directories(spec: &JobSpec) -> bool {
+    let is_array = spec.array.is_some() || spec.sweep.is_some();
+    let is_own_path = |text: &str| {
+        let mut paths = text.split_whitespace().filter(|word| word.contains("YARD_CHECKPOINT_DIR"));
+        paths.any(|path| path.contains("YARD_TASK_INDEX"))
+    };
+    let has_own_path = || match &spec.command {
+        Some(Command::Shell(line)) => is_own_path(line.as_str()),
+        Some(Command::Exec(words)) => words.iter().any(|word| is_own_path(word.as_str())),
+        None => false,
+    };
+    let simple = spec.checkpoint.as_ref().filter(|own| own.mode == CheckpointMode::Simple);
+    is_array && simple.is_some_and(|own| own.per_task.unwrap_or_else(|| !has_own_path()))
 }

@@ -4,6 +4,7 @@ use super::task::TaskIndices;
 use crate::v1;
 use yard_common::id::TaskIndex;
 use yard_common::limits::SUMMARY_RUNS_MAX;
+use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
 use yard_core::state::{Allocation, Job, Share, State};
 
@@ -35,10 +36,10 @@ pub(super) fn with_state(
     let Some(own) = &mut launch.checkpoint else { return launch };
     own.reports = job.plan.checkpoint.is_some();
     let mut needs = job.plan.shape.place.needs.iter().flatten();
-    own.per_task = needs.any(|name| **name == *"checkpoint.tasks");
+    own.per_task = needs.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let can_check = |share: &Share| {
         let node = state.nodes.get(share.node);
-        node.is_some_and(|node| node.facts.can("checkpoint.resume"))
+        node.is_some_and(|node| node.facts.can(capability::CHECKPOINT_RESUME))
     };
     own.checks_sharing = allocation.shares.len() > 1 && allocation.shares.iter().all(can_check);
     // Tasks that report checkpoints form no chains.

@@ -8,6 +8,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
 use yard_common::spec::storage::Output;
+use yard_core::command::capability;
 use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::state::{Job, Phase, State, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
@@ -127,8 +128,8 @@ fn shared_by_tasks(own: &Checkpoint, plan: &JobPlan, command: &str) -> Option<Wa
         return None;
     }
     let mut needs = plan.shape.place.needs.iter().flatten();
-    let is_separated =
-        own.mode == CheckpointMode::Published || needs.any(|name| **name == *"checkpoint.tasks");
+    let is_separated = own.mode == CheckpointMode::Published
+        || needs.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
     let fix = if words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
         "write $YARD_CHECKPOINT_DIR in the command instead of the path"
