@@ -11,6 +11,10 @@ use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 use yard_common::limits::CHECKPOINT_PAUSE_MS;
 
+const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint request that \
+    precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \
+    keep running after that request, or exit with another code";
+
 /// What a task was asked for by the clock, in milliseconds from its start.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
@@ -168,6 +172,14 @@ impl Running {
         if let Some(text) = signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, status))
         {
             self.report(sandbox, rank, &text);
+        }
+    }
+
+    /// After an exit that no stop caused: warns if the job may have saved and exited because its
+    /// time limit was near. That cannot be distinguished from finishing its work.
+    pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
+        if self.blame.is_none() && self.asked.limit_ms.is_some() {
+            self.report(sandbox, None, EARLY_SUCCESS);
         }
     }
 

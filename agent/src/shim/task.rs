@@ -280,6 +280,7 @@ impl Shim {
         self.tell_checkpoint();
         // One that saves its work when a stop asks for it, and leaves with 0, is not done.
         let stopped = self.journal.is_stopping() || self.signal_by_ms.is_some();
+        self.sandbox.iter().filter(|_| !stopped).for_each(|it| running.warn_of_early_success(it));
         if let Some(remark) = running.background.as_ref().and_then(BackgroundProcesses::remark)
             && let Some(sandbox) = &self.sandbox
         {
