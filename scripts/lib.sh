@@ -136,6 +136,14 @@ need_uv() {
   }
 }
 
+# need_ruff: the linter and formatter for Python, in target/ruff.
+need_ruff() {
+  [ -x target/ruff/bin/ruff ] && return
+  has_python ensurepip || need_packages "the Python linter" python3-venv
+  /usr/bin/python3 -m venv target/ruff
+  target/ruff/bin/pip install --quiet ruff==0.17.8
+}
+
 # need_stores: servers that speak like the stores of clouds, in $YARD_STORES, and the clients of volumes.
 need_stores() {
   need_packages "volumes of many kinds" rclone s3fs fuse3 python3-venv glusterfs-server \
