@@ -140,3 +140,26 @@ fn the_file_of_an_image_may_lie_on_a_volume() {
     assert_eq!(jobs.output(&on("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
     jobs.fails(&jobs.submit(&on("/mnt/i/no.sqsh"), "true"), REFUSED, "there is no /mnt/i/no.sqsh");
 }
+
+#[test]
+fn files_in_the_working_directory_are_collected_as_the_user() {
+    let (hosts, _) = start("");
+    let jobs = Jobs(&hosts.home);
+    let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
+    let reference = image.write_layout(&hosts.home.path("layout"));
+    let cat = |place: &str| hosts.home.yard(&["files", "cat", place]).ok().out;
+    let (plain, as_root) =
+        (format!("image: '{reference}'"), format!("image: {{ref: '{reference}', root: true}}"));
+    for fields in ["code: .", &plain, &as_root] {
+        let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
+        jobs.output(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
+        assert_eq!(cat("last:model/w") + &cat("last:workdir/logs/l"), "w\nl\n", "{fields}");
+    }
+    // A link gives the job no file that its user cannot read.
+    let closed = hosts.home.path("closed");
+    fs::write(&closed, "root's\n").expect("a file can be written");
+    set_mode(&closed, 0o600);
+    jobs.output("outputs: {model: {path: link}}", &format!("ln -s {} link", closed.display()));
+    let shown = hosts.home.yard(&["show", "last"]).ok();
+    assert!(shown.out.contains("Permission denied"), "{shown}");
+}
