@@ -1,6 +1,7 @@
 //! Nothing that a job produces is lost silently: outputs below the working directory, undeclared
 //! files, and copies on coordinators.
 
+use crate::multi_host::hosts::Hosts;
 use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::yard::Yard;
@@ -158,4 +159,21 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     await_true("the copy exists", || copies(&cluster) == 1);
     let queue = cluster.dev("n1").join("copy-queue");
     await_true("the queue is empty", || queue.read_dir().is_ok_and(|all| all.count() == 0));
+}
+
+#[test]
+fn files_in_the_working_directory_survive_a_reboot_of_the_node() {
+    let mut hosts = Hosts::start(1);
+    let gate = Gate::at(&hosts.home, "gate");
+    let script = format!("echo w > w; echo l > log; {}", gate.script());
+    let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];
+    fs::write(hosts.home.work().join("train.py"), "").expect("a file can be written");
+    hosts.yard(&[&flags[..], &SMALL, &["--", "sh", "-c", &script]].concat()).ok();
+    gate.starts(0, 1);
+    hosts.switch_off(1);
+    hosts.switch_on(1);
+    for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
+        let cat = ["files", "cat", path, "--attempt", "1"];
+        await_true("the file is collected", || hosts.yard(&cat).run().out == text);
+    }
 }
