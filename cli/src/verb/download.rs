@@ -165,7 +165,8 @@ async fn copy(
     if layout.per_node || layout.skips_empty {
         filled.clear();
         for node in &found.nodes {
-            if !files.list(*node, &found.path, "", 1).await?.entries.is_empty() {
+            let first = files.list(*node, &found.path, "", 1).await?;
+            if first.more || !first.entries.is_empty() {
                 filled.push(*node);
             }
         }

@@ -12,8 +12,8 @@ use yard_runtime::download::{
     DownloadError, Kind, Located, Page, Remote, RemoteError, join, locate,
 };
 
-/// The name under which the log directory of an attempt holds its outputs.
-const OUTPUTS_IN_LOGS: &str = "outputs";
+/// The entries of an attempt's log directory that hold its outputs and the node's record of them.
+const OUTPUTS_IN_LOGS: [&str; 2] = ["outputs", ".outputs"];
 
 /// The files of one task of a job.
 pub(super) struct TaskFiles<'a> {
@@ -115,7 +115,7 @@ impl Remote for RemoteFiles<'_> {
         let mut answer = self.session.client.list_files(request).await?;
         if self.root.root() == v1::FileRoot::Logs && path.is_empty() {
             // Outputs are read by their own names.
-            answer.entries.retain(|entry| entry.name != OUTPUTS_IN_LOGS);
+            answer.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
         }
         let more = answer.page.is_some_and(|page| !page.next_key.is_empty());
         Ok(Page { entries: answer.entries.into_iter().map(named_kind).collect(), more })
