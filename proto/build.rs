@@ -24,9 +24,10 @@ const PUBLIC: [&str; 14] = [
     "yard/v1/volumes.proto",
 ];
 /// What agents and members say to each other.
-const INTERNAL: [&str; 4] = [
+const INTERNAL: [&str; 5] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/images.proto",
+    "yard/internal/v1/inputs.proto",
     "yard/internal/v1/member.proto",
     "yard/internal/v1/peer.proto",
 ];
