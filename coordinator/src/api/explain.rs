@@ -69,20 +69,6 @@ impl Api {
             let tail = self.last_lines(id, task, failure.attempt).await;
             failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
         }
-        if status.phase == Phase::Succeeded {
-            let remarks = self.last_remarks(id, task, status.attempt).await.join("\n");
-            let remarks = self.mask_secrets(&view.state, job, remarks.as_bytes()).await;
-            explanation.remarks =
-                String::from_utf8_lossy(&remarks).lines().map(Into::into).collect();
-        } else {
-            explanation.remarks = self.leaving(&view, (id, job), (task, &status), &explanation);
-        }
-        for warning in self.warnings((id, job), task, &status).await {
-            // The job's stderr has some of them too.
-            let text = warning.strip_prefix("warning: ");
-            explanation.remarks.retain(|remark| Some(remark.as_str()) != text);
-            explanation.remarks.push(warning);
-        }
         explanation.progress = self.progress(&view.state, job, &status, now_ms).await;
         if let Some(progress) = &mut explanation.progress {
             let of = |one: &v1::StuckProcesses| one.allocation_id;
@@ -97,17 +83,41 @@ impl Api {
             progress.mounts = self.mounts_away(&view.state, &status);
             progress.unheard = unheard(&view.state, &status, now_ms);
         }
-        let notes = self.checkpoint_remarks(&view.state, (id, job), (task, &status), &explanation);
-        let notes = notes.await;
-        // The stderr of the first rank has them too.
-        explanation.remarks.retain(|remark| !notes.contains(remark));
-        explanation.remarks.extend(notes);
+        explanation.remarks = self.remarks(&view, (id, job), (task, &status), &explanation).await;
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: told,
             applied_index: view.applied_index(),
             now: view.now(),
         })
+    }
+
+    /// Notes and warnings about a task, each once: the job's stderr repeats some of them.
+    async fn remarks(
+        &self,
+        view: &View,
+        (id, job): (JobId, &Job),
+        (task, status): (TaskIndex, &TaskStatus),
+        explanation: &v1::Explanation,
+    ) -> Vec<String> {
+        let mut remarks: Vec<String> = if status.phase == Phase::Succeeded {
+            let lines = self.last_remarks(id, task, status.attempt).await.join("\n");
+            let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
+            String::from_utf8_lossy(&lines).lines().map(Into::into).collect()
+        } else {
+            self.leaving(view, (id, job), (task, status), explanation)
+        };
+        let mut notes = self.warnings((id, job), task, status).await;
+        notes.extend(
+            self.checkpoint_remarks(&view.state, (id, job), (task, status), explanation).await,
+        );
+        remarks.retain(|remark| {
+            !notes
+                .iter()
+                .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
+        });
+        remarks.extend(notes);
+        remarks
     }
 
     /// Adds what nodes keep for their systems where that alone is in the way, as they have told a
