@@ -152,6 +152,9 @@ pub(super) fn examine(
     candidate: &Candidate,
 ) -> Result<Option<Complete>, String> {
     let path = &candidate.path;
+    if path.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) {
+        return Err(format!("{} is truncated", name(path)));
+    }
     match format {
         CheckpointFormat::HuggingFace => check_trainer_files(path)?,
         CheckpointFormat::Pattern(pattern) => {

@@ -188,3 +188,12 @@ fn markers_show_another_directory_and_another_step_and_are_removed() {
     assert_eq!(check(&other.order.root, 1), Some(Problem::NotShared("n2".into())));
     assert_eq!(fs::read_dir(place.at("")).unwrap().count(), 0);
 }
+
+#[test]
+fn an_empty_file_of_any_type_is_no_checkpoint() {
+    let place = Place::new(Some("step-*.pkl"));
+    place.write("step-1.pkl", b"weights");
+    place.write("step-2.pkl", b"");
+    let _ = place.resume();
+    assert!(place.at("step-1.pkl").exists() && !place.at("step-2.pkl").exists());
+}

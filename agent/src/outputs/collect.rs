@@ -161,8 +161,14 @@ impl Collector {
             Some(_) | None => destination.clone(),
         };
         let transferred = transfer(&found.path, &to, how);
-        retarget_links(&destination, Path::new(job_path));
+        let outside = retarget_links(&destination, Path::new(job_path));
         transferred.map_err(|cause| failed(&cause))?;
+        if let [first, others @ ..] = &outside[..] {
+            let more =
+                if others.is_empty() { "".into() } else { format!(" and {} more", others.len()) };
+            let links = format!("{}{more}", first.display());
+            return Err(format!("the targets of symlinks that leave {path} are not kept: {links}"));
+        }
         if is_unchanged && !is_empty(&destination) {
             return Err(format!("the job did not write to {path}; these files existed before"));
         }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// What happens to the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,10 @@ fn transfer_entry(
 }
 
 /// Makes absolute links below `root` relative if they point into `old_root`, where the tree was.
-pub(super) fn retarget_links(root: &Path, old_root: &Path) {
+///
+/// Returns the links that point outside the tree, relative to it.
+pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
+    let mut outside = Vec::new();
     let mut waiting = vec![(root.to_path_buf(), PathBuf::new())];
     while let Some((directory, up)) = waiting.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
@@ -76,13 +79,20 @@ pub(super) fn retarget_links(root: &Path, old_root: &Path) {
                 waiting.push((path, up.join("..")));
             } else if kind.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
-                && let Ok(below) = target.strip_prefix(old_root)
-                && !below.as_os_str().is_empty()
             {
-                let _ = fs::remove_file(&path).and_then(|()| symlink(up.join(below), &path));
+                let ups = target.components().take_while(|part| *part == Component::ParentDir);
+                if let Ok(below) = target.strip_prefix(old_root)
+                    && !below.as_os_str().is_empty()
+                {
+                    let _ = fs::remove_file(&path).and_then(|()| symlink(up.join(below), &path));
+                } else if target.is_absolute() || ups.count() > up.components().count() {
+                    outside.extend(path.strip_prefix(root).map(PathBuf::from));
+                }
             }
         }
     }
+    outside.sort();
+    outside
 }
 
 #[cfg(test)]
@@ -100,7 +110,9 @@ mod tests {
         symlink(from.join("epoch-2"), from.join("a/last")).unwrap();
         symlink("/data/set", from.join("data")).unwrap();
         transfer(&from, &to, Transfer::Move).unwrap();
-        retarget_links(&to, &from);
+        symlink("../epoch-2", to.join("a/inside")).unwrap();
+        symlink("../../cache", to.join("a/outside")).unwrap();
+        assert_eq!(retarget_links(&to, &from), [Path::new("a/outside"), Path::new("data")]);
         assert!(!from.join("epoch-2").exists() && to.join("a/earlier").exists());
         assert_eq!(fs::read_link(to.join("a/last")).unwrap(), Path::new("../epoch-2"));
         assert_eq!(fs::read_link(to.join("data")).unwrap(), Path::new("/data/set"));

@@ -74,6 +74,13 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     if fresh.is_none() && answer.code.is_some() {
         say(&format!("note: this runs the code of job {job_id}; --code DIR uploads current files"));
     }
+    if !tasks.is_empty() && JobSpec::from_json(&spec).is_ok_and(|it| !it.outputs.0.is_empty()) {
+        say(&format!(
+            "note: the name {} will refer to the new job, which has only the repeated tasks; the \
+             outputs of the others stay in job {job_id}: yard files get {job_id}",
+            job.name
+        ));
+    }
     for (spec, part) in specs?.into_iter().zip(parts) {
         submit(session, (spec, answer.code.clone()), fresh.as_ref(), &job, part).await?;
     }

@@ -9,15 +9,19 @@ use crate::select::choose_one;
 use crate::session::Session;
 use crate::{text, view};
 use serde_json::{Value, json};
+use std::ffi::OsStr;
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use yard_client::{ClientError, new_request_id};
 use yard_common::spec::JobSpec;
+use yard_common::spec::storage::Output;
 use yard_common::spec::{Feature, Features, nearest};
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
+use yard_runtime::archive::{Entry, Kind};
 
 /// How long a cluster may take to say what it can do, before a list of problems is told without.
 const FEATURES_PATIENCE: Duration = Duration::from_secs(1);
@@ -177,13 +181,40 @@ pub(crate) async fn send(
 
 /// The files that are uploaded with a job, if it has any.
 fn scan(prepared: &Prepared) -> Result<Option<Arc<Shipped>>, Failure> {
-    let code = match &prepared.code {
+    let mut code = match &prepared.code {
         Some(root) => code::scan(root, &prepared.generated)?,
         None if prepared.generated.is_empty() => return Ok(None),
         None => code::bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
     };
     check_python(&prepared.spec, &code)?;
+    code.warnings.extend(stale_outputs(&prepared.spec, &code));
     Ok(Some(Arc::new(code)))
+}
+
+/// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
+fn stale_outputs(spec: &JobSpec, code: &Shipped) -> Vec<String> {
+    let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
+    let stale = spec.outputs.0.iter().filter_map(|(name, output)| {
+        let Output::Workdir(path) = output else { return None };
+        let full = workdir.join(path.as_str());
+        let full: PathBuf = full.components().filter(|part| *part != Component::CurDir).collect();
+        let is_stale = |entry: &&Entry| {
+            let uploaded = Path::new(OsStr::from_bytes(&entry.path));
+            entry.kind != Kind::Directory
+                && uploaded.starts_with(&full)
+                && !uploaded.ends_with(".gitkeep")
+                && !uploaded.ends_with(".gitignore")
+        };
+        code.manifest.entries().iter().find(is_stale).map(|_| {
+            format!(
+                "outputs.{name}: files in {0} are uploaded with the code, so the job starts with \
+                 them and they become part of its output; move them away, or add /{0} to \
+                 .yardignore",
+                full.display()
+            )
+        })
+    });
+    stale.collect()
 }
 
 async fn ask(

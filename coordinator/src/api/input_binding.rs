@@ -118,6 +118,9 @@ impl Binder<'_> {
             return Err(self.invalid("a job's output is always copied to the node; remove cache"));
         }
         let (id, job) = self.find(&producer)?;
+        if matches!(producer.job, ProducerJob::Name(_)) && producer.task.is_none() {
+            self.check_not_partial(id, job)?;
+        }
         self.check(id, job, producer.task, output_and_path(path).0)?;
         if after.each.contains(&id) {
             let problem = format!("job {id} is in after.each, and an input needs the whole job");
@@ -156,6 +159,31 @@ impl Binder<'_> {
             let problem = format!("there is no job {producer} in this workspace");
             self.invalid(&format!("{problem}; yard ls --all lists the jobs"))
         })
+    }
+
+    /// Refuses a name whose newest job looks like a retry of some tasks of the job before it: the
+    /// input would silently lack the other tasks.
+    fn check_not_partial(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
+        let namesakes = self.view.state.jobs.iter().filter(|(other_id, other)| {
+            *other_id < id
+                && (other.owner, other.workspace) == (job.owner, job.workspace)
+                && other.plan.name == job.plan.name
+        });
+        let (count, name) = (job.tasks.range().len, &job.plan.name);
+        match namesakes.last() {
+            Some((earlier, other))
+                if job.plan.array.is_some()
+                    && other.state != JobState::Succeeded
+                    && other.tasks.range().len > count =>
+            {
+                let all = other.tasks.range().len;
+                Err(self.invalid(&format!(
+                    "{name} is job {id}, which has only {count} of the {all} tasks of job \
+                     {earlier}; name the job or jobs that you mean by id"
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Checks that the owner may read the output, and that the job will have it.

@@ -37,6 +37,7 @@ fn paths_below_the_working_directory_are_outputs() {
                   echo 7 > runs/7/w; ln -s runs/7 latest; exit 3";
     let ran = job(&cluster, "run", fields, script).exits(3);
     ran.says(&["output none: empty: the job wrote nothing to missing"]);
+    ran.says(&["outputs.old: files in old.bin are uploaded with the code"]);
     ran.says(&["output old: on n1: the job did not write to old.bin"]);
     assert!(!ran.err.contains("output model") && !ran.err.contains("workdir"), "{ran}");
     let places = ["model/best/w", "best/w", "score/score.txt", "last/w"];
@@ -176,4 +177,17 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node() {
         let cat = ["files", "cat", path, "--attempt", "1"];
         await_true("the file is collected", || hosts.yard(&cat).run().out == text);
     }
+}
+
+#[test]
+fn a_retry_of_some_tasks_does_not_silently_stand_for_the_whole_array() {
+    let cluster = Cluster::start(1);
+    let marker = cluster.home.path("failed");
+    let script =
+        format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
+    job(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
+    let retried = cluster.yard(&["retry", "sweep", "--failed"]).ok();
+    retried.says(&["the outputs of the others stay in job 0"]);
+    let refused = job(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
+    refused.says(&["has only 1 of the 2 tasks of job 0"]);
 }

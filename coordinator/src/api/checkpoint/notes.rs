@@ -5,6 +5,7 @@ use crate::api::log_replicas::is_away;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
+use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
 use yard_common::spec::storage::Output;
@@ -16,6 +17,9 @@ use yard_proto::v1::{Explanation, Warning};
 /// Options of the Trainer and of Lightning that take an empty value for a path.
 const RESUME_OPTIONS: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
+/// Commands that prepare for a training program, and are never that program.
+const SETUP: [&str; 11] =
+    [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
 
 impl Api {
     /// What the first node noted about the checkpoints of the latest attempt, and what the state
@@ -157,21 +161,49 @@ fn empty_resume_path(command: &str) -> Option<Warning> {
 
 fn unused_resume_flag(spec: &JobSpec, own: &Checkpoint) -> Option<Warning> {
     let flag = own.resume_flag.as_ref()?;
-    let Some(Command::Shell(script)) = &spec.command else { return None };
-    let script = script.as_str().trim();
-    let uses_arguments = ["$@", "${@", "$*", "$1", "${1"].iter().any(|one| script.contains(one));
-    let is_other_language = script.lines().next().is_some_and(|line| line.contains("python"))
-        && script.starts_with("#!");
-    let is_lost = match script.contains('\n') {
-        true => !uses_arguments && !is_other_language,
-        // It is appended to the last command of the line.
-        false => !uses_arguments && script.contains(" | "),
+    let is_lost = match spec.command.as_ref()? {
+        Command::Shell(script) => script_drops_arguments(script.as_str().trim()),
+        // `bash -c SCRIPT` takes the next word for `$0`, and passes the others only on request.
+        Command::Exec(words) => {
+            match &words.iter().map(|word| word.as_str()).collect::<Vec<_>>()[..] {
+                [shell, option, script, rest @ ..] if is_shell_option(shell, option) => {
+                    rest.is_empty() || !uses_arguments(script)
+                }
+                _ => false,
+            }
+        }
     };
     is_lost.then(|| {
-        let message = format!("{flag} does not reach the training program, which will not resume");
+        let message = format!("{flag} may not reach the training program, which would not resume");
         let fix = "write the command as several lines, with \"$@\" after the program's arguments";
         warning("checkpoint.resume_flag", message, fix)
     })
+}
+
+fn is_shell_option(program: &str, option: &str) -> bool {
+    Interpreter::of(program).is_some_and(Interpreter::is_shell)
+        && option.starts_with('-')
+        && option.ends_with('c')
+}
+
+fn uses_arguments(script: &str) -> bool {
+    ["$@", "${@", "$*", "$1", "${1"].iter().any(|one| script.contains(one))
+}
+
+/// Whether a shell command may fail to pass its arguments to the training program.
+fn script_drops_arguments(script: &str) -> bool {
+    if uses_arguments(script) {
+        return false;
+    }
+    if let Some((first, _)) = script.split_once('\n') {
+        return !(first.starts_with("#!") && first.contains("python"));
+    }
+    // Arguments are appended to the line, so only its last command gets them.
+    let mut earlier = script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
+    earlier.pop();
+    let is_setup =
+        |command: &&str| command.split_whitespace().next().is_none_or(|name| SETUP.contains(&name));
+    [" | ", " || ", " #"].iter().any(|mark| script.contains(mark)) || !earlier.iter().all(is_setup)
 }
 
 fn shared_outputs(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
@@ -215,6 +247,11 @@ mod tests {
             (published, &*format!("command: t {option}"), "resume_flag: --resume_from_checkpoint"),
             (published, &*format!("command: t ${{YARD_RESUME_FROM:+{option}}}"), ""),
             (flag, "command: t", ""),
+            (flag, "command: cd a && . env/bin/activate; t", ""),
+            (flag, "command: t && evaluate", "\"$@\""),
+            (flag, "command: 't # note'", "\"$@\""),
+            (flag, "command: [bash, -c, t]", "\"$@\""),
+            (flag, "command: [bash, -c, 't \"$@\"', name]", ""),
             (flag, "command: t | tee log", "\"$@\""),
             (flag, "command: |\n  cd a\n  t", "\"$@\""),
             (flag, "command: |\n  cd a\n  t \"$@\"", ""),

@@ -42,7 +42,8 @@ fn assert_merged(cluster: &Cluster, at: &str, second: &str) {
     let at = cluster.home.work().join(at);
     assert_eq!(at.join("ckpt/absolute").read_link().ok().as_deref(), Some(Path::new("../config")));
     assert!(at.join("last").is_symlink() && !at.join("outside").is_symlink());
-    let is_executable = |name| at.join(name).metadata().unwrap().permissions().mode() & 0o100 != 0;
+    let mode = |name| at.join(name).metadata().expect("it was downloaded").permissions().mode();
+    let is_executable = |name| mode(name) & 0o100 != 0;
     assert!(is_executable("run.sh") && !is_executable("config"));
 }
 
