@@ -120,6 +120,7 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
     }
     what += &set("variables", variables);
     what += &set("env", env);
+    let python = python.as_ref().map_or(String::new(), |it| format!(" {it:?}"));
     let settings = vec![
         format!("workdir {workdir:?}"),
         format!("umask {umask:03o}"),
@@ -134,10 +135,7 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         format!("shell {shell}"),
         format!("preflight {preflight}"),
         format!("code {code:?}"),
-        format!(
-            "packages {packages:?}{}",
-            python.as_ref().map_or(String::new(), |it| format!(" {it:?}"))
-        ),
+        format!("packages {packages:?}{python}"),
         format!("mounts {mounts:?}"),
         format!("inputs {inputs:?}"),
         format!("outputs {outputs:?}"),

@@ -49,9 +49,9 @@ fn refusals() -> Vec<(Rejection, &'static str)> {
     let login = Access::RedeemLogin { token: TokenId::from_u128(1), secret_sha256: [0; 32] };
     let bad = lab.refused(Actor::Bearer, Command::Access(login));
     all.push((bad, "the token is not valid"));
-    let level = Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(11)));
+    let level = Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(12)));
     let level = lab.refused(Actor::Leader, level);
-    all.push((level, "this needs feature level 10, the cluster is at 9"));
+    all.push((level, "this needs feature level 11, the cluster is at 10"));
 
     let one = HolderLimit { jobs: Some(1), ..HolderLimit::default() };
     let set = Holder::SetLimit(LimitScope::Queue(queue), Some(one));

@@ -52,8 +52,11 @@ impl Allocation {
     /// Whether the attempt runs and no longer needs a node: all ranks there have succeeded, and
     /// their results are saved if `saves` says that there are any.
     pub(super) fn is_done_with(&self, node: NodeId, saves: bool) -> bool {
+        // The exit of a share that still runs is that of the previous task of its chain.
         let is_done = |share: &Share| {
-            share.has_succeeded() && (!saves || share.state == AssignmentState::Reaped)
+            share.is_over()
+                && share.has_succeeded()
+                && (!saves || share.state == AssignmentState::Reaped)
         };
         self.cause.is_none() && self.shares.iter().filter(|share| share.node == node).all(is_done)
     }

@@ -59,5 +59,6 @@ fn a_job_that_exits_at_the_request_before_its_time_limit_gets_a_warning() {
     let script = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done";
     let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint, "--", script]);
     assert_eq!(cluster.wait(job), 0);
-    cluster.yard(&["why", &job.to_string()]).ok().says(&["If it only saved its state"]);
+    let why = cluster.yard(&["why", &job.to_string()]).ok();
+    assert!(why.out.contains("If it only saved its state"), "{why}");
 }
