@@ -117,7 +117,7 @@ pub const MUTANTS: &[Mutant] = &[
 
 /// Seeds that each mutant gets at most.
 const SEEDS: &str = "1000";
-/// The file of [`RECORDED_SEEDS`], from the root of the repository.
+/// The file of the recorded seeds, from the root of the repository.
 pub const RECORDED_SEEDS_FILE: &str = "sim/mutant-seeds.txt";
 /// Lines of `NAME SEED`: the seed that last caught each mutant. An outdated line only costs time.
 const RECORDED_SEEDS: &str = include_str!("../mutant-seeds.txt");
