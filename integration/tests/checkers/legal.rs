@@ -1,6 +1,6 @@
 //! Histories of a cluster that is right.
 
-use crate::reference::run;
+use super::reference::run;
 use yard_integration::linearizability::Bounds;
 use yard_integration::replay::{self, Needs};
 use yard_integration::{history::History, objects};

@@ -1,6 +1,6 @@
 //! Violations that a cluster could make: each must be found.
 
-use crate::reference::{Chance, Run, run};
+use super::reference::{Chance, Run, run};
 use yard_integration::history::{
     Answer, Call, History, Moment, Operation, Outcome, Phase, Recorder, Refusal, Shown,
 };

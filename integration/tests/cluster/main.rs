@@ -4,6 +4,11 @@
 //! to it as people do: by the command line. [`world`] has the fixture. Nothing here waits for time
 //! to pass: tests wait for what must become true, and give up after a bound that a good run never
 //! meets.
+//!
+//! A missing prerequisite fails a test. Tests that need root end in `_as_root`, or are in the
+//! modules [`faults`], [`images`], [`multi_host`], [`training`] and [`volumes`].
+//!
+//! [`checkers`] and [`turmoil`] start no process. They share this binary to save compile time.
 
 mod addresses;
 mod agent;
@@ -14,6 +19,8 @@ mod badday;
 mod calls;
 #[path = "../shared/chance.rs"]
 mod chance;
+#[path = "../checkers/mod.rs"]
+mod checkers;
 mod checkpoint;
 mod checkpoint_reports;
 mod checkpoint_resume;
@@ -58,6 +65,10 @@ mod submission;
 #[path = "../shared/teller.rs"]
 mod teller;
 mod top;
+#[path = "../training/mod.rs"]
+mod training;
+#[path = "../turmoil/mod.rs"]
+mod turmoil;
 mod upgrade;
 mod user;
 mod volumes;

@@ -1,11 +1,11 @@
 //! A machine with GPUs whose agent speaks the protocol and runs nothing: it says when ranks would
 //! have started and ended, and sees for itself who holds each GPU.
 
+use super::client::now_ms;
+use super::initial_cluster::{MEMBERS, PORT, address, host};
+use super::net::{self, Wires};
+use super::world::World;
 use crate::chance::Chance;
-use crate::client::now_ms;
-use crate::initial_cluster::{MEMBERS, PORT, address, host};
-use crate::net::{self, Wires};
-use crate::world::World;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;

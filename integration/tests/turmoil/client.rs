@@ -1,11 +1,11 @@
 //! A client that calls members at random, with requests that it asks again until it has an answer.
 
-use crate::agent::GPUS;
+use super::agent::GPUS;
+use super::initial_cluster::{MEMBERS, address};
+use super::net::{self, Wires};
+use super::world::World;
 use crate::calls::{Requests, changed, moves, refusal, shown, submitted};
 use crate::chance::Chance;
-use crate::initial_cluster::{MEMBERS, address};
-use crate::net::{self, Wires};
-use crate::world::World;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

@@ -1,7 +1,7 @@
 //! The machine of a member: a disk that forgets what was not flushed, a wall clock that steps,
 //! chance from the seed, and the network of turmoil.
 
-use crate::net::{self, Wires};
+use super::net::{self, Wires};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! What goes wrong in a run, and when: all of it from the seed, before the run begins.
 
+use super::initial_cluster::{MEMBERS, NODES};
 use crate::chance::Chance;
-use crate::initial_cluster::{MEMBERS, NODES};
 use yard_coordinator::env::Crash;
 
 /// One thing that goes wrong, or ends.

@@ -1,7 +1,7 @@
 //! A cluster before it runs: certificates, folders, and the log of a first member.
 
-use crate::agent::inventory;
-use crate::env::WALL_MS;
+use super::agent::inventory;
+use super::env::WALL_MS;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

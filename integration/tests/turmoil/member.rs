@@ -1,9 +1,9 @@
 //! A member as the software of a host: starts from its folder and disk, and serves.
 
-use crate::env::{SimEnv, WallClock};
-use crate::initial_cluster::{DISK, MEMBERS, PORT, address};
-use crate::net::Wires;
-use crate::world::World;
+use super::env::{SimEnv, WallClock};
+use super::initial_cluster::{DISK, MEMBERS, PORT, address};
+use super::net::Wires;
+use super::world::World;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

@@ -1,14 +1,14 @@
 //! One run: a cluster, clients and faults from a seed; then both checkers.
 
-use crate::agent::Agent;
+use super::agent::Agent;
+use super::client::Client;
+use super::env::WallClock;
+use super::faults::{DELAY_MS, Fault, plan};
+use super::initial_cluster::{MEMBERS, Made, NODES, host, machine};
+use super::member::Member;
+use super::net::Sent;
+use super::world::World;
 use crate::calls::moves;
-use crate::client::Client;
-use crate::env::WallClock;
-use crate::faults::{DELAY_MS, Fault, plan};
-use crate::initial_cluster::{MEMBERS, Made, NODES, host, machine};
-use crate::member::Member;
-use crate::net::Sent;
-use crate::world::World;
 use futures_util::FutureExt;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -68,7 +68,7 @@ impl Drop for Telltale {
         if std::thread::panicking() {
             let seed = self.0;
             eprintln!(
-                "to run it again: YARD_SEED={seed} cargo test -p yard-integration --test turmoil \
+                "to run it again: YARD_SEED={seed} cargo test -p yard-integration --test cluster \
                  the_seed_that_is_asked_for -- --nocapture"
             );
         }

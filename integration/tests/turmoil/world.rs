@@ -1,6 +1,6 @@
 //! What all parts of a run share, and what they write down.
 
-use crate::net::{Trace, Wires};
+use super::net::{Trace, Wires};
 use crate::teller::Teller;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

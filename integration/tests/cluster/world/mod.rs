@@ -40,6 +40,20 @@ const RESERVE: Ipv4Addr = Ipv4Addr::new(127, 0, 77, 1);
 /// What a job asks for that must find room beside others.
 pub(crate) const SMALL: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
 
+/// Fails the test unless it runs as root.
+pub(crate) fn need_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
+}
+
+/// The path of a tool that `scripts/test` installs in `target/`. Fails the test if it is missing.
+pub(crate) fn installed(path: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate has a repository");
+    let path = root.join("target").join(path);
+    let fix = "run scripts/test, with --all for an ignored test";
+    assert!(path.exists(), "{} is missing: {fix}", path.display());
+    path
+}
+
 /// Waits until `look` finds something.
 ///
 /// # Panics

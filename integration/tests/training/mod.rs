@@ -4,31 +4,13 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `YARD_TRAINING` | an environment with PyTorch 2, transformers, accelerate and Lightning |
+//! | `YARD_TRAINING` | the Python environment; `target/training` by default |
 //! | `YARD_TRIALS` | disturbed runs of each example, half of them during a save; 10 by default |
 //! | `YARD_SEED` | chooses the moments and the hosts |
 
-#![allow(clippy::disallowed_methods)]
-
-// Fixtures of other tests, of which this one needs a part.
-#[allow(dead_code)]
-#[path = "../shared/calls.rs"]
-mod calls;
-#[allow(dead_code)]
-#[path = "../shared/chance.rs"]
-mod chance;
-#[allow(dead_code)]
-#[path = "../cluster/multi_host/hosts.rs"]
-mod hosts;
-#[allow(dead_code)]
-#[path = "../shared/teller.rs"]
-mod teller;
-#[allow(dead_code, unused_imports)]
-#[path = "../cluster/world/mod.rs"]
-mod world;
-
-use chance::Chance;
-use hosts::Hosts;
+use crate::chance::Chance;
+use crate::multi_host::hosts::Hosts;
+use crate::world::installed;
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -53,6 +35,7 @@ struct Example {
 }
 
 #[test]
+#[ignore = "slow: needs PyTorch 2 and transformers"]
 fn the_trainer_ends_with_the_same_weights_whenever_a_host_dies() {
     run_trials(&Example {
         name: "huggingface",
@@ -70,6 +53,7 @@ fn the_trainer_ends_with_the_same_weights_whenever_a_host_dies() {
 }
 
 #[test]
+#[ignore = "slow: needs PyTorch 2 and Lightning"]
 fn lightning_ends_with_the_same_weights_whenever_a_host_dies() {
     run_trials(&Example {
         name: "lightning",
@@ -85,8 +69,9 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 fn programs() -> PathBuf {
-    let place = std::env::var_os("YARD_TRAINING");
-    PathBuf::from(place.expect("YARD_TRAINING is not set: run scripts/test --all")).join("bin")
+    std::env::var_os("YARD_TRAINING")
+        .map_or_else(|| installed("training"), PathBuf::from)
+        .join("bin")
 }
 
 fn source(path: &str) -> PathBuf {

@@ -5,10 +5,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod agent;
-#[path = "../shared/calls.rs"]
-mod calls;
-#[path = "../shared/chance.rs"]
-mod chance;
 mod client;
 mod env;
 mod faults;
@@ -16,23 +12,16 @@ mod initial_cluster;
 mod member;
 mod net;
 mod run;
-#[path = "../shared/teller.rs"]
-mod teller;
 mod world;
 
-use crate::faults::Fault;
-use crate::initial_cluster::MEMBERS;
-use crate::run::{run, run_plan};
+use faults::Fault;
+use initial_cluster::MEMBERS;
+use run::{run, run_plan};
 use yard_coordinator::env::Crash;
 
 #[test]
 fn seed_1() {
     run(1);
-}
-
-#[test]
-fn seed_2() {
-    run(2);
 }
 
 /// All members end at once, and start again.
@@ -92,19 +81,19 @@ fn one_seed_twice_is_one_run() {
     assert!(first == second, "what clients saw and members hold is the same");
 }
 
-/// For people: see CONTRIBUTING.md.
+/// Runs seed 2, or `YARD_SEED`, or the range `YARD_SEEDS`: see CONTRIBUTING.md.
 #[test]
 fn the_seed_that_is_asked_for() {
     let number = |text: &str| text.parse::<u64>().expect("seeds are numbers");
-    if let Ok(seed) = std::env::var("YARD_SEED") {
-        tell(number(&seed));
-    }
-    if let Ok(range) = std::env::var("YARD_SEEDS") {
-        let (first, end) = range.split_once("..").expect("a range of seeds such as 1..100");
-        for seed in number(first)..number(end) {
-            tell(seed);
+    let seeds = match std::env::var("YARD_SEEDS") {
+        Ok(range) => {
+            let (first, end) = range.split_once("..").expect("a range of seeds such as 1..100");
+            (number(first)..number(end)).collect()
         }
-    }
+        Err(_) => vec![std::env::var("YARD_SEED").map_or(2, |seed| number(&seed))],
+    };
+    assert!(!seeds.is_empty(), "YARD_SEEDS is an empty range");
+    seeds.into_iter().for_each(tell);
 }
 
 fn tell(seed: u64) {
