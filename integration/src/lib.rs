@@ -18,7 +18,7 @@
 //!   whose links are cut; in `faults` under load, with a history for both checkers
 //! - `vm`: an emulated machine with systemd, by `scripts/test-vm`
 //!
-//! `yard-next` is a later version of the program, for tests of upgrades (docs/adr/0014);
+//! `yard-under-test` is the program that tests run, and also its next version (docs/adr/0014);
 //! `yard-echo` is a server that jobs of tests run, and `yard-witness` a job that stamps when it
 //! runs. `integration/benches` measures what a cluster can do.
 //!
@@ -31,3 +31,6 @@ pub mod linearizability;
 pub mod model;
 pub mod objects;
 pub mod replay;
+
+/// Appended to a copy of `yard-under-test`, it makes the copy act as the next version.
+pub const NEXT_VERSION_MARK: &str = "yard-next-version";

@@ -3,7 +3,7 @@
 
 use crate::world::gate::Gate;
 use crate::world::process::await_pids;
-use crate::world::{Cluster, Home, await_some, await_true, yard};
+use crate::world::{Cluster, Home, await_some, await_true};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,14 +23,12 @@ struct Lab {
     library: PathBuf,
 }
 
-/// The stand-in, as the build left it.
+/// The fake library. As a dependency of these tests, it is rebuilt with them, in their directory.
 fn library() -> PathBuf {
-    let program = yard::program();
-    let folder = program.parent().expect("it lies in a folder");
-    let name = "libyard_fake_nvml.so";
-    let places = [folder.join(name), folder.join("deps").join(name)];
-    let found = places.into_iter().find(|place| place.exists());
-    found.expect("the stand-in is missing: cargo build -p yard-fake-nvml")
+    let tests = std::env::current_exe().expect("a process knows its program");
+    let library = tests.with_file_name("libyard_fake_nvml.so");
+    assert!(library.exists(), "cargo has not built {}", library.display());
+    library
 }
 
 impl Lab {

@@ -3,7 +3,7 @@
 
 use crate::members::{Trio, member, part};
 use crate::world::gate::Gate;
-use crate::world::yard::{next, program};
+use crate::world::yard::program;
 use crate::world::{Cluster, Port, await_true};
 use std::collections::BTreeSet;
 use std::fs;
@@ -117,7 +117,7 @@ fn between(trio: &Trio) {
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains(&format!("until these members understand {NEXT}, too")), "{status}");
     // Clients of both versions, whoever leads.
-    for program in [program(), next()] {
+    for program in [program(), cluster.home.next_version()] {
         let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
         let ran = cluster.home.yard_of(&program, &words).ok();
         assert_eq!(ran.out, "both\n");
@@ -133,7 +133,7 @@ fn too_old(trio: &Trio) {
     third.await_end();
     let settings = cluster.dev("coordinator-3.toml").display().to_string();
     let run = ["coordinator", "run", "--config", &settings];
-    let version = version(&next(), cluster);
+    let version = version(&cluster.home.next_version(), cluster);
     let install = format!("install version {version} or a later one");
     for _ in 0..2 {
         let ended = cluster.home.yard_of(&program(), &run).exits(78);
@@ -178,7 +178,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             if id == 1 {
                 between(&trio);
             }
-            upgrade_member(cluster, id, &next());
+            upgrade_member(cluster, id, &cluster.home.next_version());
         }
         // The level holds new things back, and the way back open.
         let early = cluster.yard(&["config", "set", "next", "1"]).exits(1);
@@ -186,14 +186,14 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
         early.says(&["[Y2013]", &needs]);
         let leader = trio.leader();
         upgrade_member(cluster, leader, &program());
-        upgrade_member(cluster, leader, &next());
+        upgrade_member(cluster, leader, &cluster.home.next_version());
         assert_agreed(cluster);
         drop(ending);
         client.join().expect("every command is answered")
     });
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains("`yard cluster raise-level`"), "{status}");
-    follow(cluster, "Raising the level", &next(), &|| ());
+    follow(cluster, "Raising the level", &cluster.home.next_version(), &|| ());
     cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok();
     cluster.yard(&["config", "set", "next", "set by the new command"]).ok();
     let settings = cluster.yard(&["config", "ls"]).ok().out;
@@ -225,12 +225,15 @@ fn agents_of_both_versions_work_with_coordinators_of_both_and_ranks_notice_nothi
     let cluster = Cluster::start_to_upgrade(2);
     gang_works(&cluster);
     // An agent of the next version, with a coordinator and another agent of this one.
-    upgrade_agent(&cluster, "n1", &next());
+    upgrade_agent(&cluster, "n1", &cluster.home.next_version());
     gang_works(&cluster);
     // Agents of both, with a coordinator of the next one.
-    follow(&cluster, "The coordinators", &next(), &|| restart(&cluster, &part(1)));
+    follow(&cluster, "The coordinators", &cluster.home.next_version(), &|| {
+        restart(&cluster, &part(1))
+    });
     await_true("the coordinator is of the next version", || {
-        member(&cluster, 1).is_some_and(|it| it["version"] == version(&next(), &cluster))
+        member(&cluster, 1)
+            .is_some_and(|it| it["version"] == version(&cluster.home.next_version(), &cluster))
     });
     gang_works(&cluster);
     let both = Gate::new(&cluster, "both");
@@ -247,7 +250,7 @@ fn agents_of_both_versions_work_with_coordinators_of_both_and_ranks_notice_nothi
     let before = ranks();
     let shims: Vec<_> = before.iter().map(|rank| rank.shim()).collect();
     // Each agent takes over shims of the other version: forth on one machine, back on the other.
-    upgrade_agent(&cluster, "n2", &next());
+    upgrade_agent(&cluster, "n2", &cluster.home.next_version());
     upgrade_agent(&cluster, "n1", &program());
     assert_eq!(ranks(), before, "other processes");
     assert_eq!(before.iter().map(|rank| rank.shim()).collect::<Vec<_>>(), shims, "other shims");

@@ -20,6 +20,8 @@ use image::Image;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+/// The program, which cargo rebuilds before these tests.
+const YARD: &str = env!("CARGO_BIN_EXE_yard-under-test");
 /// What is done in the machine has these in common.
 const COMMON: &str = include_str!("scenes/lib.sh");
 /// The section of the page with which there is a cluster.
@@ -36,17 +38,8 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate lies in the repository")
 }
 
-/// Where programs of this profile lie.
-fn built(name: &str) -> PathBuf {
-    let own = std::env::current_exe().expect("a process knows its program");
-    let profile = own.parent().and_then(Path::parent).expect("tests lie in a folder of a profile");
-    let program = profile.join(name);
-    assert!(program.exists(), "{} is missing: run scripts/test-vm", program.display());
-    program
-}
-
-/// The program of the agent's own tests, which `scripts/test-vm` has built.
-fn machine_tests() -> PathBuf {
+/// Builds the agent's tests. Returns their executable, and the helper program that they run.
+fn agent_tests() -> (PathBuf, PathBuf) {
     let words = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
     let ran = Command::new(env!("CARGO"))
         .args(words)
@@ -56,12 +49,15 @@ fn machine_tests() -> PathBuf {
         .output()
         .expect("cargo can be run");
     let said = String::from_utf8_lossy(&ran.stdout);
-    let found = said.lines().filter_map(|line| {
-        let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        let named = message["target"]["name"] == "machine" && message["profile"]["test"] == true;
-        message["executable"].as_str().filter(|_| named).map(PathBuf::from)
-    });
-    found.last().expect("cargo says where it put the tests")
+    let executable = |name: &str, is_test: bool| {
+        let found = said.lines().find_map(|line| {
+            let message: serde_json::Value = serde_json::from_str(line).ok()?;
+            let named = message["target"]["name"] == name && message["profile"]["test"] == is_test;
+            message["executable"].as_str().filter(|_| named).map(PathBuf::from)
+        });
+        found.unwrap_or_else(|| panic!("cargo has not built {name}"))
+    };
+    (executable("machine", true), executable("yard-agent-host", false))
 }
 
 #[test]
@@ -84,14 +80,14 @@ fn a_machine_is_installed_disturbed_and_cleaned_as_documented() {
         include_str!("scenes/after.sh").to_string(),
     ];
     let mut guest = Guest::new(Image::made());
-    guest.give_program(&built("yard"), Path::new("/story/yard"));
+    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     let ended = guest.run(&story.join("\n"));
     assert_eq!(ended.code, Some(0), "{}", ended.tail());
 }
 
 #[test]
 fn limits_of_version_2_hold() {
-    let (tests, host) = (machine_tests(), built("yard-agent-host"));
+    let (tests, host) = agent_tests();
     let mut guest = Guest::new(Image::made());
     guest.give_program(&tests, Path::new("/story/machine"));
     // Its place is compiled into the tests.
@@ -125,7 +121,7 @@ fn cluster() -> String {
 fn output_arrives_on_a_share_whatever_becomes_of_its_server() {
     let story = [&*cluster(), include_str!("scenes/share.sh")];
     let mut guest = Guest::new(Image::made());
-    guest.give_program(&built("yard"), Path::new("/story/yard"));
+    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     let ended = guest.run(&story.join("\n"));
     assert_eq!(ended.code, Some(0), "{}", ended.tail());
 }
@@ -141,7 +137,7 @@ fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_server
         include_str!("scenes/silence.sh"),
     ];
     let mut guest = Guest::new(Image::made());
-    guest.give_program(&built("yard"), Path::new("/story/yard"));
+    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
     let ended = guest.run(&story.join("\n"));
     assert_eq!(ended.code, Some(0), "{}", ended.tail());
@@ -152,7 +148,7 @@ fn a_file_server_is_mounted_and_its_locks_outlive_it() {
     let story =
         [&*cluster(), include_str!("scenes/second.sh"), include_str!("scenes/file_server.sh")];
     let mut guest = Guest::new(Image::made());
-    guest.give_program(&built("yard"), Path::new("/story/yard"));
+    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
     guest.give_text(include_str!("scenes/locks.py"), Path::new("/story/locks.py"));
     let ended = guest.run(&story.join("\n"));

@@ -25,6 +25,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use yard::{Ran, Yard};
+use yard_integration::NEXT_VERSION_MARK;
 
 /// Longer than anything takes that works. A good run never waits it out.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -141,6 +142,18 @@ impl Home {
         home.program = home.path("bin/yard");
         home.install(&yard::program());
         home
+    }
+
+    /// The next version of the program, created on first use.
+    pub(crate) fn next_version(&self) -> PathBuf {
+        let path = self.path("bin/yard-next");
+        if !path.exists() {
+            // In another process: a file that a fork of this one holds open cannot be executed.
+            let script = r#"cp "$0" "$1" && printf %s "$2" >>"$1""#;
+            let to = path.display().to_string();
+            image::tool("sh", &["-c", script, yard::BUILT, &to, NEXT_VERSION_MARK]);
+        }
+        path
     }
 
     /// Replaces the program, as a package does: by another file of its name.

@@ -4,32 +4,39 @@ use super::{LOOK, PATIENCE};
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
+use std::fs;
 use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// A later version of the program.
-pub(crate) fn next() -> PathBuf {
-    env!("CARGO_BIN_EXE_yard-next").into()
+/// The program as cargo has built it for these tests.
+pub(super) const BUILT: &str = env!("CARGO_BIN_EXE_yard-under-test");
+
+/// The program to run: `YARD_BIN`, which benchmarks set to a release build, or else [`BUILT`].
+pub(crate) fn program() -> PathBuf {
+    static PROGRAM: LazyLock<PathBuf> =
+        LazyLock::new(|| std::env::var_os("YARD_BIN").map_or_else(link_as_yard, PathBuf::from));
+    PROGRAM.clone()
 }
 
-/// The program: beside the folder of this test's own, unless `YARD_BIN` says otherwise.
-pub(crate) fn program() -> PathBuf {
-    if let Some(named) = std::env::var_os("YARD_BIN") {
-        return named.into();
+/// Hard-links [`BUILT`] under the name `yard`, which scripts and the program itself rely on.
+fn link_as_yard() -> PathBuf {
+    let directory = Path::new(BUILT).with_file_name("under-test");
+    let (link, part) = (directory.join("yard"), directory.join(std::process::id().to_string()));
+    let inode = |path: &Path| path.metadata().map(|found| found.ino()).ok();
+    if inode(&link) != inode(Path::new(BUILT)) {
+        fs::create_dir_all(&directory).expect("the target directory is writable");
+        let _ = fs::remove_file(&part);
+        fs::hard_link(BUILT, &part).expect("the target directory supports hard links");
+        fs::rename(&part, &link).expect("a file can be renamed");
+        // If a parallel test was first, the rename did nothing.
+        let _ = fs::remove_file(part);
     }
-    let own = std::env::current_exe().expect("a process knows its program");
-    // target/<profile>/deps/cluster-<hash>
-    let profile = own.parent().and_then(Path::parent).expect("tests lie in a folder of a profile");
-    let program = profile.join("yard");
-    assert!(
-        program.exists(),
-        "{} is missing, and these tests run it: cargo build -p yard",
-        program.display()
-    );
-    program
+    link
 }
 
 /// A command line.

@@ -1,6 +1,6 @@
 //! What the ranks of `yard-witness` have stamped: who ran when, by no word of the cluster.
 
-use crate::world::{await_some, private_folder, yard};
+use crate::world::{await_some, private_folder};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::{self, File};
 use std::io::Read;
@@ -45,11 +45,9 @@ impl Witness {
         Witness(folder)
     }
 
-    /// The words that run a witness: the one beside the program, if there is one.
+    /// The command line of a witness.
     pub(crate) fn words(&self) -> [String; 2] {
-        let beside = Some(yard::program().with_file_name("yard-witness"));
-        let program = beside.filter(|program| program.exists());
-        let program = program.unwrap_or_else(|| env!("CARGO_BIN_EXE_yard-witness").into());
+        let program = PathBuf::from(env!("CARGO_BIN_EXE_yard-witness"));
         [&program, &self.0].map(|path| path.display().to_string())
     }
 

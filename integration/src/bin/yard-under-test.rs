@@ -1,15 +1,22 @@
-//! A later version of `yard`, for tests of upgrades: the same program, which understands one more
-//! feature level and knows one more command. Until there are two releases, this is the other one.
+//! `yard` for end-to-end tests. Cargo rebuilds a package's own binaries before its tests, so these
+//! tests cannot run a stale program.
+//!
+//! A copy of this file with [`NEXT_VERSION_MARK`] appended acts as a later version, for upgrade
+//! tests: it supports one more feature level and one more command. One binary serves as both
+//! versions because linking the program is slow.
 //!
 //! The command sets the setting `next`. The log has it in a form that only this program reads.
 #![forbid(unsafe_code)]
 
 use minicbor::decode::Error;
 use minicbor::{Decoder, Encoder};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::process::ExitCode;
 use yard_common::id::FeatureLevel;
 use yard_coordinator::{Build, Commands, Vocabulary};
 use yard_core::command::{Command, Holder};
+use yard_integration::NEXT_VERSION_MARK;
 
 /// A number that no family of commands has.
 const FAMILY: u32 = 1_000;
@@ -19,11 +26,22 @@ const SETTING: &str = "next";
 const LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);
 
 fn main() -> ExitCode {
+    if !has_mark().unwrap_or(false) {
+        return yard_cli::main(Build::CURRENT);
+    }
     yard_cli::main(Build {
         version: concat!(env!("CARGO_PKG_VERSION"), "-next"),
         feature_level_max: LEVEL,
         commands: Vocabulary { requires, write, read },
     })
+}
+
+/// Whether the running executable ends with the mark.
+fn has_mark() -> io::Result<bool> {
+    let (mut file, mut tail) = (File::open("/proc/self/exe")?, [0; NEXT_VERSION_MARK.len()]);
+    file.seek(SeekFrom::End(-(tail.len() as i64)))?;
+    file.read_exact(&mut tail)?;
+    Ok(tail == NEXT_VERSION_MARK.as_bytes())
 }
 
 /// The value of the new command, if it is one.
