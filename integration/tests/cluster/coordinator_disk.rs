@@ -1,7 +1,7 @@
 //! The disk of a coordinator: full, damaged, and wanted by two.
 
 use crate::world::yard::Running;
-use crate::world::{Home, Port, await_some, await_true};
+use crate::world::{Home, Port, await_some, await_true, need_root};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -152,7 +152,8 @@ fn fill(path: &Path) {
 }
 
 #[test]
-fn a_full_disk_takes_nothing_new_loses_nothing_and_passes() {
+fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
+    need_root();
     let lone = Lone::new();
     let settings = lone.settings();
     let words = ["coordinator", "run", "--config"].map(std::ffi::OsString::from);

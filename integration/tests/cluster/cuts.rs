@@ -110,7 +110,7 @@ fn there_are_sixteen_kinds_of_cuts() {
 
 /// `YARD_ALL_CUTS=1`: all 64 instead of one of each kind.
 #[test]
-fn whatever_is_cut_a_connected_majority_goes_on_and_nobody_else() {
+fn whatever_is_cut_a_connected_majority_goes_on_and_nobody_else_as_root() {
     let all = std::env::var_os("YARD_ALL_CUTS").is_some();
     let patterns = if all { (0..64).collect() } else { kinds() };
     let mut net = Net::start();

@@ -1,7 +1,7 @@
 //! `yard dev` itself: a first start, a stop with work, a new start, the end.
 
 use crate::world::gate::Gate;
-use crate::world::{COORDINATOR, Cluster, Home, process};
+use crate::world::{COORDINATOR, Cluster, Home, need_root, process};
 use serde_json::Value;
 
 /// Names of the processes, and whether each runs.
@@ -83,7 +83,8 @@ fn two_first_starts_at_once_do_not_meet() {
 }
 
 #[test]
-fn a_reset_leaves_no_control_group() {
+fn a_reset_leaves_no_control_group_as_root() {
+    need_root();
     let cluster = Cluster::start(1);
     cluster.yard(&["run", "--", "true"]).ok();
     let settings = std::fs::read_to_string(cluster.dev("n1.toml")).expect("there are settings");
@@ -97,8 +98,7 @@ fn a_reset_leaves_no_control_group() {
         String::from_utf8_lossy(&find.stdout).into_owned()
     };
     let log = std::fs::read_to_string(cluster.dev("n1.log")).expect("there is a log");
-    let uses_none = log.contains("cgroups=\"none");
-    assert_eq!(groups().is_empty(), uses_none, "the agent's groups are where its log says: {log}");
+    assert_ne!(groups(), "", "this test needs a writable /sys/fs/cgroup: {log}");
     cluster.yard(&["dev", "reset", "--yes"]).ok();
     assert_eq!(groups(), "");
 }

@@ -93,7 +93,7 @@ mount -t tmpfs -o nosuid,nodev,mode=755 tmpfs "$1" && cp -a "$YARD_VOLUME_SOURCE
 "#;
 
 #[test]
-fn a_copy_from_a_public_volume_is_for_all_accounts() {
+fn a_copy_from_a_public_volume_is_for_all_accounts_as_root() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let (program, sets) = (folder.path().join("mount-copy"), folder.path().join("sets"));
     write(&program, COPIES);

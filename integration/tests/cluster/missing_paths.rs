@@ -1,6 +1,6 @@
 //! Nodes that lack what others have: a share that is not mounted on one of them.
 
-use crate::world::{Cluster, await_true};
+use crate::world::{Cluster, await_true, need_root};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -19,6 +19,7 @@ struct Lab {
 impl Lab {
     /// Lets `n1` begin anew by a script, in a mount namespace of its own.
     fn new(nodes: u16, script: &str) -> Lab {
+        need_root();
         let cluster = Cluster::start_patient(nodes);
         let share = cluster.home.path("share");
         fs::create_dir_all(share.join("ann")).expect("a folder can be made");
@@ -53,7 +54,7 @@ impl Lab {
 }
 
 #[test]
-fn a_node_without_the_share_takes_nothing_that_needs_it_until_it_is_there() {
+fn a_node_without_the_share_takes_nothing_that_needs_it_until_it_is_there_as_root() {
     let lab = Lab::new(3, WITHOUT_SHARE);
     let cluster = &lab.cluster;
     let jobs: Vec<u64> = (0..24).map(|_| lab.submit("ann", &[])).collect();
@@ -83,7 +84,7 @@ fn a_node_without_the_share_takes_nothing_that_needs_it_until_it_is_there() {
 }
 
 #[test]
-fn a_job_goes_where_its_inputs_are() {
+fn a_job_goes_where_its_inputs_are_as_root() {
     let lab = Lab::new(2, WITHOUT_SHARE);
     let cluster = &lab.cluster;
     let submit = |name: &str, node: &str| {
@@ -100,7 +101,7 @@ fn a_job_goes_where_its_inputs_are() {
 }
 
 #[test]
-fn a_node_takes_work_once_something_is_mounted_where_its_pool_needs_it() {
+fn a_node_takes_work_once_something_is_mounted_where_its_pool_needs_it_as_root() {
     let lab = Lab::new(1, APART);
     let cluster = &lab.cluster;
     let share = lab.share.display().to_string();

@@ -5,7 +5,6 @@ use crate::world::gate::Gate;
 use crate::world::process::{Process, started_with};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_some, await_true};
-use rustix::process::geteuid;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -108,10 +107,7 @@ fn is_mark(path: &Path) -> bool {
 }
 
 #[test]
-fn nothing_is_left_of_volumes_whatever_is_killed() {
-    if !geteuid().is_root() {
-        return;
-    }
+fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
     let (tasks, kills) = match std::env::var_os("YARD_ALL_MOMENTS") {
         Some(_) => MANY,
         None => FEW,
@@ -170,10 +166,7 @@ fn with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
 }
 
 #[test]
-fn a_server_that_hangs_is_told_and_holds_up_nobody_else() {
-    if !geteuid().is_root() {
-        return;
-    }
+fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
     let cluster = Cluster::start(1);
     let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
     let share = cluster.home.path("share");
@@ -217,10 +210,7 @@ fn a_server_that_hangs_is_told_and_holds_up_nobody_else() {
 }
 
 #[test]
-fn each_job_of_a_pool_finds_its_volumes() {
-    if !geteuid().is_root() {
-        return;
-    }
+fn each_job_of_a_pool_finds_its_volumes_as_root() {
     let cluster = Cluster::start(1);
     let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
     let [tools, own, place] = ["tools", "own", "place"].map(|name| cluster.home.path(name));

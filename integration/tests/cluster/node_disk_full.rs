@@ -4,7 +4,7 @@
 use crate::world::gate::Gate;
 use crate::world::guard::Guard;
 use crate::world::yard::Running;
-use crate::world::{Cluster, await_true, private_folder};
+use crate::world::{Cluster, await_true, need_root, private_folder};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
@@ -100,11 +100,9 @@ impl Small {
         let (image, disk) = (image.display().to_string(), disk.display().to_string());
         File::create(&image).and_then(|file| file.set_len(64 << 20)).expect("an image");
         let made = run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
-        if !made || !run(&["mount", "-o", "loop", &image, &disk]) {
-            eprintln!("no loop device can be had: the disk is in memory");
-            let options = "size=48m,nr_inodes=2000,mode=755";
-            assert!(run(&["mount", "-t", "tmpfs", "-o", options, "tmpfs", &disk]));
-        }
+        assert!(made, "this test needs mkfs.ext4: apt-get install e2fsprogs");
+        let mounted = run(&["mount", "-o", "loop", &image, &disk]);
+        assert!(mounted, "this test needs a loop device: modprobe loop");
     }
 
     fn disk(&self) -> PathBuf {
@@ -259,10 +257,8 @@ impl Small {
 
 /// `YARD_ALL_MOMENTS=1`: all of them, by bytes and by inodes.
 #[test]
-fn whenever_a_disk_is_full_nothing_is_lost() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
+fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
+    need_root();
     let mut small = Small::start();
     small.start_agent();
     let long = Gate::new(&small.cluster, "long");

@@ -100,7 +100,7 @@ fn each_task_and_each_node_has_its_own_path_output() {
 }
 
 #[test]
-fn files_in_the_working_directory_of_an_image_are_kept() {
+fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
     let cluster = Cluster::start_patient(1);
     let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
     let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
@@ -163,7 +163,7 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
 }
 
 #[test]
-fn files_in_the_working_directory_survive_a_reboot_of_the_node() {
+fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     let mut hosts = Hosts::start(1);
     let gate = Gate::at(&hosts.home, "gate");
     let script = format!("echo w > w; echo l > log; {}", gate.script());

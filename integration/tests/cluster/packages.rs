@@ -3,7 +3,7 @@
 mod projects;
 
 use crate::multi_host::hosts::Hosts;
-use crate::world::Cluster;
+use crate::world::{Cluster, installed};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -91,9 +91,7 @@ fn packages_that_take_too_long_are_told_with_what_to_raise_and_not_tried_again()
 
 /// `uv`, where `scripts/test` puts it.
 fn uv() -> PathBuf {
-    let uv = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/uv/bin/uv");
-    assert!(uv.exists(), "uv is missing, and this test runs it: scripts/test installs it");
-    uv.canonicalize().expect("it is there")
+    installed("uv/bin/uv")
 }
 
 /// As people write it, with a module of their own beside it.
@@ -108,7 +106,7 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
 #[test]
-fn a_lock_file_is_installed_as_it_says_and_once() {
+fn a_lock_file_is_installed_as_it_says_and_once_as_root() {
     let uv = uv();
     let path = uv.parent().expect("it is in a directory").display();
     let hosts = Hosts::start_with(1, &format!("job_path = \"{path}:/usr/bin:/bin\"\n"));

@@ -44,7 +44,7 @@ fn cut(trio: &Trio, member: u8) {
 }
 
 #[test]
-fn a_machine_that_reaches_the_leader_alone_keeps_its_lease() {
+fn a_machine_that_reaches_the_leader_alone_keeps_its_lease_as_root() {
     let trio = Trio::start(Setup { node: true, ..Setup::default() });
     let begun = begins_a_job(&trio);
     let leader = trio.leader();
@@ -62,7 +62,7 @@ fn a_machine_that_reaches_the_leader_alone_keeps_its_lease() {
 }
 
 #[test]
-fn a_machine_that_any_other_member_hears_keeps_its_lease_and_gets_its_orders() {
+fn a_node_that_any_member_reaches_keeps_its_lease_and_gets_its_orders_as_root() {
     let trio = Trio::start(Setup { node: true, ..Setup::default() });
     let begun = begins_a_job(&trio);
     let leader = trio.leader();

@@ -5,9 +5,9 @@ use crate::world::{Cluster, await_some, await_true};
 use std::fs;
 
 #[test]
-fn what_does_not_end_is_told_and_holds_what_it_has() {
+fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
     let cluster = Cluster::start_patient(1);
-    let Some(mut silence) = HungFilesystem::mount() else { return };
+    let mut silence = HungFilesystem::mount();
     let all = cluster.json(&["node", "show", "n1"])["amounts"]["cpu_milli"].as_u64();
     let all = all.expect("a node has CPUs") as f64 / 1000.0;
     let file = cluster.home.work().join("job.yaml");

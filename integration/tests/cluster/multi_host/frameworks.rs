@@ -1,10 +1,16 @@
 //! Frameworks over several machines: whoever goes by what a launcher sets finds the others.
 //!
-//! A stand-in does what frameworks do with it: listens, and connects. `scripts/test --all` has the
-//! frameworks themselves, and runs the examples with them.
+//! A stand-in does what frameworks do with it: listens, and connects. One test trains with the
+//! real PyTorch; the ignored ones run the examples with the other frameworks.
 
 use super::hosts::Hosts;
+use crate::world::{await_true, installed};
 use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// How long a job may take: importing a framework is slow on a busy machine.
+const JOB_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The stand-in. With TensorFlow every rank listens, with the others the first one does.
 const MEET: &str = r#"
@@ -46,7 +52,7 @@ fn said(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launch}\n\
          command: {command}\n"
     );
-    let ran = hosts.run(&job).ok();
+    let ran = hosts.run(&job).timeout(JOB_TIMEOUT).ok();
     // However short their connection is, ranks that have met get no warning.
     assert!(!(ran.out.contains("met on") && ran.err.contains("never connected")), "{ran}");
     let mut lines: Vec<String> = ran.out.lines().map(str::to_string).collect();
@@ -70,7 +76,7 @@ fn frameworks_over_mpi_find_their_words_and_their_places() {
     let hosts = Hosts::start_with(2, "");
     let program = hosts.home.path("framework");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/framework.c");
-    let mut compiler = std::process::Command::new("mpicc.openmpi");
+    let mut compiler = Command::new("mpicc.openmpi");
     let built = compiler.arg(source).arg("-o").arg(&program).output();
     assert!(built.as_ref().is_ok_and(|built| built.status.success()), "{built:?}");
     let program = program.display();
@@ -103,12 +109,17 @@ fn shards_of_caffe2_meet_in_a_directory_that_they_share() {
                 echo shard $AZ_BATCHAI_TASK_INDEX of $YARD_NUM_NODES";
     assert_eq!(said(&hosts, "caffe2", meet), ["[r0] shard 0 of 2", "[r1] shard 1 of 2"]);
     let is_empty = || shared.path().read_dir().is_ok_and(|mut files| files.next().is_none());
-    crate::world::await_true("nothing stays on the share", is_empty);
+    await_true("nothing stays on the share", is_empty);
 }
 
-/// A Python with frameworks, which only `scripts/test --all` installs.
-fn python(variable: &str) -> Option<String> {
-    std::env::var(variable).ok()
+/// Fails the test unless the system's Python has these modules, which Debian packages.
+fn need_modules(modules: &[&str]) {
+    for module in modules {
+        let script = format!("import importlib.util as u; exit(not u.find_spec('{module}'))");
+        let found = Command::new("/usr/bin/python3").args(["-c", &script]).status();
+        let fix = format!("apt-get install python3-{module}");
+        assert!(found.is_ok_and(|status| status.success()), "this test needs {module}: {fix}");
+    }
 }
 
 fn examples() -> String {
@@ -116,10 +127,11 @@ fn examples() -> String {
 }
 
 #[test]
+#[ignore = "slow: needs JAX, TensorFlow and ChainerMN"]
 fn ranks_of_each_framework_add_up_their_numbers() {
-    let (Some(python), Some(chainer)) = (python("YARD_PYTHON"), python("YARD_CHAINER")) else {
-        return;
-    };
+    need_modules(&["torch", "mpi4py"]);
+    let python = |name| installed(&format!("frameworks/{name}/bin/python")).display().to_string();
+    let (python, chainer) = (python("today"), python("chainer"));
     let hosts = Hosts::start(2);
     for (launch, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),
@@ -138,27 +150,37 @@ fn ranks_of_each_framework_add_up_their_numbers() {
 }
 
 #[test]
+#[ignore = "slow: needs to import PyTorch on both hosts"]
 fn nodes_tell_how_fast_they_add_up_numbers() {
-    if python("YARD_PYTHON").is_none() {
-        return;
-    }
+    need_modules(&["torch"]);
     let hosts = Hosts::start(2);
     said(&hosts, "torch\npreflight: true", "'true'");
     let told = hosts.yard(&["logs", "0", "--prepare"]).ok().out;
     assert!(told.contains("all-reduce over 2 nodes with gloo: "), "{told}");
 }
 
+/// Runs a job of `examples/digits` on two hosts, and downloads its model. Returns its output.
+fn train_digits(file: &str, flags: &[&str]) -> String {
+    let (hosts, job) = (Hosts::start(2), format!("{}/digits/{file}", examples()));
+    let words = [&["run", &job, "--cpus", "0.5", "--fetch=result"], flags].concat();
+    let ran = hosts.yard(&words).timeout(JOB_TIMEOUT).ok();
+    assert!(ran.out.contains("test accuracy 98."), "{ran}");
+    assert!(hosts.home.work().join("result/model/digits.npz").exists(), "{ran}");
+    ran.out
+}
+
 #[test]
-fn two_machines_learn_to_read_digits() {
-    if python("YARD_PYTHON").is_none() {
-        return;
-    }
-    let hosts = Hosts::start(2);
-    for name in ["job.yaml", "job-torch.yaml"] {
-        let (job, home) = (format!("{}/digits/{name}", examples()), format!("--fetch={name}.d"));
-        let ran = hosts.yard(&["run", &job, "--cpus", "0.5", &home]).ok();
-        assert!(ran.out.contains("test accuracy 98."), "{ran}");
-        let model = hosts.home.work().join(format!("{name}.d/model/digits.npz"));
-        assert!(model.exists(), "{ran}");
+fn pytorch_ddp_trains_on_two_hosts() {
+    need_modules(&["torch", "sklearn"]);
+    let out = train_digits("job-torch.yaml", &["--ranks-per-node", "1"]);
+    assert_eq!(out.matches("replica is the same as on all 2").count(), 2, "{out}");
+}
+
+#[test]
+#[ignore = "slow: needs mpi4py"]
+fn the_digits_examples_train_with_two_ranks_on_each_host() {
+    need_modules(&["torch", "sklearn", "mpi4py"]);
+    for file in ["job.yaml", "job-torch.yaml"] {
+        train_digits(file, &[]);
     }
 }

@@ -3,10 +3,10 @@
 use super::hosts::{Hosts, USER};
 use super::mpi::ring;
 use crate::images::{FAILED, Jobs, entries, private};
-use crate::world::await_true;
 use crate::world::image::{Image, Layer, tool};
 use crate::world::network::Network;
 use crate::world::registry::{Registry, once};
+use crate::world::{await_true, installed};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -112,10 +112,10 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
     assert!(rest.status == 206 && rest.bytes < layer.bytes.len() - 100_000, "{rest:?}");
 }
 
-/// Only `scripts/test --all` makes the files of this image.
 #[test]
+#[ignore = "slow: needs an image of Debian with PyTorch"]
 fn ranks_of_torch_add_up_their_numbers_in_an_image_of_debian() {
-    let Some(debian) = std::env::var_os("YARD_DEBIAN") else { return };
+    let debian = installed("images/debian.tar");
     let (hosts, mut registry) = start(2);
     let script = include_str!("../../../../examples/allreduce/with_torch.py");
     let image = Image::empty().with_tar(fs::read(debian).expect("scripts/test has made it"));

@@ -1,7 +1,7 @@
 //! Machines die, boot, freeze and are cut off under running jobs, and a witness says who ran when.
 //!
-//! These tests assert order and outcome; durations are for `scripts/bench resume`. With
-//! `YARD_ALL_MOMENTS=1` each fault also meets each other death, in both classes of isolation.
+//! These tests assert order and outcome; durations are for `scripts/bench resume`. The ignored
+//! tests combine each fault with each other failure, in both classes of isolation.
 
 use super::trials::fault::{Also, Fault, Old, Outcome, Trial};
 use super::trials::stop::{Stop, steps_lost};
@@ -11,10 +11,6 @@ use std::time::Duration;
 const DEATHS: [Also; 5] = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
 /// What the cluster allows for a kill that is sent at a deadline.
 const KILL_MS: f64 = 200.0;
-
-fn is_long() -> bool {
-    std::env::var_os("YARD_ALL_MOMENTS").is_some()
-}
 
 /// Runs a trial, and asserts what holds for all of them.
 fn run(fleet: &mut Fleet, trial: Trial) -> Vec<Outcome> {
@@ -85,10 +81,8 @@ fn no_rank_notices_that_all_coordinators_are_away_for_longer_than_its_fence() {
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn no_machine_is_given_up_for_lost_packets_and_short_freezes() {
-    if !is_long() {
-        return;
-    }
     let (calm, freezes) = calm::noise(&Fleet::start(8), 4, 1);
     assert_eq!((calm.disturbed, calm.lost), (0, 0), "{calm:?} after freezes of {freezes:?} ms");
     assert!(calm.pause_ms > 1_000.0 && calm.suspected > 0, "the freezes were felt: {calm:?}");
@@ -96,9 +90,6 @@ fn no_machine_is_given_up_for_lost_packets_and_short_freezes() {
 
 /// A cut with each other death, for two jobs at once.
 fn with_each_death(fault: Fault) {
-    if !is_long() {
-        return;
-    }
     let mut fleet = Fleet::start_with_short_fence(5);
     for also in DEATHS {
         run(&mut fleet, Trial { jobs: 2, ..strict(fault, also) });
@@ -111,30 +102,32 @@ fn with_each_death(fault: Fault) {
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn whatever_else_dies_when_hosts_are_cut_off() {
     with_each_death(Fault::Cut);
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn whatever_else_dies_when_hosts_hear_nothing() {
     with_each_death(Fault::Deaf);
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn whatever_else_dies_when_hosts_are_not_heard() {
     with_each_death(Fault::Mute);
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn whatever_else_dies_when_hosts_reach_no_coordinator() {
     with_each_death(Fault::Unled);
 }
 
 #[test]
+#[ignore = "slow: needs minutes"]
 fn whatever_else_dies_when_hosts_stop() {
-    if !is_long() {
-        return;
-    }
     let mut fleet = Fleet::start(5);
     for fault in [Fault::Off, Fault::Reboot, Fault::Freeze] {
         for also in [Also::Nothing, Also::Leader, Also::LeaderOff] {

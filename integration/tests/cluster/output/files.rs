@@ -1,7 +1,7 @@
 //! Files of a job: lists, copies, and everything that a job may put in their place.
 
 use crate::world::gate::Gate;
-use crate::world::{Cluster, await_true};
+use crate::world::{Cluster, await_true, need_root};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -119,11 +119,9 @@ fn files_go_to_a_job_that_runs_and_come_as_they_grow() {
 }
 
 #[test]
-fn volumes_are_reached_by_a_node_as_the_caller() {
+fn volumes_are_reached_by_a_node_as_the_caller_as_root() {
+    need_root();
     let cluster = Cluster::start(1);
-    if !nix_is_root() {
-        return;
-    }
     let disk = cluster.home.path("disk");
     fs::create_dir(&disk).expect("a folder can be made");
     std::os::unix::fs::symlink("/etc", disk.join("out")).expect("a link can be made");
@@ -154,10 +152,6 @@ fn volumes_are_reached_by_a_node_as_the_caller() {
     files(&["cat", "mount:sets/a"]).exits(77);
     files(&["put", "a", "mount:sets/c"]).ok();
     assert_ne!(fs::metadata(disk.join("c")).expect("it came").uid(), 0);
-}
-
-fn nix_is_root() -> bool {
-    fs::metadata("/proc/self").expect("it is mounted").uid() == 0
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn the_last_lines_outlive_their_machine() {
 }
 
 #[test]
-fn every_member_shows_the_copies_of_a_machine_that_is_cut_off() {
+fn every_member_shows_the_copies_of_a_machine_that_is_cut_off_as_root() {
     let mut trio = Trio::start(Setup { node: true, ..Setup::default() });
     let gate = Gate::at(&trio.home, "cut");
     let script = format!("echo first; echo last; {}", gate.script());

@@ -2,6 +2,7 @@
 
 use super::uv;
 use crate::multi_host::hosts::{Hosts, USER};
+use crate::world::image::tool;
 use crate::world::network::Network;
 use crate::world::yard::Ran;
 use crate::world::{Cluster, Home};
@@ -124,7 +125,7 @@ fn a_python_version_that_the_node_lacks_is_reported_by_every_run() {
 }
 
 #[test]
-fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run() {
+fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run_as_root() {
     let hosts = Hosts::start_with(1, &format!("job_path = \"{}\"\n", path_with_uv()));
     let links = wheels(&hosts.home.path("wheels"), &["base-1", "more-1", "lint-1", "other-1"]);
     project(&hosts.home, ".", "");
@@ -145,7 +146,7 @@ fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run() {
 }
 
 #[test]
-fn a_job_that_no_node_has_the_installer_for_is_warned_with_that_cause() {
+fn a_job_that_no_node_has_the_installer_for_is_warned_with_that_cause_as_root() {
     let hosts = Hosts::start_with(1, "job_path = \"/usr/bin:/bin\"\n");
     for (file, cause) in [("uv.lock", "there is no uv"), ("environment.yml", "no micromamba")] {
         write(&hosts.home, file, "");
@@ -186,7 +187,7 @@ impl Drop for Index {
 }
 
 #[test]
-fn the_index_of_a_file_is_used_together_with_the_directory_of_the_node() {
+fn the_index_of_a_file_is_used_together_with_the_directory_of_the_node_as_root() {
     let directory = tempfile::tempdir().unwrap();
     let own = wheels(directory.path(), &["base-1", "more-1"]);
     let settings = format!("job_path = {:?}\npackages.index = {own:?}\n", path_with_uv());
@@ -204,7 +205,7 @@ fn the_index_of_a_file_is_used_together_with_the_directory_of_the_node() {
 }
 
 #[test]
-fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit() {
+fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
     let settings = format!("job_path = \"/usr/bin:/bin\"\npackages.index = {:?}\n", Index::url());
     let hosts = Hosts::start_with(1, &settings);
     let mut index = Some(Index::serve(&hosts, "base-1"));
@@ -219,12 +220,10 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit() {
     }
 }
 
-/// It downloads Python from conda-forge, so only `scripts/test --all` runs it.
 #[test]
+#[ignore = "slow: needs micromamba, and downloads Python"]
 fn a_conda_environment_has_its_own_python_its_variables_and_its_pip_list() {
-    if std::env::var_os("YARD_STORES").is_none() {
-        return;
-    }
+    tool("micromamba", &["--version"]);
     let lab = Lab::start();
     lab.project("mylib", "base");
     let file = "name: mine\r\nchannels: [conda-forge]\r\nvariables: {MODE: fast}\r\n\

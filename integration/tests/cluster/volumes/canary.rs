@@ -6,7 +6,6 @@ use crate::world::gate::Gate;
 use crate::world::process::{Process, started_with};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_true};
-use rustix::process::geteuid;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -24,9 +23,6 @@ fn memory(cluster: &Cluster) -> [PathBuf; 3] {
 
 #[test]
 fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
-    if !geteuid().is_root() {
-        return;
-    }
     let cluster = Cluster::start(1);
     let (server, share) = (SshServer::start(&cluster), cluster.home.path("share"));
     fs::create_dir(&share).expect("a folder can be made");

@@ -1,9 +1,9 @@
 //! A volume of a Gluster server. `scripts/test --all` installs it.
 
-use super::stores::servers;
 use super::{left, nothing_is_left, refused, work};
 use crate::multi_host::hosts::{Hosts, USER};
 use crate::world::await_true;
+use crate::world::image::tool;
 use crate::world::network::Network;
 use std::fs;
 use std::path::PathBuf;
@@ -61,10 +61,9 @@ impl Drop for Server {
 }
 
 #[test]
+#[ignore = "slow: needs GlusterFS"]
 fn a_gluster_volume_is_read_and_written_by_two_machines() {
-    if servers().is_none() {
-        return;
-    }
+    tool("glusterd", &["--version"]);
     let hosts = Hosts::start(2);
     let server = Server::start(&hosts);
     let volume = |name: &str, path: &str| {

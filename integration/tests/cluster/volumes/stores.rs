@@ -1,18 +1,13 @@
-//! Stores of objects, by the clients that Debian has. `scripts/test --all` installs their servers.
+//! Object stores, against real servers that `scripts/test` installs in `target/stores`.
 
 use super::{left, nothing_is_left, refused, work};
 use crate::multi_host::hosts::{Hosts, USER};
-use crate::world::await_true;
 use crate::world::network::Network;
+use crate::world::{await_true, installed};
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-
-/// Where the servers are installed; none: these tests do not run.
-pub(super) fn servers() -> Option<PathBuf> {
-    std::env::var_os("YARD_STORES").map(PathBuf::from)
-}
 
 /// A server on the machine of the user.
 struct Server {
@@ -94,9 +89,9 @@ fn volume(hosts: &Hosts, name: &str, words: &[&str]) {
 const KEYS: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
-#[test]
-fn s3_is_read_and_written_by_two_machines() {
-    let Some(at) = servers() else { return };
+/// Two hosts with volumes of a SeaweedFS server: `data`, and three that are misconfigured.
+fn start_s3() -> (Hosts, Server, Outside) {
+    let weed = installed("stores/conda/bin/weed");
     let (hosts, address) = (Hosts::start(2), Network::address(USER));
     let (data, keys) = (hosts.home.path("seaweed"), hosts.home.path("keys.json"));
     fs::create_dir(&data).expect("a folder can be made");
@@ -114,7 +109,7 @@ fn s3_is_read_and_written_by_two_machines() {
         "-s3.port.iceberg=0",
         &format!("-s3.config={}", keys.display()),
     ];
-    let server = Server::start(5_090, &at.join("conda/bin/weed"), &words);
+    let server = Server::start(5_090, &weed, &words);
     let endpoint = format!("endpoint={}", server.url());
     let outside = Outside::new(
         &hosts,
@@ -135,18 +130,20 @@ fn s3_is_read_and_written_by_two_machines() {
     volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
     volume(&hosts, "gone", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
     volume(&hosts, "odd", &["s3", "sets", "--secret", "odd", "-O", &endpoint]);
-    work(&hosts);
-    outside.has_all();
-    assert!(refused(&hosts, "wrong", "Setup").contains("does not take the key in the secret"));
-    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
-    nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
-    // Each client does the same, in the version of Debian and in one of today.
-    for number in 1..=2 {
-        hosts.hide(number, "/usr/bin/s3fs");
+    (hosts, server, outside)
+}
+
+/// Nodes prefer it to rclone.
+const S3FS: &str = "/usr/bin/s3fs";
+
+/// One host has Debian's rclone, and the other a current one.
+#[test]
+fn s3_is_read_and_written_by_two_machines() {
+    let (hosts, _server, outside) = start_s3();
+    if Path::new(S3FS).exists() {
+        hosts.numbers().for_each(|number| hosts.hide(number, S3FS));
     }
-    hosts.cover(2, "/usr/bin/rclone", &at.join("conda/bin/rclone"));
-    outside.does(&["delete", "store:sets"], "");
-    outside.fill();
+    hosts.cover(2, "/usr/bin/rclone", &installed("stores/conda/bin/rclone"));
     work(&hosts);
     outside.has_all();
     assert!(refused(&hosts, "wrong", "Setup").contains("the key in the secret is wrong"));
@@ -155,16 +152,28 @@ fn s3_is_read_and_written_by_two_machines() {
     nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
 }
 
+#[test]
+#[ignore = "slow: needs s3fs"]
+fn s3_is_read_and_written_through_s3fs() {
+    assert!(Path::new(S3FS).exists(), "this test needs s3fs: apt-get install s3fs");
+    let (hosts, _server, outside) = start_s3();
+    work(&hosts);
+    outside.has_all();
+    assert!(refused(&hosts, "wrong", "Setup").contains("does not take the key in the secret"));
+    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
+    nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
+}
+
 /// What Azurite and Azure take for an account that everybody knows.
 const KEY: &str =
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
 #[test]
+#[ignore = "slow: needs Azurite"]
 fn azure_blobs_are_read_and_written_by_two_machines() {
-    let Some(at) = servers() else { return };
+    let main = installed("stores/node_modules/azurite/dist/src/blob/main.js");
     let hosts = Hosts::start(2);
-    let (main, data) =
-        (at.join("node_modules/azurite/dist/src/blob/main.js"), hosts.home.path("az"));
+    let data = hosts.home.path("az");
     let words = [
         &main.display().to_string(),
         "--silent",
@@ -198,12 +207,13 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
 }
 
 #[test]
+#[ignore = "slow: needs the Google Cloud Storage emulator"]
 fn google_buckets_are_read_and_written_by_two_machines() {
-    let Some(at) = servers() else { return };
+    let emulator = installed("stores/bin/gcp-storage-emulator");
     let hosts = Hosts::start(2);
     let host = format!("--host={}", Network::address(USER));
     let words = ["start", &host, "--port=9023", "--in-memory"];
-    let server = Server::start(9_023, &at.join("bin/gcp-storage-emulator"), &words);
+    let server = Server::start(9_023, &emulator, &words);
     let endpoint = format!("endpoint = {}", server.url());
     let outside = Outside::new(
         &hosts,

@@ -84,7 +84,7 @@ impl Drop for Guard {
 mod tests {
     use super::*;
     use crate::world::process::Process;
-    use crate::world::{Home, await_true, private_folder};
+    use crate::world::{Home, await_true, need_root, private_folder};
 
     #[test]
     fn what_a_killed_test_leaves_goes() {
@@ -109,7 +109,8 @@ mod tests {
     }
 
     #[test]
-    fn the_network_of_a_killed_test_goes() {
+    fn the_network_of_a_killed_test_goes_as_root() {
+        need_root();
         let name = format!("yard-guard-{}", std::process::id());
         let is_there = || std::path::Path::new("/run/netns").join(&name).exists();
         let made = Command::new("ip").args(["netns", "add", &name]).status();

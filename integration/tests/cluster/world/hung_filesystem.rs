@@ -40,18 +40,18 @@ fn number_of(at: &Path) -> String {
 }
 
 impl HungFilesystem {
-    /// None: this machine has no FUSE, or does not let us.
-    pub(crate) fn mount() -> Option<HungFilesystem> {
-        let device = File::options().read(true).write(true).open("/dev/fuse").ok()?;
+    /// Mounts one.
+    pub(crate) fn mount() -> HungFilesystem {
+        super::need_root();
+        let device = File::options().read(true).write(true).open("/dev/fuse");
+        let device = device.expect("this test needs FUSE: modprobe fuse");
         let folder = tempfile::Builder::new().prefix("yard-silence-").tempdir();
         let folder = folder.expect("a folder can be made");
         let guard = Guard::of_mounts(folder.path().as_os_str());
         let (place, control) = (folder.path().join("place"), folder.path().join("control"));
         [&place, &control].into_iter().for_each(|path| private_folder(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
-        if !mount("fuse", options, &place, Some(&device)) {
-            return None;
-        }
+        assert!(mount("fuse", options, &place, Some(&device)), "this test needs to mount FUSE");
         let abort = control.join(number_of(&place)).join("abort");
         let asked = Arc::new(AtomicBool::new(false));
         let server = {
@@ -61,7 +61,7 @@ impl HungFilesystem {
         let silence = HungFilesystem { folder, abort, asked, server: Some(server), _guard: guard };
         let controls = mount("fusectl", "rw", &control, None);
         assert!(controls && silence.abort.exists(), "a file system that is there can be aborted");
-        Some(silence)
+        silence
     }
 
     /// A file on it. Whoever opens it waits.

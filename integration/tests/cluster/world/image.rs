@@ -148,6 +148,7 @@ pub(crate) struct Image {
 impl Image {
     /// One for this machine, without a layer yet.
     pub(crate) fn empty() -> Image {
+        super::need_root();
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         Image { layers: Vec::new(), diff_ids: Vec::new(), config: json!({}), architecture }
     }

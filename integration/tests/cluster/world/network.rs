@@ -20,6 +20,7 @@ pub(crate) struct Network {
 impl Network {
     /// Makes it.
     pub(crate) fn new(machines: u8) -> Network {
+        super::need_root();
         // An id alone may be that of a test that was killed.
         let began = std::fs::metadata("/proc/self").and_then(|own| own.modified());
         let began = began.ok().and_then(|at| at.elapsed().ok()).map_or(0, |since| since.as_nanos());

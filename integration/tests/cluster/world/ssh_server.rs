@@ -1,7 +1,7 @@
 //! A server of SSH, whose directories nodes mount as volumes.
 
 use super::process::Process;
-use super::{Cluster, await_true, private_folder};
+use super::{Cluster, await_true, need_root, private_folder};
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ pub(crate) struct SshServer {
 impl SshServer {
     /// Starts one, and sets the secret `ssh-key` with which volumes are mounted from it.
     pub(crate) fn start(cluster: &Cluster) -> SshServer {
+        need_root();
         let folder = cluster.home.path("sshd");
         private_folder(&folder);
         let at = |name: &str| folder.join(name).display().to_string();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The program as cargo has built it for these tests.
 pub(super) const BUILT: &str = env!("CARGO_BIN_EXE_yard-under-test");
@@ -44,6 +44,7 @@ pub(crate) struct Yard {
     command: Command,
     shown: String,
     input: Vec<u8>,
+    timeout: Duration,
 }
 
 impl Yard {
@@ -59,7 +60,12 @@ impl Yard {
         }
         let words: Vec<String> =
             words.iter().map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
-        Yard { command, shown: format!("yard {}", words.join(" ")), input: Vec::new() }
+        Yard {
+            command,
+            shown: format!("yard {}", words.join(" ")),
+            input: Vec::new(),
+            timeout: PATIENCE,
+        }
     }
 
     pub(crate) fn env(mut self, name: &str, value: &Path) -> Yard {
@@ -100,6 +106,11 @@ impl Yard {
         self
     }
 
+    /// How long it may take, in place of [`PATIENCE`].
+    pub(crate) fn timeout(self, timeout: Duration) -> Yard {
+        Yard { timeout, ..self }
+    }
+
     /// What it reads from standard input.
     pub(crate) fn input(mut self, input: &str) -> Yard {
         self.input = input.into();
@@ -121,7 +132,7 @@ impl Yard {
         let mut child = self.command.spawn().expect("yard can be started");
         let out = gather(child.stdout.take().expect("it was piped"));
         let err = gather(child.stderr.take().expect("it was piped"));
-        Running { child, out: Some(out), err: Some(err), shown: self.shown }
+        Running { child, out: Some(out), err: Some(err), shown: self.shown, timeout: self.timeout }
     }
 
     /// Starts it, and writes to it on a thread: it may not read.
@@ -167,6 +178,7 @@ pub(crate) struct Running {
     out: Option<JoinHandle<String>>,
     err: Option<JoinHandle<String>>,
     shown: String,
+    timeout: Duration,
 }
 
 impl Running {
@@ -180,7 +192,7 @@ impl Running {
     /// # Panics
     /// If it takes too long.
     pub(crate) fn end(mut self) -> Ran {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + self.timeout;
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
                 break status;
@@ -188,7 +200,7 @@ impl Running {
             if Instant::now() > end {
                 let _ = self.child.kill();
                 let (out, err) = self.said();
-                panic!("{} takes longer than {PATIENCE:?}\n{out}{err}", self.shown);
+                panic!("{} takes longer than {:?}\n{out}{err}", self.shown, self.timeout);
             }
             std::thread::sleep(LOOK);
         };
