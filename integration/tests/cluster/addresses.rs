@@ -51,7 +51,7 @@ fn is_heard(cluster: &Cluster) -> bool {
 
 #[test]
 fn coordinators_that_move_together_find_each_other() {
-    let trio = Trio::around(Cluster::start_patient(1), "longest_lease_ms = 60000\n");
+    let trio = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &trio.cluster;
     let gate = Gate::new(cluster, "moved");
     let job = gate.submit(cluster, &[]);
@@ -107,7 +107,7 @@ fn coordinators_that_move_together_find_each_other() {
 
 #[test]
 fn a_coordinator_that_moves_alone_keeps_its_nodes() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let (old, port) = (cluster.port.address(), Port::reserve());
     let new = port.address();
     cluster.kill(COORDINATOR);

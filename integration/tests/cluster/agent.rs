@@ -4,12 +4,12 @@ use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
-/// A bound, and no measurement: it must hold on a busy machine.
-const BACK: Duration = Duration::from_secs(10);
+/// Half the lease: an agent that returns does not wait for its old lease to expire.
+const BACK: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_killed_agent_costs_no_rank_and_no_exit_code() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let long = Gate::new(&cluster, "long");
     let job = long.submit(&cluster, &["--nodes", "2"]);
     let ranks = [0, 1].map(|rank| long.only_process(rank));
@@ -46,7 +46,7 @@ fn a_killed_agent_costs_no_rank_and_no_exit_code() {
 
 #[test]
 fn everything_but_the_ranks_may_die_at_once() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let long = Gate::new(&cluster, "long");
     let job = long.submit(&cluster, &["--nodes", "2"]);
     let ranks = [0, 1].map(|rank| long.only_process(rank));
@@ -73,7 +73,7 @@ fn everything_but_the_ranks_may_die_at_once() {
 
 #[test]
 fn a_node_that_stays_away_is_given_up() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "moved");
     let job = gate.submit(&cluster, &[]);
     let rank = gate.only_process(0);

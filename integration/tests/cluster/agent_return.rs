@@ -30,7 +30,7 @@ pub(crate) fn stop(cluster: &Cluster, node: &str) {
 
 #[test]
 fn the_first_job_after_a_leave_is_not_lost() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     for _ in 0..2 {
         stop(&cluster, "n1");
         // For longer than its lease: the members have promised it away.
@@ -59,7 +59,7 @@ pub(crate) fn switch_off(cluster: &Cluster) {
 
 #[test]
 fn what_runs_on_a_machine_that_is_switched_off_runs_elsewhere_at_once() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with_short_lease(3);
     let gate = Gate::new(&cluster, "gang");
     let job = gate.submit(&cluster, &["--nodes", "2", "--set", "retry.infra=0"]);
     gate.starts(0, 1);
@@ -90,7 +90,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn a_directory_of_an_earlier_time_runs_nothing_again_and_holds_up_no_gang() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let flags = only_on("n1");
     // The backup is of a moment at which an array was on its way.
     let log = cluster.home.path("ran");

@@ -107,7 +107,7 @@ impl Page<'_> {
 
 #[test]
 fn the_commands_of_the_bad_day_work() {
-    let trio = Trio::around(Cluster::start_patient(1), "longest_lease_ms = 60000\n");
+    let trio = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &trio.cluster;
     let ports = [(); 3].map(|()| Port::reserve());
     let page = Page::new(cluster, &ports);

@@ -72,7 +72,7 @@ fn why(cluster: &Cluster, job: u64) -> Value {
 
 #[test]
 fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let limit = [
         "time_limit=5s",
         "checkpoint.notice=4900ms",
@@ -122,7 +122,7 @@ const SLOW_GANG: &str = r#"
 
 #[test]
 fn a_gang_gets_its_signal_when_one_rank_has_reported_however_long_that_takes() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let job = submit(&cluster, &script(SLOW_GANG), &["nodes=2", "checkpoint.notice=3s"]);
     let at = place(&cluster);
     await_pids(&at.join("ranks"), 2);
@@ -144,7 +144,7 @@ fn a_gang_gets_its_signal_when_one_rank_has_reported_however_long_that_takes() {
 
 #[test]
 fn an_exit_on_request_is_no_success_and_a_cancel_waits_for_nothing() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let leaves = script("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.02; done");
     let jobs =
         [leaves, script("sleep 1000")].map(|job| submit(&cluster, &job, &["checkpoint.notice=1h"]));
@@ -168,7 +168,7 @@ const UNHEARD: &str = r#"
 
 #[test]
 fn reports_outlive_agent_and_coordinator() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let job = submit(&cluster, &script(UNHEARD), &["retry.user=1", "retry.backoff=0s..0s"]);
     let at = place(&cluster);
     let rank = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits");
@@ -194,7 +194,7 @@ const TASKS: &str = r#"
 
 #[test]
 fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let fields = ["array=3,8", "checkpoint.every=1s", "retry.user=1", "retry.backoff=0s..0s"];
     let job = submit(&cluster, &script(TASKS), &fields);
     assert_eq!(cluster.wait(job), 0);
@@ -230,7 +230,7 @@ const ZOMBIE: &str = r#"
 
 #[test]
 fn an_attempt_that_lives_on_beside_the_next_publishes_nothing() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with_short_lease(3);
     let job = submit(&cluster, &script(ZOMBIE), &[]);
     let at = place(&cluster);
     let old = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits");
@@ -253,7 +253,7 @@ fn an_attempt_that_lives_on_beside_the_next_publishes_nothing() {
 
 #[test]
 fn a_report_outlives_its_shim() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let lines = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
         echo $$ >> $AT/ranks; until [ -e $AT/go ]; do sleep 0.02; done
         yard report --checkpoint s3://b/5 --step 5; echo $? > $AT/taken; sleep 1000";

@@ -26,7 +26,7 @@ fn output(cluster: &Cluster, verb: &str, job: u64) -> String {
 
 #[test]
 fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let dir = cluster.home.path("ck");
     let script = r#"cd $YARD_CHECKPOINT_DIR
         echo "$# $* previous=$YARD_RESUME_PREVIOUS_STEP" $(ls)
@@ -56,7 +56,7 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
 
 #[test]
 fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let dir = cluster.home.path("ck");
     let published = |script: &str| submit(&cluster, &job(&dir, "mode: published", "", script));
     let corrupt = published(
@@ -74,7 +74,7 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
 
 #[test]
 fn tasks_of_a_sweep_share_a_directory_only_on_request() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let script = "mkdir -p $YARD_CHECKPOINT_DIR\ntouch $YARD_CHECKPOINT_DIR/lr$YARD_PARAM_LR";
     for (name, fields, files) in [
         ("own", "mode: simple", ["task-0/lr1", "task-1/lr2"]),

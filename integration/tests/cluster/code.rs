@@ -55,7 +55,7 @@ fn a_job_runs_the_files_as_they_were_when_it_was_submitted() {
 
 #[test]
 fn files_outlive_the_coordinator_that_took_them() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let held = |cluster: &Cluster, text: &str| {
         write(cluster, &[("a", text)]);
         cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"])
@@ -82,7 +82,7 @@ fn files_outlive_the_coordinator_that_took_them() {
 
 #[test]
 fn what_a_job_leaves_comes_home_also_without_its_node() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let job = "outputs: [model]\nresources: {cpus: 0.1, memory: 32MiB}\n\
                command: cd $YARD_OUTPUT_MODEL && mkdir a && echo weights > a/w && echo $PWD\n";
     write(&cluster, &[("job.yaml", job)]);

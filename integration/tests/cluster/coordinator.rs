@@ -87,7 +87,7 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
     let seed = seed();
     eprintln!("YARD_TEST_SEED={seed}");
     let mut random = seed;
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     let marks = cluster.home.path("marks");
     fs::create_dir(&marks).expect("a folder can be made");
 
@@ -154,7 +154,7 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
 
 #[test]
 fn a_client_that_watches_goes_on_after_a_restart() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let gate = Gate::new(&cluster, "watched");
     let script = format!("echo before; {}", gate.script());
     let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];

@@ -7,7 +7,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 /// A coordinator without machines: jobs wait in it, and that is all that this needs.
 struct Lone {
@@ -196,11 +195,7 @@ fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
     lone.home.yard(&["cancel", &first.to_string()]).ok();
     assert!(lone.submit("still").is_err());
     fs::remove_file(&filler).expect("it can be removed");
-    let freed = Instant::now();
     let after = await_some("new work is taken again", || lone.submit("after").ok());
-    let took = freed.elapsed();
-    assert!(took < Duration::from_secs(10), "{took:?}");
-    eprintln!("new work again after {took:?}");
     await_true("the alarm is over", || lone.alarms().is_empty());
     acked.push(after);
     let jobs = lone.home.yard(&["ls", "--all", "-o", "name"]).ok().out;

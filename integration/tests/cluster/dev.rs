@@ -42,7 +42,7 @@ fn from_nothing_to_nothing() {
 
 #[test]
 fn a_stop_leaves_no_process_and_a_start_brings_the_job_back() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "long");
     let job = gate.submit(&cluster, &["--nodes", "2"]);
     let ranks = [0, 1].map(|rank| gate.only_process(rank));

@@ -18,7 +18,7 @@ touch $AT/exited.$YARD_ROLE.$YARD_ATTEMPT
 #[test]
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
     let drains = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let at = cluster.home.work();
     fs::write(at.join("rank.sh"), RANK).expect("a file can be written");
     let role = "command: exec bash rank.sh, resources: {cpus: 0.1, memory: 32MiB}";

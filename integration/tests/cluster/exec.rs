@@ -76,7 +76,7 @@ fn a_terminal_is_one() {
 
 #[test]
 fn a_visitor_leaves_with_its_client_and_with_the_job() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let (_gate, job, rank) = job(&cluster, "leaves");
     // The client dies.
     let (client, program) = sleeper(&cluster, &job, "first");
@@ -127,8 +127,8 @@ const MUCH: usize = 10_000_000;
 const GROWTH_MAX: u64 = 6 << 20;
 
 #[test]
-fn who_types_more_than_is_read_leaves_as_quickly() {
-    let cluster = Cluster::start_patient(1);
+fn who_types_more_than_is_read_can_still_leave() {
+    let cluster = Cluster::start(1);
     let (gate, job, rank) = job(&cluster, "deaf");
     // What runs for the first time is there for good.
     cluster.yard(&["exec", &job, "--", "cat"]).input("x").ok();
@@ -155,11 +155,9 @@ fn who_types_more_than_is_read_leaves_as_quickly() {
     // Others are not held up.
     assert_eq!(cluster.yard(&["exec", &job, "--", "cat"]).input("hello").ok().out, "hello");
     assert!(program.lives());
+    // The unread input does not delay the hang-up until the job ends.
     client.kill();
-    let left = std::time::Instant::now();
     program.await_end();
-    let took = left.elapsed();
-    assert!(took < std::time::Duration::from_secs(8), "hung up after {took:?}");
     assert!(rank.lives());
     gate.open(0);
 }

@@ -13,8 +13,8 @@ use yard_fake_nvml::{Gpu, Script};
 
 /// Small jobs: all of a test run at once.
 const SMALL: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
-/// Looks often, and gives a call little time, so that tests are quick.
-const HEALTH: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 1500\n";
+/// Frequent checks keep tests quick. The timeout is one that only a hanging call reaches.
+const HEALTH: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 
 /// A cluster of one node on a machine with GPUs that a script makes up.
 struct Lab {
@@ -48,7 +48,7 @@ impl Lab {
 
     /// On a machine that is changed before anybody looks at it.
     fn of(gpus: u32, settings: &str, change: impl FnOnce(&mut Script)) -> Lab {
-        let cluster = Cluster::start_patient(1);
+        let cluster = Cluster::start(1);
         let folder = cluster.home.path("nvml");
         fs::create_dir(&folder).expect("a folder can be made");
         std::os::unix::fs::symlink(library(), folder.join("libnvidia-ml.so.1"))

@@ -11,7 +11,7 @@ fn shows(ran: &Ran, parts: &[&str]) {
 
 #[test]
 fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let of = |more: &[&str]| {
         let job = cluster.job(cluster.submit(&[more, &["--", "true"]].concat()));
         json!([job["isolation"], job["cut_off_ms"]])

@@ -49,7 +49,7 @@ fn a_machine_joins_works_and_is_drained() {
     // A group of its name would outlive the test.
     let text = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\n\
-         labels = [\"rack=7\"]\ncgroup = \"none\"\n",
+         labels = [\"rack=7\"]\ncgroup = \"none\"\nlisten = \"none\"\n",
         home.path("data/agent")
     );
     fs::write(&settings, text).expect("a file can be written");

@@ -16,7 +16,7 @@ pub(crate) struct Trio {
 
 impl Trio {
     fn start(nodes: u16) -> Trio {
-        Trio::around(Cluster::start(nodes), "")
+        Trio::around(Cluster::start_with_short_lease(nodes), "")
     }
 
     /// Adds two coordinators with these settings.
@@ -117,6 +117,8 @@ fn a_rolling_restart_fails_no_command() {
             while !over.load(Ordering::Relaxed) {
                 // Ends with another code than 0 if nobody answered in all of its patience.
                 acked.push(cluster.submit(&["--", "true"]));
+                // A steady load, which leaves the CPU to the cluster.
+                std::thread::sleep(std::time::Duration::from_millis(100));
             }
             acked
         });
@@ -190,7 +192,7 @@ fn the_members_are_learnt_and_a_removed_leader_hands_over() {
 
 #[test]
 fn a_join_that_was_cut_off_does_not_stop_a_development_cluster() {
-    let trio = Trio::prepare(Cluster::start(1), "");
+    let trio = Trio::prepare(Cluster::start_with_short_lease(1), "");
     let cluster = &trio.cluster;
     // Let in, and killed before it wrote down as whom.
     let (first, address) = (cluster.port.address(), trio.ports[0].address());
@@ -215,7 +217,7 @@ fn run(cluster: &Cluster, folder: &str, address: &str) -> Running {
 
 #[test]
 fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let jobs: Vec<u64> = (0..3).map(|_| cluster.submit(&["--", "true"])).collect();
     assert!(jobs.iter().all(|job| cluster.wait(*job) == 0));
     let (first, port) = (cluster.port.address(), Port::reserve());

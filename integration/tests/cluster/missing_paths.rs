@@ -20,7 +20,7 @@ impl Lab {
     /// Lets `n1` begin anew by a script, in a mount namespace of its own.
     fn new(nodes: u16, script: &str) -> Lab {
         need_root();
-        let cluster = Cluster::start_patient(nodes);
+        let cluster = Cluster::start(nodes);
         let share = cluster.home.path("share");
         fs::create_dir_all(share.join("ann")).expect("a folder can be made");
         cluster.kill("n1");

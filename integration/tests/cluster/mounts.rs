@@ -114,7 +114,7 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
     };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut chance = Chance::new(seed, "kills of volumes");
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
     let [share, sets, ranks] = ["share", "sets", "ranks"].map(|name| cluster.home.path(name));
     [&share, &sets, &ranks].into_iter().for_each(|at| fs::create_dir(at).expect("one's own"));
@@ -167,7 +167,7 @@ fn with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
 
 #[test]
 fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let (node, server) = (Node::new(&cluster), SshServer::start(&cluster));
     let share = cluster.home.path("share");
     fs::create_dir(&share).expect("one's own");
@@ -185,7 +185,10 @@ fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
         (shown["facts"]["mounts"][0]["problem"] == "does not answer").then_some(shown)
     });
     // Its lease is of 3 seconds, and was never late meanwhile.
-    assert!(silent_ms < 2_000 && shown["state"] == "Up", "silent for {silent_ms} ms: {shown}");
+    assert!(
+        silent_ms < yard_common::limits::LEASE_MS && shown["state"] == "Up",
+        "silent for {silent_ms} ms: {shown}"
+    );
     println!("the node was silent for {silent_ms} ms at most");
     let source = format!("root@127.0.0.1:{}", share.display());
     let why = cluster.yard(&["why", &hangs.to_string()]).ok().out;

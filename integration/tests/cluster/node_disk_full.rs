@@ -74,7 +74,7 @@ fn run(words: &[&str]) -> bool {
 
 impl Small {
     fn start() -> Small {
-        let cluster = Cluster::start_patient(1);
+        let cluster = Cluster::start(1);
         let disks = cluster.home.path("disks");
         private_folder(&disks.join(NODE));
         let guard = Guard::of_mounts(disks.as_os_str());
@@ -83,7 +83,7 @@ impl Small {
         let address = small.cluster.port.address();
         let text = format!(
             "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\ngpus = false\n\
-             jobs_as_agent = true\n",
+             jobs_as_agent = true\nlisten = \"none\"\n",
             small.disk().join("agent")
         );
         fs::write(small.settings(), text).expect("a file can be written");

@@ -101,7 +101,7 @@ fn each_task_and_each_node_has_its_own_path_output() {
 
 #[test]
 fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
     let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
     for code in ["", "code: ."] {
@@ -127,7 +127,7 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
 
 #[test]
 fn a_job_that_ends_while_the_coordinator_is_down_gets_its_copy() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!("echo w > $YARD_OUTPUT_MODEL/w; {}", gate.script());
     job(&cluster, "submit", "outputs: [model]", &script).ok();
@@ -145,7 +145,7 @@ fn a_job_that_ends_while_the_coordinator_is_down_gets_its_copy() {
 
 #[test]
 fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     // The coordinator cannot store copies while a file is in the place of their directory.
     let blocked = cluster.dev(COORDINATOR).join("outputs");
     cluster.kill(COORDINATOR);

@@ -45,9 +45,19 @@ fn list(greet: &str) -> String {
     format!("--no-index\r\n--find-links=wheels\r\n{greet}\r\n")
 }
 
-/// Installing takes more than other small jobs have.
-const RUN: [&str; 8] =
-    ["--cpus", "1", "--memory", "1GiB", "--code", ".", "--set", "python=requirements.txt"];
+/// Installing takes more than other small jobs have. The `PATH` has pip, and no uv.
+const RUN: [&str; 10] = [
+    "--cpus",
+    "1",
+    "--memory",
+    "1GiB",
+    "--code",
+    ".",
+    "--set",
+    "python=requirements.txt",
+    "--env",
+    "PATH=/usr/bin:/bin",
+];
 
 #[test]
 fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {

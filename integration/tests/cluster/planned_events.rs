@@ -55,7 +55,7 @@ fn await_questions(server: &MetadataServer, more: usize) {
 
 #[test]
 fn jobs_are_suspended_requeued_and_moved_off_a_node() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &[]);
     let id = &*job.to_string();
@@ -98,7 +98,7 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
 
 #[test]
 fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
-    let (cluster, server) = (Cluster::start_patient(2), azure());
+    let (cluster, server) = (Cluster::start(2), azure());
     follow(&cluster, &server, "");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &[]);
@@ -132,7 +132,7 @@ fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
 
 #[test]
 fn a_strict_job_sits_out_a_freeze_that_is_longer_than_its_lease() {
-    let (cluster, server) = (Cluster::start(2), azure());
+    let (cluster, server) = (Cluster::start_with_short_lease(2), azure());
     follow(&cluster, &server, "cloud = \"azure\"");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
@@ -152,7 +152,7 @@ fn a_strict_job_sits_out_a_freeze_that_is_longer_than_its_lease() {
 
 #[test]
 fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
-    let (cluster, server) = (Cluster::start_patient(2), MetadataServer::start(&[(EC2_TOKEN, "t")]));
+    let (cluster, server) = (Cluster::start(2), MetadataServer::start(&[(EC2_TOKEN, "t")]));
     follow(&cluster, &server, "cloud = \"ec2\"");
     let gate = Gate::new(&cluster, "job");
     let job = on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
@@ -169,7 +169,7 @@ fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
 #[test]
 fn a_shutdown_that_comes_with_its_notice_is_known_by_it() {
     let server = MetadataServer::start(&[(GCP_PREEMPTED, "FALSE"), (GCP_MAINTENANCE, "NONE")]);
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     follow(&cluster, &server, "cloud = \"gcp\"");
     switch_off(&cluster);
     await_questions(&server, 1);

@@ -195,7 +195,7 @@ fn a_command_that_leaves_its_work_behind_hears_of_it() {
 /// A node mounts as root, so who submits does not choose the server.
 #[test]
 fn jobs_mount_from_servers_that_an_operator_allows() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let file = cluster.home.path("job.yaml");
     let text = "command: 'true'\nworkdir: /\nmounts: [{nfs: '127.0.0.1:/data', path: data}]\n";
     fs::write(&file, text).expect("a file can be written");

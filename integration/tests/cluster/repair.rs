@@ -63,9 +63,10 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
 
 #[test]
 fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
-    let cluster = Cluster::start(6);
+    let cluster = Cluster::start_with_short_lease(6);
     let whole = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
-    let (job, at) = submit(&cluster, &whole);
+    // The ranks ignore TERM: a repair that waited for this grace would time the test out.
+    let (job, at) = submit(&cluster, &[&whole[..], &["--set", "stop.grace=90s"]].concat());
     let (first, before) = (ranks(&at, 1, 4), attempt(&cluster, &job, 1));
     let spare = before["spares"][0].as_str().expect("it has a spare");
     shows(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
@@ -77,11 +78,7 @@ fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
         switch_off(&cluster, &had[lost], first[lost]);
     }
     fs::write(at.join("peer"), "").expect("there is room");
-    let began = std::time::Instant::now();
     ranks(&at, 2, 4);
-    let took = began.elapsed();
-    eprintln!("repaired after {took:?}");
-    assert!(took.as_secs() < 25, "no grace of 30 s is waited for: {took:?}");
     assert!(!first[3].lives(), "what hung is gone before the next attempt begins");
     let has = nodes(&attempt(&cluster, &job, 2));
     assert_eq!([&has[0], &has[1], &has[3]], [&had[0], spare, &had[3]]);
@@ -93,7 +90,7 @@ fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
 
 #[test]
 fn an_elastic_gang_goes_on_smaller_and_grows_at_a_checkpoint() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with_short_lease(3);
     let elastic = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
     let dir = format!("checkpoint.dir={}", cluster.home.path("at").display());
     let saves = ["--set", &dir, "--set", "checkpoint.notice=0s"];

@@ -23,7 +23,7 @@ fn agent_log(cluster: &Cluster) -> String {
 /// A whole story, in the order in which it would happen.
 #[test]
 fn a_cluster_comes_back_from_its_backup() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let done = cluster.submit(&["--", "bash", "-c", "exit 7"]);
     assert_eq!(cluster.wait(done), 7);
     cluster.yard(&["user", "add", "bob"]).ok();
@@ -189,7 +189,7 @@ fn a_second_one_joins(cluster: &Cluster, life: u64) {
 /// Two of three disks are lost: the third one has everything.
 #[test]
 fn one_disk_of_three_is_enough() {
-    let trio = Trio::around(Cluster::start(1), "");
+    let trio = Trio::around(Cluster::start_with_short_lease(1), "");
     let cluster = &trio.cluster;
     let done = cluster.submit(&["--", "bash", "-c", "echo kept; exit 7"]);
     assert_eq!(cluster.wait(done), 7);

@@ -136,7 +136,7 @@ fn a_sweep_is_one_line_and_its_table() {
 
 #[test]
 fn a_job_outlives_its_coordinator_and_whoever_follows_it_waits() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "outlives");
     let script =
         format!("echo before; {}", gate.script().replace("exit $(cat", "echo after; exit $(cat"));

@@ -32,7 +32,7 @@ pub(crate) fn hits(folder: &Path, texts: &[String]) -> Vec<String> {
 
 #[test]
 fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     // In every run another one, so that nothing is found that was left by an earlier one.
     let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
     let canary = canary.replace('/', "_");

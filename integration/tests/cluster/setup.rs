@@ -13,7 +13,7 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        Lab { cluster: Cluster::start_patient(1) }
+        Lab { cluster: Cluster::start(1) }
     }
 
     fn path(&self, name: &str) -> PathBuf {

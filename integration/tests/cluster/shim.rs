@@ -5,7 +5,7 @@ use crate::world::gate::Gate;
 
 #[test]
 fn a_killed_shim_is_a_failure_of_the_machine() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "gang");
     // A try of the user's own would end the job.
     let flags = ["--nodes", "2", "--set", "retry.user=0"];

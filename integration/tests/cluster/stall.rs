@@ -57,7 +57,7 @@ fn told(cluster: &Cluster, job: u64) -> Vec<bool> {
 
 #[test]
 fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     let hush = Hush::new(&cluster);
     let (quiet, again) = (hush.file("quiet"), hush.file("again"));
     let folder = hush.0.display();
@@ -116,7 +116,7 @@ fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
 
 #[test]
 fn a_job_that_does_nothing_ends_for_it_if_it_wants_to() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let hush = Hush::new(&cluster);
     // The first attempt reads what never comes; the next one has read enough.
     let pipe = hush.pipe(0).display().to_string();

@@ -6,7 +6,7 @@ use std::fs;
 
 #[test]
 fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let mut silence = HungFilesystem::mount();
     let all = cluster.json(&["node", "show", "n1"])["amounts"]["cpu_milli"].as_u64();
     let all = all.expect("a node has CPUs") as f64 / 1000.0;

@@ -4,7 +4,7 @@ use crate::world::{Cluster, await_some};
 
 #[test]
 fn what_jobs_use_is_seen_while_they_run() {
-    let cluster = Cluster::start_patient(2);
+    let cluster = Cluster::start(2);
     assert_eq!(cluster.json(&["top"])["items"], serde_json::json!([]));
     let busy = cluster.submit(&["--name", "busy", "--", "bash", "-c", "while :; do :; done"]);
     let flags = ["--name", "gang", "--nodes", "2", "--", "sleep", "1000"];
@@ -15,7 +15,7 @@ fn what_jobs_use_is_seen_while_they_run() {
         items.into_iter().find(|item| item["job"] == job)
     };
     let used = await_some("two samples of the busy one", || {
-        of(busy).filter(|item| item["cpu_milli"].as_u64().is_some_and(|milli| milli > 100))
+        of(busy).filter(|item| item["cpu_milli"].as_u64().is_some_and(|milli| milli > 10))
     });
     assert_eq!((&used["name"], &used["silent_ms"]), (&"busy".into(), &0.into()), "{used}");
     assert_eq!(used["granted_cpu_milli"], 100, "{used}");

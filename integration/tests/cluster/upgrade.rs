@@ -171,6 +171,8 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             while !over.load(Ordering::Relaxed) {
                 // Ends with another code than 0 if nobody answered in all of its patience.
                 acked.push(cluster.submit(&["--", "true"]));
+                // A steady load, which leaves the CPU to the cluster.
+                std::thread::sleep(std::time::Duration::from_millis(100));
             }
             acked
         });

@@ -206,7 +206,7 @@ fn an_operator_may_more_and_an_admin_all() {
 /// Whoever may read the keys of a coordinator needs no login, and no leader.
 #[test]
 fn whoever_owns_the_machines_gets_in() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with_short_lease(1);
     let settings = cluster.dev("coordinator.toml").display().to_string();
     let enter = ["coordinator", "login", "--config", &settings, "--name", "ours"];
     let root = User::new(&cluster, "root");

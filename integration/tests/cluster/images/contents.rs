@@ -78,7 +78,7 @@ fn variables_and_workdir_of_an_image_count_its_entrypoint_by_choice_and_its_user
 
 #[test]
 fn images_come_in_the_files_that_other_tools_write() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let jobs = Jobs(&cluster.home);
     let at = |name: &str| cluster.home.work().join(name).display().to_string();
     let image = Image::named("first").configured(json!({"Env": ["FROM=image"]}));

@@ -14,7 +14,7 @@ pub(super) const NONE: &str = "0 0 0 1";
 
 /// A cluster, and the reference of an image in a file.
 fn start() -> (Cluster, String) {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let reference = Image::named("inside").write_layout(&cluster.home.path("layout"));
     (cluster, reference)
 }
@@ -126,7 +126,7 @@ fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
 
 #[test]
 fn what_people_stumble_over_in_an_image_is_explained_or_works() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let image = Image::busybox().configured(serde_json::json!({"WorkingDir": "/app"}));
     let reference = image.write_layout(&cluster.home.path("layout"));
     let yard =

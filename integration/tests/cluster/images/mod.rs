@@ -99,7 +99,7 @@ fn private_with(reference: &str, part: &str) -> String {
 
 /// A cluster of one node that trusts a registry, and has its login as a secret.
 fn with_registry() -> (Cluster, Registry) {
-    let (cluster, mut registry) = (Cluster::start_patient(1), Registry::at("127.0.0.1"));
+    let (cluster, mut registry) = (Cluster::start(1), Registry::at("127.0.0.1"));
     registry.start();
     configure(&cluster, |settings| settings + &registry.trust());
     Jobs(&cluster.home).log_in(&registry);

@@ -19,7 +19,7 @@ const NOBODY: u32 = 65_534;
 fn join(cluster: &Cluster, folder: &Path, within: &[&str]) -> Running {
     let text = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\ngpus = false\n\
-         jobs_as_agent = true\n",
+         jobs_as_agent = true\nlisten = \"none\"\n",
         folder.join("agent")
     );
     let settings = folder.join("agent.toml").display().to_string();
@@ -40,7 +40,7 @@ fn join(cluster: &Cluster, folder: &Path, within: &[&str]) -> Running {
 
 #[test]
 fn an_agent_that_is_not_root_runs_images() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let (jobs, folder) = (Jobs(&cluster.home), cluster.home.path("other"));
     fs::create_dir(&folder).expect("a folder can be made");
     chown(&folder, Some(NOBODY), Some(NOBODY)).expect("the tests run as root");
@@ -80,7 +80,7 @@ impl Drop for Disk {
 
 #[test]
 fn an_image_that_is_larger_than_the_disk_fails_alone() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let (jobs, disks) = (Jobs(&cluster.home), cluster.home.path("disks"));
     let _guard = Guard::of_mounts(disks.as_os_str());
     let disk = Disk(disks.join("small").display().to_string());
@@ -131,7 +131,7 @@ fn describe_gpus(folder: &Path) {
 
 /// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.
 fn with_gpus() -> (Cluster, String) {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let cdi = cluster.home.path("cdi");
     describe_gpus(&cdi);
     configure(&cluster, |old| {

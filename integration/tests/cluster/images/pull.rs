@@ -116,7 +116,7 @@ fn late_tasks_of_an_array_do_not_take_a_tag_back_to_their_older_image() {
 
 #[test]
 fn a_job_that_is_cancelled_while_its_image_comes_misses_no_output() {
-    let cluster = Cluster::start_patient(1);
+    let cluster = Cluster::start(1);
     let silent = TcpListener::bind("127.0.0.1:0").expect("there is a port");
     let field = format!("image: {}/app", silent.local_addr().expect("it listens"));
     let running = Jobs(&cluster.home).yard("run", &field, "true").spawn();

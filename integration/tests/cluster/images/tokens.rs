@@ -72,7 +72,7 @@ fn start(behind: String, trouble: Arc<Mutex<Trouble>>) -> String {
 
 #[test]
 fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_away() {
-    let (cluster, mut registry) = (Cluster::start_patient(1), Registry::open_at("127.0.0.1"));
+    let (cluster, mut registry) = (Cluster::start(1), Registry::open_at("127.0.0.1"));
     registry.start();
     registry.put("app:1", &Image::named("ours"));
     let trouble = Arc::new(Mutex::new(Trouble::None));

@@ -31,9 +31,10 @@ fn reads(hosts: &Hosts) -> [u64; 2] {
 
 /// A host from which another one reads.
 fn giver(hosts: &Hosts) -> u8 {
+    let agents: Vec<i32> = hosts.numbers().map(|number| hosts.agent(number).pid).collect();
     await_some("a node reads from another one", || {
         (1..=HOSTS).find(|number| {
-            let pid = hosts.agent(*number).pid;
+            let pid = agents[usize::from(*number) - 1];
             let open = fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap_or_default();
             open.lines().any(|line| {
                 let mut words = line.split_whitespace().skip(1);

@@ -45,12 +45,16 @@ fn a_gang_starts_through_the_coordinator_where_the_port_of_agents_is_closed() {
 #[test]
 fn a_pair_that_cannot_talk_is_named_before_the_start() {
     let hosts = Hosts::start(4);
+    // Without a Python on its PATH, the preflight is the same whether or not PyTorch is installed.
     let job = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\npreflight: true\n\
-               retry: {infra: 0}\ncommand: echo ran\n";
+               retry: {infra: 0}\nenv: {PATH: /nonexistent}\ncommand: [/bin/echo, ran]\n";
     assert_eq!(hosts.run(job).ok().out.matches("ran").count(), 4);
     hosts.throws_away(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
     let ran = hosts.run(job).exits(125);
-    ran.says(&["PrepareFailed(Barrier)", "n2 does not reach n3 at 10.77.0.5:"]);
+    ran.says(&["PrepareFailed(Barrier)"]);
+    // The rule also drops n2's replies to n3, so both fail, and either may report first.
+    let reports = ["n2 does not reach n3 at 10.77.0.5:", "n3 does not reach n2 at 10.77.0.4:"];
+    assert!(reports.iter().any(|report| ran.err.contains(report)), "{ran}");
 }
 
 #[test]

@@ -101,7 +101,9 @@ fn nothing_of_a_gang_is_left_once_it_is_cancelled() {
         await_true("no rank is left", || started_with(&program).is_empty());
         for daemon in ["orted", "prted", "hydra_pmi_proxy"] {
             await_true(&format!("no {daemon} is left"), || {
-                started_with(Path::new(daemon)).is_empty()
+                // Parallel tests run such daemons too.
+                let mut own = hosts.numbers().flat_map(|host| hosts.processes(host));
+                own.all(|process| !process.words().contains(daemon))
             });
         }
     }

@@ -49,7 +49,7 @@ fn assert_merged(cluster: &Cluster, at: &str, second: &str) {
 
 #[test]
 fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     write_job(&cluster, "job.yaml", SHARDED);
     let ran = cluster.yard(&["run", "job.yaml", "--fetch=got"]).ok();
     ran.says(&["log differs between nodes", "/etc/passwd"]);
@@ -84,7 +84,7 @@ fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
 
 #[test]
 fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     // The second node's part is too large to be copied.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
                    [ $YARD_RANK = 0 ] || truncate -s 300M big";

@@ -7,8 +7,7 @@ use crate::world::{Cluster, await_true};
 
 #[test]
 fn lines_come_once_while_agents_and_leaders_are_killed() {
-    let patient = Cluster::start_patient(1);
-    let trio = Trio::around(patient, "longest_lease_ms = 60000\n");
+    let trio = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &trio.cluster;
     let stop = cluster.home.path("stop");
     let job = cluster.submit(&["--", "bash", "-c", &counting(&stop)]).to_string();

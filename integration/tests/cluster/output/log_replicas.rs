@@ -19,7 +19,7 @@ fn await_copy(member: &Path, job: u64, end: &[u8]) {
 
 #[test]
 fn the_last_lines_outlive_their_machine() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "moved");
     // 900,000 lines have 6.9 MB: more than the beginning and the end that are copied.
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());

@@ -90,7 +90,10 @@ const KEYS: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
 /// Two hosts with volumes of a SeaweedFS server: `data`, and three that are misconfigured.
-fn start_s3() -> (Hosts, Server, Outside) {
+///
+/// It uses four ports from `port` on. Each test needs its own, despite its own network: the server
+/// names sockets in `/tmp` after them.
+fn start_s3(port: u16) -> (Hosts, Server, Outside) {
     let weed = installed("stores/conda/bin/weed");
     let (hosts, address) = (Hosts::start(2), Network::address(USER));
     let (data, keys) = (hosts.home.path("seaweed"), hosts.home.path("keys.json"));
@@ -105,11 +108,14 @@ fn start_s3() -> (Hosts, Server, Outside) {
         "-master.volumeSizeLimitMB=64",
         "-volume.max=50",
         "-s3",
-        "-s3.port=5090",
+        &format!("-s3.port={port}"),
+        &format!("-master.port={}", port + 1),
+        &format!("-volume.port={}", port + 2),
+        &format!("-filer.port={}", port + 3),
         "-s3.port.iceberg=0",
         &format!("-s3.config={}", keys.display()),
     ];
-    let server = Server::start(5_090, &weed, &words);
+    let server = Server::start(port, &weed, &words);
     let endpoint = format!("endpoint={}", server.url());
     let outside = Outside::new(
         &hosts,
@@ -139,7 +145,7 @@ const S3FS: &str = "/usr/bin/s3fs";
 /// One host has Debian's rclone, and the other a current one.
 #[test]
 fn s3_is_read_and_written_by_two_machines() {
-    let (hosts, _server, outside) = start_s3();
+    let (hosts, _server, outside) = start_s3(5_090);
     if Path::new(S3FS).exists() {
         hosts.numbers().for_each(|number| hosts.hide(number, S3FS));
     }
@@ -156,7 +162,7 @@ fn s3_is_read_and_written_by_two_machines() {
 #[ignore = "slow: needs s3fs"]
 fn s3_is_read_and_written_through_s3fs() {
     assert!(Path::new(S3FS).exists(), "this test needs s3fs: apt-get install s3fs");
-    let (hosts, _server, outside) = start_s3();
+    let (hosts, _server, outside) = start_s3(5_100);
     work(&hosts);
     outside.has_all();
     assert!(refused(&hosts, "wrong", "Setup").contains("does not take the key in the secret"));

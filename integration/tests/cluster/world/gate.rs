@@ -34,7 +34,7 @@ impl Gate {
         let folder = self.folder.display();
         format!(
             "echo $$ >> {folder}/$YARD_RANK; \
-             until [ -s {folder}/open ]; do sleep 0.03; done; exit $(cat {folder}/open)"
+             until [ -s {folder}/open ]; do sleep 0.1; done; exit $(cat {folder}/open)"
         )
     }
 

@@ -31,6 +31,10 @@ use yard_integration::NEXT_VERSION_MARK;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Between two looks at a condition.
 const LOOK: Duration = Duration::from_millis(10);
+/// The longest pause between two checks of a condition.
+const LOOK_MAX: Duration = Duration::from_millis(200);
+/// Only system directories, so that no test depends on the developer's pyenv or conda.
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// What `yard dev` calls the first process.
 pub(crate) const COORDINATOR: &str = "coordinator";
 /// Ports that tests use: above those of `yard dev`, below those that the kernel hands out.
@@ -62,11 +66,13 @@ pub(crate) fn installed(path: &str) -> PathBuf {
 pub(crate) fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + PATIENCE;
     loop {
+        let began = Instant::now();
         if let Some(found) = look() {
             return found;
         }
         assert!(Instant::now() < end, "after {PATIENCE:?} still not: {what}");
-        std::thread::sleep(LOOK);
+        // A check that starts `yard` is expensive: leave most of the CPU to what is awaited.
+        std::thread::sleep((3 * began.elapsed()).clamp(LOOK, LOOK_MAX));
     }
 }
 
@@ -201,8 +207,7 @@ impl Home {
         config: &Path,
         words: &[S],
     ) -> Yard {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let path = [self.programs().as_os_str(), &path].join(OsStr::new(":"));
+        let path = format!("{}:{PATH}", self.programs().display());
         Yard::new(program, words)
             .env("PATH", Path::new(&path))
             .env("HOME", self.folder.path())
@@ -231,28 +236,26 @@ impl Cluster {
     /// Starts one with so many nodes. The cluster is made as `yard dev` makes it, but for the
     /// port: a coordinator that is down for a moment must find its own again, and other tests
     /// start clusters meanwhile.
+    ///
+    /// The nodes have a lease of one minute, so that a busy machine loses none of them.
     pub(crate) fn start(nodes: u16) -> Cluster {
-        Cluster::start_with(nodes, "")
+        Cluster::start_with_long_lease(Home::new(), nodes)
     }
 
-    /// Starts one whose nodes may be silent for a minute: tests that kill agents and shims on a
-    /// busy machine must not race against the lease of 3 seconds.
-    pub(crate) fn start_patient(nodes: u16) -> Cluster {
-        let cluster = Cluster::start_with(nodes, "longest_lease_ms = 60000\n");
-        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
-        cluster
+    /// Starts one with the default lease of 3 seconds, for tests in which a lease matters.
+    pub(crate) fn start_with_short_lease(nodes: u16) -> Cluster {
+        Cluster::start_in(Home::new(), nodes, "")
     }
 
-    /// Starts a patient one whose program can be replaced.
+    /// Starts one whose program can be replaced.
     pub(crate) fn start_to_upgrade(nodes: u16) -> Cluster {
-        let settings = "longest_lease_ms = 60000\n";
-        let cluster = Cluster::start_in(Home::with_program(), nodes, settings);
-        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
-        cluster
+        Cluster::start_with_long_lease(Home::with_program(), nodes)
     }
 
-    fn start_with(nodes: u16, settings: &str) -> Cluster {
-        Cluster::start_in(Home::new(), nodes, settings)
+    fn start_with_long_lease(home: Home, nodes: u16) -> Cluster {
+        let cluster = Cluster::start_in(home, nodes, "longest_lease_ms = 60000\n");
+        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
+        cluster
     }
 
     fn start_in(home: Home, nodes: u16, settings: &str) -> Cluster {
@@ -266,8 +269,12 @@ impl Cluster {
         let file = file.display().to_string();
         let words = ["coordinator", "init", &address, "--config", &file, "--name", "dev"];
         cluster.yard(&words).ok();
-        let nodes = nodes.to_string();
-        cluster.yard(&["dev", "--nodes", &nodes, "--detach"]).ok();
+        cluster.yard(&["dev", "--nodes", &nodes.to_string(), "--detach"]).ok();
+        // `yard dev` waits only briefly for this, and submissions warn without it.
+        await_true("all nodes have reported their capabilities", || {
+            let show = |node| cluster.json(&["node", "show", &format!("n{node}")]);
+            (1..=nodes).all(|node| show(node)["capabilities"].get(0).is_some())
+        });
         cluster
     }
 

@@ -1,16 +1,16 @@
 //! A server of SSH, whose directories nodes mount as volumes.
 
 use super::process::Process;
-use super::{Cluster, await_true, need_root, private_folder};
+use super::{Cluster, Port, await_true, need_root, private_folder};
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// One for the account that runs the tests. It ends with the test.
 pub(crate) struct SshServer {
     folder: PathBuf,
-    port: u16,
+    port: Port,
     process: Child,
 }
 
@@ -26,9 +26,8 @@ impl SshServer {
             let made = Command::new("ssh-keygen").args(words).status();
             assert!(made.expect("install openssh-client").success());
         }
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let port = listener.local_addr().expect("it is bound").port();
-        drop(listener);
+        let reserved = Port::reserve();
+        let port = reserved.number;
         let text = format!(
             "ListenAddress 127.0.0.1\nPort {port}\nHostKey {}\nAuthorizedKeysFile {}\n\
              StrictModes no\nPermitRootLogin yes\nUsePAM no\nPidFile none\nMaxStartups 500\n\
@@ -45,7 +44,7 @@ impl SshServer {
             .spawn()
             .expect("install openssh-server");
         await_true("the server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        let server = SshServer { folder, port, process };
+        let server = SshServer { folder, port: reserved, process };
         server.give_key(cluster, "default");
         server
     }
@@ -69,7 +68,7 @@ impl SshServer {
         let key = fs::read_to_string(self.folder.join("host.pub")).expect("it was made");
         let key: Vec<&str> = key.split(' ').take(2).collect();
         let source = format!("root@127.0.0.1:{}", path.display());
-        let options = [format!("host_key={}", key.join(" ")), format!("port={}", self.port)];
+        let options = [format!("host_key={}", key.join(" ")), format!("port={}", self.port.number)];
         let words = ["mount", "create", name, "ssh", &source, "--secret", "ssh-key"];
         let options = ["-O", &options[0], "-O", &options[1]];
         cluster.yard(&[&words[..], &options, flags].concat()).ok();

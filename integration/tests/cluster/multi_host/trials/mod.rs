@@ -10,15 +10,12 @@ pub(crate) mod witness;
 use super::hosts::Hosts;
 use crate::world::await_true;
 use serde_json::Value;
-use std::time::Duration;
 use witness::{Life, Witness};
 
 /// How long `fenced` ranks of a fleet outlive their last renewal, in seconds.
 pub(crate) const FENCE_S: u32 = 10;
 /// How long before its time limit a job is asked for a checkpoint, and how long stops wait for one.
 const NOTICE_S: u32 = 3;
-/// Between two questions to the cluster, each of which starts a process.
-const ASK: Duration = Duration::from_millis(200);
 
 /// Hosts with one GPU each, so that a job has its machines to itself.
 pub(crate) struct Fleet {
@@ -98,11 +95,7 @@ impl Fleet {
                 let lacks = |field: &str| node[field].as_array().is_some_and(Vec::is_empty);
                 node["state"] == "Up" && node["gpus_free"] == 1 && lacks("conditions")
             };
-            let are_free = names.iter().filter(|name| is_free(name)).count() == names.len();
-            if !are_free {
-                std::thread::sleep(ASK);
-            }
-            are_free
+            names.iter().filter(|name| is_free(name)).count() == names.len()
         });
     }
 }
