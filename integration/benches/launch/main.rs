@@ -92,7 +92,7 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        let hosts = Hosts::start(HOSTS);
+        let hosts = Hosts::start_with_short_lease(HOSTS);
         let processes: Vec<i32> = (1..=HOSTS).map(|number| hosts.agent(number).pid).collect();
         let bench = Bench { hosts, first: processes[0] };
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");

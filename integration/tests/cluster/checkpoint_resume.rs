@@ -89,7 +89,7 @@ fn tasks_of_a_sweep_share_a_directory_only_on_request() {
 
 #[test]
 fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() {
-    let mut hosts = Hosts::start(2);
+    let mut hosts = Hosts::start_with_short_lease(2);
     // Each host has its own.
     let dir = Path::new("/dev/shm/ck");
     let problem = "/dev/shm/ck is not shared: node n";

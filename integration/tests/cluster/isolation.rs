@@ -35,7 +35,7 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
 
 #[test]
 fn work_on_most_of_a_fleet_stays_there_until_somebody_says_that_it_is_off_as_root() {
-    let mut hosts = Hosts::start(3);
+    let mut hosts = Hosts::start_with_short_lease(3);
     // All have written down a roll of three when the next one is the same.
     let has_arbiters = |number: u8| {
         let file = hosts.home.path(&format!("n{number}/agent/identity/arbiters"));

@@ -164,7 +164,7 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
 
 #[test]
 fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
-    let mut hosts = Hosts::start(1);
+    let mut hosts = Hosts::start_with_short_lease(1);
     let gate = Gate::at(&hosts.home, "gate");
     let script = format!("echo w > w; echo l > log; {}", gate.script());
     let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];

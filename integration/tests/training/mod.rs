@@ -90,7 +90,8 @@ fn run_trials(example: &Example) {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
     let seed = number("YARD_SEED").unwrap_or_else(now);
     eprintln!("{}: YARD_SEED={seed}", example.name);
-    let (mut chance, mut hosts) = (Chance::new(seed, example.name), Hosts::start(2));
+    let (mut chance, mut hosts) =
+        (Chance::new(seed, example.name), Hosts::start_with_short_lease(2));
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
     assert!(compiler.arg(source("tests/training/stall.c")).status().expect("cc runs").success());

@@ -54,25 +54,37 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    /// Starts so many, and waits until they are up.
+    /// Starts so many, and waits until they are up. They have a lease of one minute, so that a busy
+    /// machine loses none of them.
     pub(crate) fn start(count: u8) -> Hosts {
         Hosts::start_with(count, "")
     }
 
     /// Starts them with further lines in the settings of each agent.
     pub(crate) fn start_with(count: u8, settings: &str) -> Hosts {
-        Hosts::start_under(1, count, settings)
+        let hosts = Hosts::launch(1, "longest_lease_ms = 60000\n", count, settings);
+        hosts.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
+        hosts
     }
 
-    /// Starts them under so many coordinators, each on a machine of its own.
+    /// Starts them with the default lease of 3 seconds, for tests in which hosts are lost.
+    pub(crate) fn start_with_short_lease(count: u8) -> Hosts {
+        Hosts::start_under(1, count, "")
+    }
+
+    /// The same under so many coordinators, each on a machine of its own.
     pub(crate) fn start_under(members: u8, count: u8, settings: &str) -> Hosts {
+        Hosts::launch(members, "", count, settings)
+    }
+
+    fn launch(members: u8, member_settings: &str, count: u8, settings: &str) -> Hosts {
         let (network, home) = (Network::new(USER + count + members - 1), Home::new());
         network.enter(USER);
         private_folder(&home.path("config"));
         let none = |count| (0..count).map(|_| None).collect();
         let mut hosts = Hosts { running: none(count), coordinators: none(members), home, network };
         for member in hosts.members() {
-            hosts.admit(member);
+            hosts.admit(member, member_settings);
         }
         hosts.await_coordinators();
         for number in hosts.numbers() {
@@ -109,9 +121,9 @@ impl Hosts {
     }
 
     /// Makes a machine a coordinator, and starts it.
-    fn admit(&mut self, member: u8) {
+    fn admit(&mut self, member: u8, settings: &str) {
         let (folder, own) = (self.home.path(&format!("m{member}")), self.address(member));
-        let text = format!("folder = {folder:?}\nlisten = {own:?}\n");
+        let text = format!("folder = {folder:?}\nlisten = {own:?}\n{settings}");
         fs::write(folder.with_extension("toml"), text).expect("a file can be written");
         if member == 1 {
             self.coordinator_does(1, &["init", &own, "--name", "hosts"]).ok();

@@ -111,7 +111,7 @@ fn nothing_of_a_gang_is_left_once_it_is_cancelled() {
 
 #[test]
 fn a_machine_that_is_switched_off_ends_the_gang() {
-    let mut hosts = Hosts::start(4);
+    let mut hosts = Hosts::start_with_short_lease(4);
     let program = ring(&hosts, "mpich");
     let file = hosts.home.work().join("waits.yaml");
     let command = format!("{JOB}test $YARD_RANK = 7 && sleep 1000; {}", program.display());
