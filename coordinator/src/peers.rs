@@ -27,6 +27,7 @@ use tonic::{Code, Request, Response, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{AllocationId, Incarnation, LogIndex, MemberId, NodeId};
 use yard_common::limits::MEMBER_FRAME_BYTES_MAX;
+use yard_convert::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
 use yard_proto::INCARNATION;
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::member_service_client::MemberServiceClient;
@@ -36,7 +37,6 @@ use yard_proto::internal::{
     ReadLogCopyRequest, ReadLogCopyResponse, ReadOutputRequest, ReadOutputResponse, RecallRequest,
     SealingKeyRequest, SealingKeyResponse, SweepRequest, forward_response, read_index_response,
 };
-use yard_proto::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect, channel_over};
 

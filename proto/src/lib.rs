@@ -1,25 +1,20 @@
-//! Wire formats: the public gRPC API, and what agents and members say to each other, with the only
-//! conversions to and from the domain types of `yard-common` and `yard-core`.
+//! The generated gRPC types, clients and servers. Clients link this crate, so it does not depend on
+//! `yard-core`; conversions of core types are in `yard-convert`.
 //!
 //! - [`v1`] is the public API: stable, fields are only ever added.
-//! - [`internal`] is what agents and members say to each other; core types travel in it as CBOR.
-//! - [`wire`] has those payloads, each with its bound.
-//! - [`convert`] turns domain types into messages and back, and refuses what does not decode.
-//! - [`LinkCall`] says which link of a gang a call is for.
+//! - [`internal`] is the protocol among agents and coordinators.
+//! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every call, for tables that must name each of them.
 //!
-//! **Invariants:** no generated type leaves this crate for `yard-core`; no bytes from outside
-//! panic; a field or a call that was published never changes (`compatibility`, against
-//! `published.txt`).
+//! **Invariants:** no input causes a panic; a published field or call never changes
+//! (`compatibility` checks this against `published.txt`).
 #![forbid(unsafe_code)]
 
 #[cfg(test)]
 mod compatibility;
 pub mod convert;
 mod descriptor;
-mod link_call;
 mod secret;
-pub mod wire;
 
 /// The public API.
 #[allow(
@@ -65,4 +60,3 @@ pub const INCARNATION: &str = "yard-life";
 pub const RELAY_TO: &str = "yard-relay-to";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
-pub use link_call::LinkCall;

@@ -14,11 +14,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use yard_common::id::{LeaseId, NodeId};
+use yard_convert::wire::Payload;
 use yard_core::agent::Lease;
 use yard_core::lease::{Contact, Poll, Question, Receipt, Terms};
 use yard_proto::internal::VouchRequest;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
-use yard_proto::wire::Payload;
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, Expect, channel};
 

@@ -27,14 +27,14 @@ use yard_common::id::AllocationId;
 use yard_common::limits::{
     IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
 };
+use yard_convert::LinkCall;
+use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
 use yard_core::lease::Question;
-use yard_proto::LinkCall;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
     FetchBlobRequest, FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse,
 };
-use yard_proto::wire::Payload;
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{Identity, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;

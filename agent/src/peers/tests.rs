@@ -29,8 +29,8 @@ use yard_common::id::{
 };
 use yard_common::limits::PEER_READERS_MAX;
 use yard_common::spec::JobSpec;
+use yard_convert::LinkCall;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
-use yard_proto::LinkCall;
 use yard_proto::internal::TreeSource;
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;

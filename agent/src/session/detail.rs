@@ -10,12 +10,12 @@ use yard_common::limits::{
     ARRAY_TASKS_MAX, CHAIN_TASKS_MAX, GANG_NODES_MAX, LABEL_BYTES_MAX, NAME_BYTES_MAX,
     NODE_DEVICES_MAX, RANKS_PER_NODE_MAX, SPEC_BYTES_MAX, SPEC_ENTRIES_MAX,
 };
+use yard_convert::wire::{Payload, PayloadError};
 use yard_core::agent::AssignmentId;
 use yard_core::command::Inventory;
 use yard_core::launch::LaunchSpec;
 use yard_proto::convert::ConvertError;
 use yard_proto::internal::{self as wire, Detail, DetailTask};
-use yard_proto::wire::{Payload, PayloadError};
 
 /// Why details are refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

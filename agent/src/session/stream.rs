@@ -32,12 +32,13 @@ use yard_common::limits::{
     CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
     REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX,
 };
+use yard_convert::wire::{Payload, PayloadError};
+use yard_convert::{ToProto, file_server_told, setup_told};
 use yard_core::agent::{AssignmentId, Desired, Report};
 use yard_core::command::{Inventory, PathCheck};
 use yard_core::lease::Terms;
 use yard_core::locality::Kept;
 use yard_proto::convert::error::Refused;
-use yard_proto::convert::{file_server_told, setup_told};
 use yard_proto::internal;
 use yard_proto::internal::agent_message::What as Out;
 use yard_proto::internal::coordinator_message::What as In;
@@ -45,7 +46,6 @@ use yard_proto::internal::{
     AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, Reports, Welcome,
 };
 use yard_proto::v1;
-use yard_proto::wire::{Payload, PayloadError};
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::Expect;
 
@@ -509,7 +509,7 @@ impl Stream<'_> {
             held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),
             sent: self.sent,
             agent_version: inventory.version,
-            setup: Some(self.shared.setup.borrow().wanted.id.into()),
+            setup: Some(self.shared.setup.borrow().wanted.id.to_proto()),
             through_member_id: self.route.through.as_deref().and_then(|at| self.member_at(at)),
         })))
     }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use yard_agent::join::{JoinError, join};
 use yard_agent::service::{Service, ServiceError};
 use yard_common::id::{NodeId, Sequence};
+use yard_convert::wire::Payload;
 use yard_core::agent::ReportKind;
 use yard_core::command::Inventory;
 use yard_proto::internal::Hello;
-use yard_proto::wire::Payload;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
 /// Requests to join that were heard so far.

@@ -10,6 +10,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, NodeId, RequestId, TokenId};
+use yard_convert::wire::Payload;
 use yard_core::agent::Report;
 use yard_core::lease::{Ack, Membership, MembershipId, Renewal};
 use yard_proto::convert;
@@ -28,7 +29,6 @@ use yard_proto::internal::{
 };
 use yard_proto::v1;
 use yard_proto::v1::node_service_server::NodeService;
-use yard_proto::wire::Payload;
 use yard_runtime::identity::{Authority, Principal, Secret, key_sha256};
 use yard_runtime::tls::Caller;
 

@@ -8,13 +8,13 @@ use yard_agent::join::{self, Joined};
 use yard_agent::service::{Handle, Options, Service};
 use yard_common::id::{AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId};
 use yard_common::spec::JobSpec;
+use yard_convert::wire::Payload;
 use yard_core::agent::{
     AssignmentId, Chain, Desired, DesiredAssignment, DesiredPhase, Fence, Isolation,
 };
 use yard_proto::internal::coordinator_message::What as Told;
 use yard_proto::internal::{self, AssignmentRef, Detail, DetailTask, GangNode};
 use yard_proto::v1;
-use yard_proto::wire::Payload;
 use yard_runtime::identity::Token;
 
 /// The program that is shim.

@@ -5,11 +5,11 @@ use crate::member::Event;
 use crate::node::{Root, detail, id, joined, set, started, told};
 use yard_common::ExitCause;
 use yard_common::id::{Generation, Incarnation, LeaseId};
+use yard_convert::wire::Payload;
 use yard_core::agent::{Fence, ReportKind};
 use yard_core::command::Inventory;
 use yard_proto::internal::coordinator_message::What as Told;
 use yard_proto::internal::{self, Goodbye};
-use yard_proto::wire::Payload;
 
 fn closed(event: Event) -> Option<()> {
     matches!(event, Event::Closed).then_some(())

@@ -8,10 +8,10 @@ use yard_agent::paths::Paths;
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ExitCause};
+use yard_convert::wire::Payload;
 use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, MountSpec, Sources};
 use yard_proto::internal::Detail;
-use yard_proto::wire::Payload;
 
 /// A directory that others can pass.
 fn open_directory() -> tempfile::TempDir {

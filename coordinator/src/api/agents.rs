@@ -8,13 +8,14 @@ use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{FeatureLevel, MemberId, NodeId};
+use yard_convert::LinkCall;
+use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Reply};
 use yard_core::lease::Renewal;
 use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
 use yard_proto::internal::{self, renew_response};
-use yard_proto::wire::Payload;
-use yard_proto::{LinkCall, RELAY_TO, v1};
+use yard_proto::{RELAY_TO, v1};
 use yard_runtime::identity::Principal;
 
 #[tonic::async_trait]

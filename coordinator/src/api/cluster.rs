@@ -42,11 +42,11 @@ impl Api {
         let owner = match request.owner.as_str() {
             "" => None,
             // Whether there is such a user is nobody's business but an operator's.
-            name => Some(convert::user_id(&view.state, name).ok()),
+            name => Some(yard_convert::user_id(&view.state, name).ok()),
         };
         let queue = match request.queue.as_str() {
             "" => None,
-            name => Some(convert::queue_id(&view.state, name)?),
+            name => Some(yard_convert::queue_id(&view.state, name)?),
         };
         let last_day = if request.last_day == 0 { u32::MAX } else { request.last_day };
         let rows = view.state.usage.iter().filter(|(key, _)| {
@@ -58,7 +58,7 @@ impl Api {
         });
         let told = rows.map(|(key, usage)| {
             let name = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
-            (name, convert::usage_row(&view.state, key, usage))
+            (name, yard_convert::usage_row(&view.state, key, usage))
         });
         let (rows, next_key) = super::read::page_of(told, request.page.as_ref());
         Ok(v1::UsageResponse { rows, page: Some(view.page_info(next_key)) })

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
 use yard_common::state::NodeState;
+use yard_convert::ToProto;
 use yard_core::state::State;
 use yard_proto::internal::{AboutResponse, LeaderView, Progress};
 use yard_proto::{convert, v1};
@@ -44,7 +45,7 @@ impl Api {
             members: self.told_members(&state, &peers, leader.map(|(_, member)| member), &told),
             applied_index: index.0,
             committed_index: index.0,
-            now: Some(self.now(&state).into()),
+            now: Some(self.now(&state).to_proto()),
             answered_by: self.id.0,
             version: self.build.version.into(),
             counts: Some(counts(&state)),

@@ -17,12 +17,12 @@ use yard_common::limits::{LATE_TOLD_MAX, STALL_ODD_MAX, STUCK_TOLD_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::{AssignmentState, AttemptState, TaskState};
+use yard_convert::{TaskIndices, ToProto};
 use yard_core::scheduler::{Explanation, Policy, explain};
 use yard_core::stall::{Outliers, outliers};
 use yard_core::state::{Allocation, Job, Phase, State, TaskStatus};
-use yard_proto::convert::TaskIndices;
+use yard_proto::v1;
 use yard_proto::v1::constraint::What;
-use yard_proto::{convert, v1};
 
 impl Api {
     /// Explains one task of a job.
@@ -42,7 +42,7 @@ impl Api {
             }
             None => telling(job),
         };
-        let told = Some(convert::job(&view.state, id, job));
+        let told = Some(yard_convert::job(&view.state, id, job));
         let status = job.tasks.get(task).copied();
         let status = status.ok_or_else(|| Refusal::no_such("task", task))?;
         let now_ms = self.raft.time_ms().max(view.state.now_ms());
@@ -62,7 +62,9 @@ impl Api {
             Refusal::plain(tonic::Code::Internal, "the scheduler could not explain it; see the log")
         })?;
         let mut explanation =
-            convert::explanation(&view.state, &explained, view.now_ms(), &|job| view.sees_job(job));
+            super::explanation::explanation(&view.state, &explained, view.now_ms(), &|job| {
+                view.sees_job(job)
+            });
         self.add_reserves(&view.state, &mut explanation);
         explanation.failure = self.failure(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
@@ -195,7 +197,7 @@ impl Api {
         let ended = self.attempts.of(id).into_iter().find(|(_, kept)| kept.end_of(task).is_some());
         if let Some((_, kept)) = &ended {
             report.attempt = kept.attempt_of(task).map_or(0, |attempt| attempt.0);
-            report.ended = kept.end_of(task).map(|end| end.at.into());
+            report.ended = kept.end_of(task).map(|end| end.at.to_proto());
             if let Some(fault) = kept.fault_of(task) {
                 report.node = node_name(state, fault.node);
                 report.rank = kept.rank_of(state, fault);
@@ -387,10 +389,10 @@ pub(super) fn ended_attempts(
                 allocation_id: id.0,
                 cause: Some(end.cause.into()),
                 granted_cluster_ms: Some(kept.granted.cluster_ms),
-                granted: Some(kept.granted.into()),
+                granted: Some(kept.granted.to_proto()),
                 shares: shares.clone(),
-                started: kept.start_of(end.tasks.first).map(Into::into),
-                ended: Some(end.at.into()),
+                started: kept.start_of(end.tasks.first).as_ref().map(ToProto::to_proto),
+                ended: Some(end.at.to_proto()),
                 ..v1::Attempt::default()
             };
             attempt.set_state(AttemptState::Ended.into());

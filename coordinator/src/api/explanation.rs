@@ -1,21 +1,21 @@
-//! Explanations of why a task waits.
+//! Converts the scheduler's explanation of why a task waits to its message.
 
-use super::holder::{limit_scope, queue_name};
-use super::job::mig_profile;
-use super::task::TaskIndices;
-use crate::v1::{self, change, constraint::What};
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{JobId, NodeId};
+use yard_convert::{
+    TaskIndices, ToProto, limit_scope, mig_profile, node_name, queue_name, task_checkpoint,
+};
 use yard_core::scheduler::{
     Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
 };
 use yard_core::state::State;
+use yard_proto::v1::{self, change, constraint::What};
 
 /// What the scheduler says about a task. Whoever answers adds how its last attempt failed, and
 /// how far the present one is. `now_ms`: the cluster's time, from which times are told. `sees`:
 /// whether the one who asks may know of a job; others are counted.
 #[must_use]
-pub fn explanation(
+pub(super) fn explanation(
     state: &State,
     explanation: &Explanation,
     now_ms: u64,
@@ -23,13 +23,13 @@ pub fn explanation(
 ) -> v1::Explanation {
     let job = state.jobs.get(explanation.task.job);
     let indices = job.map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    let told = |told: &Constraint| constraint(state, told, now_ms, sees);
+    let convert = |one: &Constraint| constraint(state, one, now_ms, sees);
     let mut message = v1::Explanation {
         job_id: explanation.task.job.0,
         task_index: indices.shown_one(explanation.task.index),
-        constraints: explanation.constraints.iter().map(told).collect(),
-        changes: explanation.changes.iter().map(Into::into).collect(),
-        checkpoint: job.and_then(|job| super::checkpoint::of_task(job, explanation.task.index)),
+        constraints: explanation.constraints.iter().map(convert).collect(),
+        changes: explanation.changes.iter().map(change_message).collect(),
+        checkpoint: job.and_then(|job| task_checkpoint(job, explanation.task.index)),
         ..v1::Explanation::default()
     };
     message.set_state(explanation.state.into());
@@ -72,7 +72,7 @@ fn constraint<'a>(
             asked: excess.asked,
         }),
         Constraint::Nodes(groups) => {
-            What::Nodes(v1::GroupNumbersList { groups: groups.iter().map(Into::into).collect() })
+            What::Nodes(v1::GroupNumbersList { groups: groups.iter().map(group_numbers).collect() })
         }
         Constraint::Claimed(jobs) => {
             let (seen, hidden): (Vec<(JobId, u32)>, Vec<_>) =
@@ -85,7 +85,7 @@ fn constraint<'a>(
         Constraint::HeldBy(holders) => {
             let (seen, hidden): (Vec<&Holder>, Vec<_>) =
                 holders.iter().partition(|holder| sees(holder.job));
-            let holders = seen.into_iter().map(Into::into).collect();
+            let holders = seen.into_iter().map(holder_message).collect();
             let hidden = hidden.into_iter().map(|holder| (holder.nodes, holder.gpu_parts));
             What::HeldBy(v1::Holders { holders, hidden: hidden_jobs(hidden) })
         }
@@ -108,7 +108,7 @@ fn constraint<'a>(
         Constraint::Repair(repair) => What::Repair(v1::Repair {
             cause: Some(repair.cause.into()),
             needed: repair.needed,
-            nodes: repair.left.iter().map(|id| super::node::name(state, *id)).collect(),
+            nodes: repair.left.iter().map(|id| node_name(state, *id)).collect(),
             reaping: repair.reaping,
             smaller_cluster_ms: repair.smaller.map(|(at_ms, _)| at_ms),
             until_cluster_ms: repair.until_ms,
@@ -132,7 +132,7 @@ fn avoided(state: &State, nodes: &[Avoided]) -> What {
 /// Nodes, each with what it lacks.
 fn lacking<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) -> What {
     let lacking = |(id, lack): (NodeId, &str)| v1::LackingNode {
-        node: super::node::name(state, id),
+        node: node_name(state, id),
         path: lack.into(),
     };
     What::Lacking(v1::LackingNodes { nodes: nodes.map(lacking).collect() })
@@ -154,56 +154,53 @@ fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJob
     })
 }
 
-impl From<&GroupNumbers> for v1::GroupNumbers {
-    fn from(group: &GroupNumbers) -> Self {
-        let unfit = group.unfit.iter().map(|(why, nodes)| {
-            let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
-            count.set_why((*why).into());
-            count
-        });
-        v1::GroupNumbers {
-            name: group.name.to_string(),
-            wanted: group.wanted,
-            amounts: Some((&group.amounts).into()),
-            gpu_parts: match group.gpus {
-                GpuCount::None => 0,
-                GpuCount::Part(parts) => parts.into(),
-                GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
-                    u64::from(count) * u64::from(GPU_PARTS)
-                }
-            },
-            mig_profile: mig_profile(group.gpus),
-            nodes: group.nodes,
-            ever: group.ever,
-            free: group.free,
-            unfit: unfit.collect(),
-            most_free: group.most_free.as_ref().map(Into::into),
-            most_free_gpus: group.most_free_gpus,
-            together: group.together,
-            // Who has heard it from the nodes adds it.
-            memory_reserved_bytes: 0,
-            lacks_gpus: group.lacks_gpus(),
-        }
-    }
-}
-
-impl From<&Holder> for v1::Holder {
-    fn from(holder: &Holder) -> Self {
-        v1::Holder { job_id: holder.job.0, nodes: holder.nodes, gpu_parts: holder.gpu_parts }
-    }
-}
-
-impl From<&Change> for v1::Change {
-    fn from(told: &Change) -> Self {
-        let what = match told {
-            Change::Nodes(nodes) => change::What::Nodes(*nodes),
-            Change::Gpus(gpus) => change::What::Gpus((*gpus).into()),
-            Change::Limit { what, bound } => {
-                change::What::Limit(v1::HigherLimit { what: (*what).to_string(), bound: *bound })
+fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
+    let unfit = group.unfit.iter().map(|(why, nodes)| {
+        let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
+        count.set_why(why.to_proto());
+        count
+    });
+    v1::GroupNumbers {
+        name: group.name.to_string(),
+        wanted: group.wanted,
+        amounts: Some((&group.amounts).into()),
+        gpu_parts: match group.gpus {
+            GpuCount::None => 0,
+            GpuCount::Part(parts) => parts.into(),
+            GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
+                u64::from(count) * u64::from(GPU_PARTS)
             }
-            Change::Release => change::What::Release(true),
-            Change::OpenQueue => change::What::OpenQueue(true),
-        };
-        v1::Change { what: Some(what), text: told.to_string() }
+        },
+        mig_profile: mig_profile(group.gpus),
+        nodes: group.nodes,
+        ever: group.ever,
+        free: group.free,
+        unfit: unfit.collect(),
+        most_free: group.most_free.as_ref().map(Into::into),
+        most_free_gpus: group.most_free_gpus,
+        together: group.together,
+        // Who has heard it from the nodes adds it.
+        memory_reserved_bytes: 0,
+        lacks_gpus: group.lacks_gpus(),
     }
 }
+
+fn holder_message(holder: &Holder) -> v1::Holder {
+    v1::Holder { job_id: holder.job.0, nodes: holder.nodes, gpu_parts: holder.gpu_parts }
+}
+
+fn change_message(suggestion: &Change) -> v1::Change {
+    let what = match suggestion {
+        Change::Nodes(nodes) => change::What::Nodes(*nodes),
+        Change::Gpus(gpus) => change::What::Gpus((*gpus).into()),
+        Change::Limit { what, bound } => {
+            change::What::Limit(v1::HigherLimit { what: (*what).to_string(), bound: *bound })
+        }
+        Change::Release => change::What::Release(true),
+        Change::OpenQueue => change::What::OpenQueue(true),
+    };
+    v1::Change { what: Some(what), text: suggestion.to_string() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -9,10 +9,10 @@ use yard_common::spec::run::Command;
 use yard_common::spec::time::DurationMs;
 use yard_common::state::{JobState, TaskState};
 use yard_common::{Amounts, Bytes, ExitCause};
+use yard_convert::TaskIndices;
 use yard_core::job::RequiredOutcome;
 use yard_core::launch::launcher;
 use yard_core::state::{Job, TaskStatus};
-use yard_proto::convert::TaskIndices;
 
 /// The end of a task, or of its last attempt.
 pub(super) struct FailedAttempt<'a> {

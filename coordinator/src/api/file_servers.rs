@@ -18,7 +18,7 @@ use yard_common::state::NodeState;
 use yard_core::command::{Incapacity, capability};
 use yard_core::launch::{MountSpec, is_served, server_of, volume};
 use yard_core::state::State;
-use yard_proto::convert::{self, page};
+use yard_proto::convert::page;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{ServeWant, member_data};
 use yard_proto::v1;
@@ -33,7 +33,7 @@ impl Api {
     /// directory that is missing later is not made again: nobody would see that its files are gone.
     pub(super) async fn make_ready(&self, view: &View, volume: &Volume) -> Result<(), Refusal> {
         let Some((name, directory)) = volume.server() else { return Ok(()) };
-        let node = convert::node_id(&view.state, name)?;
+        let node = yard_convert::node_id(&view.state, name)?;
         can_serve(&view.state, node)?;
         self.served_by(node, directory).await.map(drop)
     }

@@ -19,7 +19,7 @@ use yard_core::command::{Role, capability};
 use yard_core::launch::{MountSpec, on_node, server_of, volume};
 use yard_core::state::{SecretName, State};
 use yard_proto::internal::{AssignmentRef, MemberData, VolumeVisit, member_data};
-use yard_proto::{convert, v1};
+use yard_proto::v1;
 
 /// Nodes that are asked for a volume one after the other.
 const TRIES: usize = 3;
@@ -179,7 +179,7 @@ fn hosts_of(
     let wanted = wanted.or(server.as_deref());
     let mut nodes = nodes_for(state, workspace, &place.volume, &spec);
     if let Some(name) = wanted {
-        let node = convert::node_id(state, name)?;
+        let node = yard_convert::node_id(state, name)?;
         let has_it = server.as_deref() == Some(name) && can_show(state, node);
         nodes = Vec::from_iter((has_it || nodes.contains(&node)).then_some(node));
     }

@@ -8,11 +8,11 @@ use super::refusal::Refusal;
 use super::serve::serve;
 use std::collections::BTreeMap;
 use yard_common::id::PoolId;
+use yard_convert::{FromProto, SetupCounts, ToProto};
 use yard_core::command::{Command, Holder, HolderLimit, PoolChange, Role};
-use yard_proto::convert::SetupCounts;
 use yard_proto::convert::page;
+use yard_proto::v1;
 use yard_proto::v1::holder_service_server::HolderService;
-use yard_proto::{convert, v1};
 
 serve!(HolderService [] {
     list_queues: v1::ListQueuesRequest => v1::ListQueuesResponse = queues;
@@ -51,7 +51,7 @@ impl Api {
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let queues = view.state.queues.iter();
         let behind = queues.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, queue)| (id, convert::queue(&view.state, id, queue)));
+        let rows = behind.map(|(id, queue)| (id, yard_convert::queue(&view.state, id, queue)));
         let (queues, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListQueuesResponse { queues, page: Some(view.page_info(next_key)) })
     }
@@ -62,9 +62,9 @@ impl Api {
         request: v1::GetQueueRequest,
     ) -> Result<v1::GetQueueResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::queue_id(&view.state, &request.queue)?;
+        let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let queue = view.state.queues.get(id);
-        let queue = queue.map(|queue| convert::queue(&view.state, id, queue));
+        let queue = queue.map(|queue| yard_convert::queue(&view.state, id, queue));
         Ok(v1::GetQueueResponse { queue, applied_index: view.applied_index() })
     }
 
@@ -75,7 +75,7 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
         let change = match &request.settings {
-            Some(settings) => convert::queue_change(&view.state, settings)?,
+            Some(settings) => yard_convert::queue_change(&view.state, settings)?,
             None => Default::default(),
         };
         let command = Command::Holder(Holder::AddQueue(request.queue, change));
@@ -88,10 +88,10 @@ impl Api {
         request: v1::SetQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::queue_id(&view.state, &request.queue)?;
+        let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let settings = request.settings.as_ref();
         let settings = settings.ok_or_else(|| Refusal::invalid("settings", "give all of them"))?;
-        let change = convert::queue_change(&view.state, settings)?;
+        let change = yard_convert::queue_change(&view.state, settings)?;
         let command = Command::Holder(Holder::SetQueue(id, change));
         self.changed(who, &request.request_id, command).await
     }
@@ -102,7 +102,7 @@ impl Api {
         request: v1::RemoveQueueRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::queue_id(&view.state, &request.queue)?;
+        let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let command = Command::Holder(Holder::RemoveQueue(id));
         self.changed(who, &request.request_id, command).await
     }
@@ -116,10 +116,10 @@ impl Api {
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let pools = view.state.pools.iter();
         let behind = pools.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let counts = convert::setup_counts(&view.state);
+        let counts = yard_convert::setup_counts(&view.state);
         let rows = behind.map(|(id, pool)| {
-            let setup = convert::pool_setup(pool, count_of(&counts, id), false);
-            (id, v1::Pool { setup, ..convert::pool(&view.state, id, pool) })
+            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), false);
+            (id, v1::Pool { setup, ..yard_convert::pool(&view.state, id, pool) })
         });
         let (pools, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
@@ -131,13 +131,13 @@ impl Api {
         request: v1::GetPoolRequest,
     ) -> Result<v1::GetPoolResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::pool_id(&view.state, &request.pool)?;
+        let id = yard_convert::pool_id(&view.state, &request.pool)?;
         // Nothing in it is a secret, and somebody may have put one there all the same.
         let whole = view.has_everywhere(Role::Operator);
-        let counts = convert::setup_counts(&view.state);
+        let counts = yard_convert::setup_counts(&view.state);
         let pool = view.state.pools.get(id).map(|pool| {
-            let setup = convert::pool_setup(pool, count_of(&counts, id), whole);
-            v1::Pool { setup, ..convert::pool(&view.state, id, pool) }
+            let setup = yard_convert::pool_setup(pool, count_of(&counts, id), whole);
+            v1::Pool { setup, ..yard_convert::pool(&view.state, id, pool) }
         });
         Ok(v1::GetPoolResponse { pool, applied_index: view.applied_index() })
     }
@@ -148,7 +148,7 @@ impl Api {
         view: &View,
         settings: Option<&v1::PoolSettings>,
     ) -> Result<PoolChange, Refusal> {
-        let change = settings.map(|settings| convert::pool_change(&view.state, settings));
+        let change = settings.map(|settings| yard_convert::pool_change(&view.state, settings));
         let change = change.transpose()?.unwrap_or_default();
         let longest_ms = self.leases.longest().lease_ms();
         if change.lease_ms > longest_ms {
@@ -178,7 +178,7 @@ impl Api {
         request: v1::SetPoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::pool_id(&view.state, &request.pool)?;
+        let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let settings = request.settings.as_ref();
         let settings = settings.ok_or_else(|| Refusal::invalid("settings", "give all of them"))?;
         let change = self.pool_change(&view, Some(settings))?;
@@ -192,7 +192,7 @@ impl Api {
         request: v1::RemovePoolRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::pool_id(&view.state, &request.pool)?;
+        let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let command = Command::Holder(Holder::RemovePool(id));
         self.changed(who, &request.request_id, command).await
     }
@@ -206,7 +206,7 @@ impl Api {
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let seen = view.state.workspaces.iter().filter(|(id, _)| view.sees(*id));
         let behind = seen.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, found)| (id, convert::workspace(&view.state, id, found)));
+        let rows = behind.map(|(id, found)| (id, yard_convert::workspace(&view.state, id, found)));
         let (workspaces, next_key) = page_of(rows, request.page.as_ref());
         let page = Some(view.page_info(next_key));
         Ok(v1::ListWorkspacesResponse { workspaces, page })
@@ -220,7 +220,7 @@ impl Api {
         let view = self.view(who, None).await?;
         let id = view.workspace(&request.workspace)?;
         let workspace = view.state.workspaces.get(id);
-        let workspace = workspace.map(|found| convert::workspace(&view.state, id, found));
+        let workspace = workspace.map(|found| yard_convert::workspace(&view.state, id, found));
         Ok(v1::GetWorkspaceResponse { workspace, applied_index: view.applied_index() })
     }
 
@@ -255,8 +255,8 @@ impl Api {
         let from = from.map_or(0, |after| after.saturating_add(1));
         let limits = view.state.holdings.limits().enumerate().skip(from);
         let rows = limits.map(|(at, (scope, limit))| {
-            let scope = Some(convert::limit_scope(&view.state, *scope));
-            (at, v1::Limit { scope, limit: Some(limit.into()) })
+            let scope = Some(yard_convert::limit_scope(&view.state, *scope));
+            (at, v1::Limit { scope, limit: Some(limit.to_proto()) })
         });
         let (limits, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListLimitsResponse { limits, page: Some(view.page_info(next_key)) })
@@ -268,8 +268,8 @@ impl Api {
         request: v1::SetLimitRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let scope = convert::limit_scope_of(&view.state, request.scope.as_ref())?;
-        let limit = request.limit.as_ref().map(HolderLimit::from);
+        let scope = yard_convert::limit_scope_of(&view.state, request.scope.as_ref())?;
+        let limit = request.limit.as_ref().map(HolderLimit::from_proto);
         let command = Command::Holder(Holder::SetLimit(scope, limit));
         self.changed(who, &request.request_id, command).await
     }
@@ -314,7 +314,7 @@ impl Api {
                 && view.sees(found.workspace)
                 && only.is_none_or(|only| only == found.workspace)
         });
-        let rows = seen.map(|(id, found)| (id, convert::experiment(&view.state, id, found)));
+        let rows = seen.map(|(id, found)| (id, yard_convert::experiment(&view.state, id, found)));
         let (experiments, next_key) = page_of(rows, request.page.as_ref());
         let page = Some(view.page_info(next_key));
         Ok(v1::ListExperimentsResponse { experiments, page })

@@ -19,7 +19,7 @@ use yard_core::state::{Secret, SecretName, State};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{ImageWant, image_want, member_data};
 use yard_proto::v1::image_service_server::ImageService;
-use yard_proto::{convert, internal, v1};
+use yard_proto::{internal, v1};
 
 /// How long one call of a node waits for the node that asks the registry.
 const RESOLVER: Duration = Duration::from_secs(5);
@@ -172,7 +172,7 @@ impl Api {
         told: impl Fn(What) -> Option<T> + Send + 'static,
     ) -> Result<Answers<T>, Refusal> {
         let view = self.view(who, None).await?;
-        let node = convert::node_id(&view.state, name)?;
+        let node = yard_convert::node_id(&view.state, name)?;
         let lack = view.state.nodes[node].facts.incapacity(capability::IMAGE);
         if let Some(Incapacity::Unknown(version)) = lack {
             let problem = format!("the agent of {name} ({version}) knows no images; upgrade it");

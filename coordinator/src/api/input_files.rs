@@ -13,7 +13,7 @@ use tonic::Code;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::output_and_path;
-use yard_proto::convert::TaskIndices;
+use yard_convert::TaskIndices;
 use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
 use yard_runtime::download::join;

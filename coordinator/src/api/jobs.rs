@@ -15,9 +15,10 @@ use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::limits::{LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::state::{JobState, TaskState};
+use yard_convert::{TaskIndices, ToProto};
 use yard_core::command::{Adjust, Command, JobCommand, Reply};
 use yard_core::state::{Job, TaskStatus};
-use yard_proto::convert::{TaskIndices, page};
+use yard_proto::convert::page;
 use yard_proto::v1::job_service_server::JobService;
 use yard_proto::{convert, v1};
 
@@ -59,7 +60,7 @@ impl Api {
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(who, None).await?;
         let (id, job) = view.job(request.job_id)?;
-        let mut told = convert::job(&view.state, id, job);
+        let mut told = yard_convert::job(&view.state, id, job);
         Waiting::of(&view.state).tell(job, &mut told);
         Ok(v1::GetJobResponse {
             job: Some(told),
@@ -101,7 +102,7 @@ impl Api {
             if !filter.accepts(&view, job) {
                 continue;
             }
-            let mut told = convert::job(state, id, job);
+            let mut told = yard_convert::job(state, id, job);
             waiting.tell(job, &mut told);
             jobs.push(told);
         }
@@ -129,7 +130,7 @@ impl Api {
             |status: &TaskStatus| states.is_empty() || states.contains(&status.phase.state());
         let rows_max = page::rows_max(request.page.as_ref());
         let wanted = TaskRange::between(first, end);
-        let (runs, next) = convert::task_runs(&view.state, job, wanted, accepts, rows_max);
+        let (runs, next) = yard_convert::task_runs(&view.state, job, wanted, accepts, rows_max);
         let page = view.page_info(next.map(|next| next.to_string()));
         Ok(v1::ListTasksResponse { runs, page: Some(page) })
     }
@@ -151,11 +152,11 @@ impl Api {
         let indices = TaskIndices::of(&job.plan);
         for allocation in held(job) {
             let Some(record) = view.state.allocations.get(allocation) else { continue };
-            let mut present = convert::attempts(&view.state, allocation, record);
+            let mut present = yard_convert::attempts(&view.state, allocation, record);
             if let Some(kept) = known.get(&allocation) {
                 for attempt in &mut present {
                     attempt.started = started(attempt, kept, &indices);
-                    attempt.granted = Some(kept.granted.into());
+                    attempt.granted = Some(kept.granted.to_proto());
                 }
             }
             found.entry(allocation).or_default().extend(present);
@@ -265,7 +266,7 @@ impl Api {
     ) -> Result<v1::AdjustResponse, Refusal> {
         let view = self.view(who, None).await?;
         let (job, record) = view.job(request.job_id)?;
-        let before = Some(convert::job(&view.state, job, record));
+        let before = Some(yard_convert::job(&view.state, job, record));
         let change = Adjust {
             priority: request.priority,
             time_limit_ms: request.time_limit_ms,
@@ -274,7 +275,7 @@ impl Api {
         let command = Command::Job(JobCommand::Adjust { job, change });
         let written = self.change(who, &request.request_id, command).await?;
         let (_, state) = self.raft.state();
-        let after = state.jobs.get(job).map(|record| convert::job(&state, job, record));
+        let after = state.jobs.get(job).map(|record| yard_convert::job(&state, job, record));
         Ok(v1::AdjustResponse { before, after, applied_index: written.index.0 })
     }
 }
@@ -299,7 +300,7 @@ fn told_spec(view: &View, job: &Job) -> String {
 fn started(attempt: &v1::Attempt, kept: &Kept, indices: &TaskIndices) -> Option<v1::Stamp> {
     let shown = convert::range(attempt.tasks.as_ref()).ok()??;
     let first = indices.positions(TaskRange::one(shown.first))?.first;
-    kept.start_of(first).map(Into::into)
+    kept.start_of(first).as_ref().map(ToProto::to_proto)
 }
 
 /// The allocations that tasks of a job hold, as far as its first runs of tasks tell.
@@ -355,12 +356,14 @@ impl Filter {
             (true, _) => Some(Some(view.user)),
             (false, "") => None,
             // Whether there is such a user is nobody's business but an operator's.
-            (false, name) => Some(convert::user_id(state, name).ok()),
+            (false, name) => Some(yard_convert::user_id(state, name).ok()),
         };
         Ok(Filter {
             workspace: given(&request.workspace).map(|name| view.workspace(&name)).transpose()?,
             owner,
-            queue: given(&request.queue).map(|name| convert::queue_id(state, &name)).transpose()?,
+            queue: given(&request.queue)
+                .map(|name| yard_convert::queue_id(state, &name))
+                .transpose()?,
             experiment: given(&request.experiment),
             name: given(&request.name),
             states: convert::known_all::<v1::JobState, JobState>("states", &request.states)?,

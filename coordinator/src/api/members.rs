@@ -8,11 +8,11 @@ use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{AnswerError, Question};
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{AllocationId, MemberId, NodeId};
+use yard_convert::wire::{Forward, Forwarded, Payload, Sweep};
 use yard_proto::internal::member_service_server::MemberService;
 use yard_proto::internal::{
     self, Busy, NotLeader, RaftMessage, forward_response, read_index_response,
 };
-use yard_proto::wire::{Forward, Forwarded, Payload, Sweep};
 
 /// When a member with too much to do is to be asked again, in milliseconds.
 const BUSY_MS: u64 = 50;

@@ -14,6 +14,7 @@ mod cluster_status;
 mod code;
 mod exec;
 mod explain;
+mod explanation;
 mod failure_report;
 mod feature_level;
 mod file_servers;

@@ -13,6 +13,7 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, NodeId};
 use yard_common::state::NodeState;
+use yard_convert::FromProtoEnum;
 use yard_core::command::{Actor, Command, DrainPlan, NodeCommand, Role, Scope, requires};
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::State;
@@ -62,7 +63,7 @@ fn agent_or_user(who: &ApiCaller, state: &State, name: &str) -> Result<(Actor, N
             let message = "an agent asks for its own node alone";
             Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
         }
-        Err(_) => Ok((Actor::User(who.user()?), convert::node_id(state, name)?)),
+        Err(_) => Ok((Actor::User(who.user()?), yard_convert::node_id(state, name)?)),
     }
 }
 
@@ -77,7 +78,7 @@ impl Api {
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let pool = match request.pool.as_str() {
             "" => None,
-            name => Some(convert::pool_id(state, name)?),
+            name => Some(yard_convert::pool_id(state, name)?),
         };
         let states = convert::known_all::<v1::NodeState, NodeState>("states", &request.states)?;
         let nodes = state.nodes.iter().filter(|(id, node)| {
@@ -87,7 +88,7 @@ impl Api {
         });
         let rows = nodes.map(|(id, node)| {
             let silent_ms = Some(self.leases.silent_ms(id));
-            (id, self.told(hide(&view, convert::node_row(state, id, node, silent_ms))))
+            (id, self.told(hide(&view, yard_convert::node_row(state, id, node, silent_ms))))
         });
         let (nodes, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListNodesResponse { nodes, page: Some(view.page_info(next_key)) })
@@ -99,10 +100,10 @@ impl Api {
         request: v1::GetNodeRequest,
     ) -> Result<v1::GetNodeResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::node_id(&view.state, &request.node)?;
+        let id = yard_convert::node_id(&view.state, &request.node)?;
         let node = view.state.nodes.get(id).map(|node| {
             let silent_ms = Some(self.leases.silent_ms(id));
-            self.told(hide(&view, convert::node(&view.state, id, node, silent_ms)))
+            self.told(hide(&view, yard_convert::node(&view.state, id, node, silent_ms)))
         });
         let mut facts = node.as_ref().and_then(|_| self.sessions.facts(id));
         if let Some(facts) = &mut facts {
@@ -131,7 +132,7 @@ impl Api {
 
     async fn node_named(&self, who: &ApiCaller, name: &str) -> Result<NodeId, Refusal> {
         let view = self.view(who, None).await?;
-        Ok(convert::node_id(&view.state, name)?)
+        Ok(yard_convert::node_id(&view.state, name)?)
     }
 
     async fn drain_node(
@@ -190,7 +191,7 @@ impl Api {
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let node = convert::node_id(&view.state, &request.node)?;
+        let node = yard_convert::node_id(&view.state, &request.node)?;
         check_serves_nothing(&view.state, node)?;
         let command = Command::Node(NodeCommand::Remove(node));
         self.changed(who, &request.request_id, command).await
@@ -228,7 +229,7 @@ impl Api {
         let state = self.fresh(LogIndex(0)).await?;
         let (actor, node) = agent_or_user(who, &state, &request.node)?;
         let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
-        let kind = (kind != 0).then(|| convert::known::<v1::NoticeKind, NoticeKind>("kind", kind));
+        let kind = (kind != 0).then(|| NoticeKind::from_number("kind", kind));
         let plan = kind.transpose()?.map(|kind| NoticePlan { kind, name, in_ms, lead_ms });
         let command = Command::Node(NodeCommand::Notice { node, plan });
         let written = self.write(actor, &request_id, command).await?;
@@ -244,7 +245,7 @@ impl Api {
             return Err(Refusal::not_yet("renew_node"));
         }
         let view = self.view(who, None).await?;
-        let pool = convert::pool_id(&view.state, &request.pool)?;
+        let pool = yard_convert::pool_id(&view.state, &request.pool)?;
         let what = (TokenKind::Join, Scope::Join(pool));
         let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_ROWS_MAX};
+use yard_convert::TaskIndices;
 use yard_core::state::Job;
-use yard_proto::convert::TaskIndices;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{
     AssignmentRef, OutputCopy, OutputSize, OutputSizes, OutputSizesWant, member_data,

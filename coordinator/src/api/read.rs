@@ -8,6 +8,7 @@ use crate::member::read_index::ReadIndexError;
 use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{JobId, LogIndex, PrincipalId, WorkspaceId};
+use yard_convert::ToProto;
 use yard_core::command::{Role, Stamp};
 use yard_core::state::{Job, State};
 use yard_proto::{convert, v1};
@@ -96,14 +97,14 @@ impl View {
 
     /// A job that the user may see. One in a foreign workspace does not exist.
     pub(super) fn job(&self, number: u64) -> Result<(JobId, &Job), Refusal> {
-        let id = convert::job_id(&self.state, number)?;
+        let id = yard_convert::job_id(&self.state, number)?;
         let job = self.state.jobs.get(id).filter(|job| self.sees(job.workspace));
         job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", number))
     }
 
     /// A workspace that the user may see.
     pub(super) fn workspace(&self, name: &str) -> Result<WorkspaceId, Refusal> {
-        let id = convert::workspace_id(&self.state, name)?;
+        let id = yard_convert::workspace_id(&self.state, name)?;
         if self.sees(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
     }
 
@@ -114,7 +115,7 @@ impl View {
 
     /// What is told about a page that was read. `next_key`: of its last row, if there are more.
     pub(super) fn page_info(&self, next_key: Option<String>) -> v1::PageInfo {
-        v1::PageInfo { now: self.now(), ..convert::page::info(&self.state, next_key) }
+        v1::PageInfo { now: self.now(), ..yard_convert::page_info(&self.state, next_key) }
     }
 
     /// The cluster's time, in milliseconds.
@@ -124,7 +125,7 @@ impl View {
 
     /// The cluster's time.
     pub(super) fn now(&self) -> Option<v1::Stamp> {
-        Some(self.now.into())
+        Some(self.now.to_proto())
     }
 }
 

@@ -7,11 +7,12 @@ use std::fmt;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::spec::Problems;
+use yard_convert::ToProto;
+use yard_convert::wire::PayloadError;
 use yard_core::command::Rejection;
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::convert::error::Refused;
-use yard_proto::wire::PayloadError;
 use yard_runtime::identity::IdentityError;
 
 /// When to come back, in milliseconds, if nothing better is known.
@@ -48,7 +49,7 @@ impl Refusal {
 
     /// What came of a command, in the names that people know.
     pub(crate) fn told(rejection: &Rejection, state: &State) -> Refusal {
-        Refused { message: rejection.told(state), ..Refused::from(rejection) }.into()
+        Refused { message: rejection.told(state), ..rejection.to_proto() }.into()
     }
 
     /// There is no such thing, or none that the caller may see.
@@ -108,7 +109,7 @@ impl From<ConvertError> for Refusal {
 
 impl From<Rejection> for Refusal {
     fn from(rejection: Rejection) -> Refusal {
-        Refused::from(&rejection).into()
+        rejection.to_proto().into()
     }
 }
 

@@ -5,10 +5,11 @@ use super::auth::ApiCaller;
 use super::files::{PART, parts};
 use super::refusal::Refusal;
 use crate::sessions::{Answers, ask};
-use yard_core::command::{Command, Holder};
+use yard_convert::FromProto;
+use yard_core::command::{Command, Holder, Setup};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{SetupLogWant, member_data};
-use yard_proto::{convert, v1};
+use yard_proto::v1;
 
 impl Api {
     /// Sets or removes what machines of a pool do before they take work.
@@ -18,8 +19,8 @@ impl Api {
         request: v1::SetPoolSetupRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::pool_id(&view.state, &request.pool)?;
-        let command = Command::Holder(Holder::SetSetup(id, request.setup.map(Into::into)));
+        let id = yard_convert::pool_id(&view.state, &request.pool)?;
+        let command = Command::Holder(Holder::SetSetup(id, request.setup.map(Setup::from_proto)));
         self.changed(who, &request.request_id, command).await
     }
 
@@ -30,7 +31,7 @@ impl Api {
         request: v1::SetupLogRequest,
     ) -> Result<Answers<v1::SetupLogResponse>, Refusal> {
         let view = self.view(who, None).await?;
-        let node = convert::node_id(&view.state, &request.node)?;
+        let node = yard_convert::node_id(&view.state, &request.node)?;
         let want = SetupLogWant { back: u32::from(request.previous) };
         let answer = ask(self, node, who.user().ok(), member_data::What::SetupLog(want)).await?;
         let parts = parts(answer, Some(PART), |what| match what {

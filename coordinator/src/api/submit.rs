@@ -23,6 +23,7 @@ use yard_common::spec::each::Each;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::storage::Output;
 use yard_common::spec::{Draft, Features, JobSpec};
+use yard_convert::ToProto;
 use yard_core::command::{
     Actor, Command, Envelope, Incapacity, JobCommand, Rejection, Reply, Role, Submit,
 };
@@ -448,7 +449,7 @@ fn answer_to(state: &State, submit: &Submit, spec: &JobSpec) -> SubmitResponse {
     SubmitResponse {
         warnings: warnings_of(state, submit, spec),
         canonical_spec: submit.spec.to_string(),
-        isolation: v1::IsolationClass::from(submit.plan.isolation.class).into(),
+        isolation: submit.plan.isolation.class.to_proto().into(),
         cut_off_ms: state.cut_off_ms(&submit.plan, submit.queue),
         ..SubmitResponse::default()
     }

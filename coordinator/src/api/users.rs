@@ -42,7 +42,7 @@ impl Api {
         let view = self.view(who, None).await?;
         let user = view.state.principals.get(view.user);
         Ok(v1::WhoAmIResponse {
-            user: user.map(|user| convert::user(&view.state, view.user, user)),
+            user: user.map(|user| yard_convert::user(&view.state, view.user, user)),
             cluster_id: convert::cluster_id_bytes(self.cluster),
             certificate_expires_wall_ms: who.peer()?.not_after_wall_ms,
         })
@@ -57,7 +57,7 @@ impl Api {
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let users = view.state.principals.iter();
         let behind = users.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
-        let rows = behind.map(|(id, user)| (id, convert::user(&view.state, id, user)));
+        let rows = behind.map(|(id, user)| (id, yard_convert::user(&view.state, id, user)));
         let (users, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListUsersResponse { users, page: Some(view.page_info(next_key)) })
     }
@@ -68,10 +68,11 @@ impl Api {
         request: v1::GetUserRequest,
     ) -> Result<v1::GetUserResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let id = convert::user_id(&view.state, &request.user);
+        let id = yard_convert::user_id(&view.state, &request.user);
         let id = id.ok().filter(|id| *id == view.user || view.has_everywhere(Role::Operator));
         let id = id.ok_or_else(|| Refusal::no_such("user", &request.user))?;
-        let user = view.state.principals.get(id).map(|user| convert::user(&view.state, id, user));
+        let user =
+            view.state.principals.get(id).map(|user| yard_convert::user(&view.state, id, user));
         Ok(v1::GetUserResponse { user, applied_index: view.applied_index() })
     }
 
@@ -81,7 +82,7 @@ impl Api {
         request: v1::AddUserRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let grants = convert::grants(&view.state, &request.grants)?;
+        let grants = yard_convert::grants(&view.state, &request.grants)?;
         let add = Access::AddUser { name: request.user, unix: unix(request.unix_login), grants };
         self.changed(who, &request.request_id, Command::Access(add)).await
     }
@@ -92,8 +93,8 @@ impl Api {
         request: v1::SetUserRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let user = convert::user_id(&view.state, &request.user)?;
-        let grants = convert::grants(&view.state, &request.grants)?;
+        let user = yard_convert::user_id(&view.state, &request.user)?;
+        let grants = yard_convert::grants(&view.state, &request.grants)?;
         let set = Access::SetUser { user, unix: unix(request.unix_login), grants };
         self.changed(who, &request.request_id, Command::Access(set)).await
     }
@@ -104,7 +105,7 @@ impl Api {
         request: v1::DisableUserRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
-        let user = convert::user_id(&view.state, &request.user)?;
+        let user = yard_convert::user_id(&view.state, &request.user)?;
         let disable = Access::DisableUser { user, disabled: request.disabled };
         self.changed(who, &request.request_id, Command::Access(disable)).await
     }
@@ -115,7 +116,7 @@ impl Api {
         request: v1::CreateLoginTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
         let view = self.view(who, None).await?;
-        let user = convert::user_id(&view.state, &request.user)?;
+        let user = yard_convert::user_id(&view.state, &request.user)?;
         let what = (TokenKind::Login, Scope::Login(user));
         let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
@@ -202,7 +203,7 @@ impl Api {
             }
         } else if request.serial.is_empty() {
             let view = self.view(who, None).await?;
-            Access::RevokeUser(convert::user_id(&view.state, &request.user)?)
+            Access::RevokeUser(yard_convert::user_id(&view.state, &request.user)?)
         } else {
             return Err(Refusal::invalid("user", "name a user or a serial number, and not both"));
         };

@@ -18,8 +18,8 @@ use yard_common::id::{AllocationId, JobId, LogIndex, PrincipalId, WorkspaceId};
 use yard_common::limits::{USER_WATCHES_MAX, WATCH_EVENTS_MAX, WATCH_JOBS_MAX};
 use yard_core::command::Object;
 use yard_core::event::Event;
+use yard_proto::v1;
 use yard_proto::v1::watch_response::What;
-use yard_proto::{convert, v1};
 
 /// How often a quiet watch is told how far it is.
 const QUIET: Duration = Duration::from_secs(3);
@@ -214,10 +214,10 @@ impl Watch {
             for event in &one.events {
                 // Counted whether told or not, so that every watch has the same positions.
                 let told = self.wants(&view, event);
-                for mut what in convert::event(&view.state, event) {
+                for mut what in yard_convert::event(&view.state, event) {
                     if told {
                         self.place(&view, &mut what);
-                        let event = convert::at(one.index, position, one.at, what);
+                        let event = yard_convert::event_at(one.index, position, one.at, what);
                         self.say(What::Event(event));
                     }
                     position += 1;

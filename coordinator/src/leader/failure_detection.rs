@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, MemberId};
+use yard_convert::wire::{Sweep, Swept};
 use yard_core::command::{Actor, Command};
 use yard_core::lease::{FailureDetector, Verdict};
 use yard_core::state::State;
-use yard_proto::wire::{Sweep, Swept};
 
 /// Period of the questions.
 const PERIOD: Duration = Duration::from_millis(500);

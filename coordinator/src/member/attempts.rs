@@ -17,11 +17,11 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_common::limits::{
     ATTEMPTS_KEPT_MAX, ATTEMPTS_PAGE_BYTES, CHAIN_TASKS_MAX, PAYLOAD_BYTES_MAX,
 };
+use yard_convert::wire::Payload;
 use yard_core::agent::{ChainLink, ReportKind};
 use yard_core::command::{Command, Envelope, NodeReport, Plan, Reply, ShareChoice, Stamp};
 use yard_core::event::{Applied, Event};
 use yard_core::state::{Allocation, State};
-use yard_proto::wire::Payload;
 
 /// Attempts of all jobs. Written by few tasks, read by all calls.
 #[derive(Default)]

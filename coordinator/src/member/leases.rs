@@ -16,13 +16,13 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{MemberId, NodeId};
 use yard_common::limits::PROMISE_BATCHES_MAX;
+use yard_convert::wire::{Sweep, Swept};
 use yard_core::lease::grantor::STILL_MS;
 use yard_core::lease::{
     Ack, Intent, Judgement, LeaseGrantor, LeaseTimes, LeaseVote, Promise, PromiseRecord, Refusal,
     Renewal,
 };
 use yard_core::state::State;
-use yard_proto::wire::{Sweep, Swept};
 
 /// How often it says that it lives, if nobody asks anything.
 const LIVES: Duration = Duration::from_millis(STILL_MS / 4);

@@ -19,6 +19,9 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
 use yard_common::limits::{FACTS_BYTES_MAX, SESSION_SILENT_MS};
+use yard_convert::detail::{detail, messages};
+use yard_convert::wire::Payload;
+use yard_convert::{FromProto, ToProto, facts_len, setup_for};
 use yard_core::agent::{AssignmentId, Fence, Report};
 use yard_core::command::{
     Actor, Command, Inventory, NodeCommand, PathCheck, Rejection, Reply, SetupId, capability,
@@ -27,8 +30,6 @@ use yard_core::launch;
 use yard_core::lease::{MembershipId, Receipt};
 use yard_core::locality::Kept;
 use yard_core::state::{Node, State};
-use yard_proto::convert::detail::{detail, messages};
-use yard_proto::convert::{facts_len, setup_for};
 use yard_proto::internal::agent_message::What as Said;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::{
@@ -36,7 +37,6 @@ use yard_proto::internal::{
     MemberAddress, Pong, PoolSetup, Reported, Welcome,
 };
 use yard_proto::v1::PoolImages;
-use yard_proto::wire::Payload;
 use yard_runtime::identity::Peer;
 
 /// How often a node hears of others that it serves, at most.
@@ -314,7 +314,7 @@ impl Session {
                 wall_ms: self.member.env.wall_ms(),
                 feature_level: state.feature_level.0,
             }));
-            self.setup = hello.setup.map(SetupId::from).unwrap_or_default();
+            self.setup = hello.setup.map(SetupId::from_proto).unwrap_or_default();
             let looked = inventory.looked.iter().flatten();
             self.looks = looked.map(|one| one.look.clone()).collect();
             self.preload = inventory.can(capability::IMAGE).then(Vec::new);
@@ -440,7 +440,8 @@ impl Session {
         // After the count: whoever comes later is counted again.
         let (_, state) = self.member.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::clients(&state) };
-        let server = FileServer { exports: exports.into_iter().map(Into::into).collect(), clients };
+        let server =
+            FileServer { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
         (self.serves.changes, self.serves.due) = (changes, None);
         self.serves.next = Some(Instant::now() + CLIENTS_EVERY);
         if self.serves.told.as_ref() != Some(&server) {

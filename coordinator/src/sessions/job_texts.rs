@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use yard_common::id::JobId;
+use yard_convert::detail::JobText;
 use yard_core::state::Job;
-use yard_proto::convert::detail::JobText;
 
 /// Texts that are kept; the oldest are forgotten first.
 const KEPT: usize = 64;

@@ -11,8 +11,8 @@ use futures_util::{StreamExt, stream};
 use thiserror::Error;
 use tonic::{Status, Streaming};
 use yard_common::id::NodeId;
+use yard_convert::LinkCall;
 use yard_core::state::State;
-use yard_proto::LinkCall;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, member_data};
 

@@ -11,6 +11,8 @@ use tonic::{Status, Streaming};
 use yard_common::Amounts;
 use yard_common::ExitCause;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
+use yard_convert::ToProto;
+use yard_convert::wire::Payload;
 use yard_core::agent::{Desired, DesiredAssignment, DesiredPhase, Exit, Fence, Report, ReportKind};
 use yard_core::command::{Inventory, SetupId};
 use yard_core::lease::Renewal;
@@ -19,7 +21,6 @@ use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::internal::{self, AgentMessage, CoordinatorMessage, Detail};
-use yard_proto::wire::Payload;
 use yard_runtime::identity::{Identity, KeyRequest, Token};
 
 const GIB: u64 = 1 << 30;
@@ -159,7 +160,7 @@ impl Agent {
             held_lease_id: Some(self.lease.0),
             sent: 0,
             agent_version: "0.1.0".into(),
-            setup: Some(held.into()),
+            setup: Some(held.to_proto()),
             through_member_id: None,
         })
     }

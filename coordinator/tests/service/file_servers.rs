@@ -5,6 +5,7 @@ use crate::agent::{Agent, Stream};
 use crate::cluster::{Cluster, request_id};
 use crate::data::{called, data, dial};
 use tonic::{Code, Status};
+use yard_convert::wire::Payload;
 use yard_core::command::Capability;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::agent_data::What as Data;
@@ -12,7 +13,6 @@ use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::{self, member_data};
 use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
-use yard_proto::wire::Payload;
 
 /// A machine at an address, which mounts and serves files.
 async fn machine(cluster: &Cluster, name: &str, address: &str) -> (Agent, Stream) {

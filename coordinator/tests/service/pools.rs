@@ -3,8 +3,8 @@
 use crate::agent::Agent;
 use crate::cluster::{Cluster, request_id};
 use tonic::Code;
+use yard_convert::setup_told;
 use yard_core::command::{SetupId, SetupReport, SetupStage};
-use yard_proto::convert::setup_told;
 use yard_proto::internal::agent_message::What as Say;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::{Facts, PoolSetup};

@@ -7,13 +7,13 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, BootId, LeaseId, Sequence, TaskRange};
 use yard_common::limits::CHAIN_TASKS_MAX;
 use yard_common::state::JobState;
+use yard_convert::wire::Payload;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::launch::LaunchSpec;
 use yard_core::lease::{Ack, Refusal, Renewal};
 use yard_proto::internal::RenewRequest;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::v1;
-use yard_proto::wire::Payload;
 
 const JOB: &str = "name: hello\ncommand: echo hi\nenv: { LR: '0.1' }\n";
 

@@ -3,11 +3,11 @@
 use crate::agent::Agent;
 use crate::cluster::{Cluster, request_id};
 use tonic::Code;
+use yard_convert::wire::Payload;
 use yard_core::command::Capability;
 use yard_core::launch::LaunchSpec;
 use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
-use yard_proto::wire::Payload;
 
 fn create(definition: &str) -> v1::CreateVolumeRequest {
     v1::CreateVolumeRequest {

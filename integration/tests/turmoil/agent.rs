@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_common::{Amounts, Bytes, ExitCause};
+use yard_convert::wire::Payload;
 use yard_core::agent::{
     AssignmentId, Chain, Desired, DesiredAssignment, DesiredPhase, Exit, Fence, Report, ReportKind,
 };
@@ -30,7 +31,6 @@ use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::coordinator_message::What;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::internal::{self, AgentMessage, CoordinatorMessage};
-use yard_proto::wire::Payload;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, Expect, channel_over};
 

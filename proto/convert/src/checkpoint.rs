@@ -1,21 +1,23 @@
 //! The last checkpoints of tasks.
 
-use super::task::TaskIndices;
-use crate::v1;
+use crate::ToProto;
+use crate::task::TaskIndices;
 use yard_common::id::TaskIndex;
 use yard_common::limits::SUMMARY_RUNS_MAX;
 use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
 use yard_core::state::{Allocation, Job, Share, State};
+use yard_proto::v1;
 
-/// That of one task.
-pub(super) fn of_task(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
+/// The last checkpoint that a task reported.
+#[must_use]
+pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
     job.checkpoint_of(task).map(|last| v1::Checkpoint {
         task_index: TaskIndices::of(&job.plan).shown_one(task),
         attempt: last.attempt.0,
         uri: last.uri.to_string(),
         step: last.step,
-        reported: Some(last.at.into()),
+        reported: Some(last.at.to_proto()),
     })
 }
 
@@ -23,7 +25,7 @@ pub(super) fn of_task(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
 pub(super) fn latest(job: &Job) -> Option<v1::Checkpoint> {
     let all = job.checkpoints.as_ref()?.iter().take(SUMMARY_RUNS_MAX);
     let (task, _) = all.max_by_key(|(_, last)| last.at.cluster_ms)?;
-    of_task(job, *task)
+    task_checkpoint(job, *task)
 }
 
 /// Adds what the state knows of an attempt's checkpoints to its launch spec.

@@ -1,7 +1,6 @@
 //! Details of an assignment: what an agent needs to run it, beyond the desired set.
 
-use super::task::{Ranks, TaskIndices, gang};
-use crate::internal::{Desired, Detail, DetailTask, GangNode, TaskParameter};
+use crate::task::{Ranks, TaskIndices, gang};
 use crate::wire::{Payload, PayloadError};
 use bytes::Bytes;
 use prost::Message;
@@ -15,6 +14,7 @@ use yard_core::command::capability;
 use yard_core::job::Shape;
 use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
 use yard_core::state::{Job, SecretName, Share, State};
+use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, TaskParameter};
 
 /// Details beside the largest set, with a MiB for what is around the two.
 const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX - (1 << 20);
@@ -82,14 +82,14 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         unix_login: named(owner.and_then(|owner| owner.unix.as_deref())),
         launch: launch(text, &gang, place, &sources, job, of_pool.collect())
             .map(|launch| with_image(launch, state, id))
-            .map(|launch| super::checkpoint::with_state(launch, state, job, allocation))
+            .map(|launch| crate::checkpoint::with_state(launch, state, job, allocation))
             .and_then(|launch| launch.to_payload().ok())
             .unwrap_or_default(),
         spec: text.earlier.clone(),
         group_name: group_name(shape, share.group),
         node_rank: u32::try_from(at).ok()?,
         gang,
-        gpu_uuids: super::node::uuids(state, node, &share.gpus),
+        gpu_uuids: crate::node::uuids(state, node, &share.gpus),
         gpu_parts_each: share.gpus.parts.into(),
         amounts: Some((&share.amounts).into()),
         task_count: job.tasks.range().len,
@@ -182,7 +182,7 @@ fn gang_node(state: &State, shape: &Shape, ranks: &Ranks<'_>, route: &Route) -> 
         group: share.group.into(),
         group_name: group_name(shape, share.group),
         node_id: share.node.0,
-        name: super::node::name(state, share.node),
+        name: crate::node_name(state, share.node),
         address: route.address.to_string(),
         peer_port: facts.and_then(|facts| facts.peer_port()).map_or(0, u32::from),
         agent_address: facts.map_or(String::new(), |facts| facts.address.clone()),
@@ -225,7 +225,7 @@ fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
 }
 
 fn parameters(spec: &JobSpec, index: u32) -> Vec<TaskParameter> {
-    let told = super::parameters(spec, index).into_iter();
+    let told = crate::parameters(spec, index).into_iter();
     told.map(|parameter| TaskParameter { key: parameter.key, value: parameter.value }).collect()
 }
 

@@ -1,11 +1,12 @@
 //! Events for watchers.
 
-use super::task::TaskIndices;
-use crate::v1::{self, event::What};
+use crate::ToProto;
+use crate::task::TaskIndices;
 use yard_common::id::{JobId, LogIndex, TaskRange};
 use yard_core::command::{Object, Stamp};
 use yard_core::event::Event;
 use yard_core::state::State;
+use yard_proto::v1::{self, event::What};
 
 /// What watchers are told of an event: one message for each range of tasks that people count
 /// without a gap, and one for everything else.
@@ -42,7 +43,7 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
                     job_id: job.0,
                     tasks: Some(tasks.into()),
                     attempt: attempt.0,
-                    nodes: shares.iter().map(|s| super::node::name(state, s.node)).collect(),
+                    nodes: shares.iter().map(|s| crate::node_name(state, s.node)).collect(),
                 })
             };
             return shown(state, *job, *tasks).into_iter().map(told).collect();
@@ -88,8 +89,8 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
 
 /// The message of an event at its place in the log.
 #[must_use]
-pub fn at(index: LogIndex, position: u32, stamp: Stamp, what: What) -> v1::Event {
-    v1::Event { index: index.0, position, at: Some(stamp.into()), what: Some(what) }
+pub fn event_at(index: LogIndex, position: u32, stamp: Stamp, what: What) -> v1::Event {
+    v1::Event { index: index.0, position, at: Some(stamp.to_proto()), what: Some(what) }
 }
 
 fn shown(state: &State, job: JobId, tasks: TaskRange) -> Vec<TaskRange> {

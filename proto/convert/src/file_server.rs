@@ -1,14 +1,20 @@
 //! What a node serves to the others.
 
-use crate::internal;
+use crate::ToProto;
 use std::net::IpAddr;
 use yard_core::launch::Export;
+use yard_proto::internal;
 
-impl From<Export> for internal::Export {
-    fn from(export: Export) -> Self {
-        let Export { number, name, directory, read_only } = export;
-        let (name, directory) = (name.into(), directory.into());
-        internal::Export { number: number.into(), name, directory, read_only }
+impl ToProto for Export {
+    type Proto = internal::Export;
+
+    fn to_proto(&self) -> internal::Export {
+        internal::Export {
+            number: self.number.into(),
+            name: self.name.to_string(),
+            directory: self.directory.to_string(),
+            read_only: self.read_only,
+        }
     }
 }
 
@@ -60,7 +66,7 @@ mod tests {
             read_only: true,
         };
         let told = |export: Export, client: &str| {
-            let (exports, clients) = (vec![export.into()], vec![client.to_string()]);
+            let (exports, clients) = (vec![export.to_proto()], vec![client.to_string()]);
             file_server_told(internal::FileServer { exports, clients })
         };
         let (good, clients) = (export("data.17", "/srv/data"), vec!["10.0.0.0/28".to_string()]);

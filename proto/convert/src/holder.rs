@@ -1,14 +1,16 @@
 //! Queues, pools, workspaces, experiments, limits, usage.
 
-use super::ConvertError;
-use super::names::{pool_id, queue_id, user_id, workspace_id};
-use crate::v1::{self, limit_scope::What};
+use crate::names::{pool_id, queue_id, user_id, workspace_id};
+use crate::{FromProto, FromProtoEnum, ToProto};
 use yard_common::Amounts;
 use yard_common::id::{ExperimentId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_core::command::{HolderLimit, LimitScope, PoolChange, PoolMount, QueueChange};
+use yard_core::job::IsolationClass;
 use yard_core::state::{
     Experiment, Holding, HoldingKey, Pool, Queue, State, Usage, UsageKey, Workspace, pending_of,
 };
+use yard_proto::convert::ConvertError;
+use yard_proto::v1::{self, limit_scope::What};
 
 /// Bytes of a MiB.
 const MIB: u128 = 1 << 20;
@@ -22,9 +24,9 @@ pub fn queue(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
         settings: Some(queue_settings(state, &queue.set)),
         jobs: queue.jobs,
         jobs_pending: pending_of(&state.pending, id).count() as u64,
-        held: Some((&state.holdings.get(HoldingKey::Queue(id))).into()),
-        limit: state.holdings.limit(LimitScope::Queue(id)).map(Into::into),
-        limit_each_owner: state.holdings.limit(LimitScope::EachOwner(id)).map(Into::into),
+        held: Some(state.holdings.get(HoldingKey::Queue(id)).to_proto()),
+        limit: state.holdings.limit(LimitScope::Queue(id)).map(ToProto::to_proto),
+        limit_each_owner: state.holdings.limit(LimitScope::EachOwner(id)).map(ToProto::to_proto),
     }
 }
 
@@ -77,7 +79,7 @@ pub fn pool(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
     v1::Pool {
         id: id.0,
         name: pool.name.to_string(),
-        settings: Some(v1::PoolSettings { mounts, ..(&pool.set).into() }),
+        settings: Some(v1::PoolSettings { mounts, ..pool.set.to_proto() }),
         nodes: pool.nodes,
         floor: pool.floor.as_ref().map(|floor| (&floor.amounts).into()),
         floor_gpus: pool.floor.as_ref().map_or(0, |floor| floor.gpus),
@@ -98,7 +100,7 @@ pub fn pool_change(state: &State, settings: &v1::PoolSettings) -> Result<PoolCha
     let mut mounts: Option<Vec<PoolMount>> =
         mounts.map(Iterator::collect::<Result<_, ConvertError>>).transpose()?;
     mounts.iter_mut().for_each(|all| all.sort_by(|a, b| a.path.cmp(&b.path)));
-    Ok(PoolChange { mounts, ..settings.into() })
+    Ok(PoolChange { mounts, ..PoolChange::from_proto(settings) })
 }
 
 /// A workspace, with what its jobs hold and may hold.
@@ -109,8 +111,8 @@ pub fn workspace(state: &State, id: WorkspaceId, workspace: &Workspace) -> v1::W
         name: workspace.name.to_string(),
         jobs: workspace.jobs,
         holds: workspace.holds,
-        held: Some((&state.holdings.get(HoldingKey::Workspace(id))).into()),
-        limit: state.holdings.limit(LimitScope::Workspace(id)).map(Into::into),
+        held: Some(state.holdings.get(HoldingKey::Workspace(id)).to_proto()),
+        limit: state.holdings.limit(LimitScope::Workspace(id)).map(ToProto::to_proto),
     }
 }
 
@@ -125,24 +127,26 @@ pub fn experiment(state: &State, id: ExperimentId, experiment: &Experiment) -> v
     }
 }
 
-impl From<&PoolChange> for v1::PoolSettings {
-    fn from(set: &PoolChange) -> Self {
+impl ToProto for PoolChange {
+    type Proto = v1::PoolSettings;
+
+    fn to_proto(&self) -> v1::PoolSettings {
         v1::PoolSettings {
-            description: set.description.clone(),
-            lease_ms: set.lease_ms,
-            needs: set.needs.clone().map(|paths| v1::PoolNeeds { paths }),
+            description: self.description.clone(),
+            lease_ms: self.lease_ms,
+            needs: self.needs.clone().map(|paths| v1::PoolNeeds { paths }),
             // Names of workspaces are known to the state alone.
             mounts: None,
-            fence_ms: set.fence_ms,
-            isolation: set.isolation.map_or(0, |class| v1::IsolationClass::from(class).into()),
-            image: set.image.clone(),
-            preload: set.preload.clone().map(|references| v1::PoolImages { references }),
+            fence_ms: self.fence_ms,
+            isolation: self.isolation.map_or(0, |class| class.to_proto().into()),
+            image: self.image.clone(),
+            preload: self.preload.clone().map(|references| v1::PoolImages { references }),
         }
     }
 }
 
-impl From<&v1::PoolSettings> for PoolChange {
-    fn from(settings: &v1::PoolSettings) -> Self {
+impl FromProto<&v1::PoolSettings> for PoolChange {
+    fn from_proto(settings: &v1::PoolSettings) -> Self {
         let needs = settings.needs.as_ref().map(|needs| {
             let mut paths = needs.paths.clone();
             paths.sort();
@@ -150,7 +154,8 @@ impl From<&v1::PoolSettings> for PoolChange {
             paths
         });
         let (description, lease_ms) = (settings.description.clone(), settings.lease_ms);
-        let (fence_ms, isolation) = (settings.fence_ms, settings.isolation().try_into().ok());
+        let fence_ms = settings.fence_ms;
+        let isolation = IsolationClass::from_number("isolation", settings.isolation).ok();
         let image = settings.image.clone();
         let preload = settings.preload.clone().map(|preload| preload.references);
         PoolChange {
@@ -166,32 +171,36 @@ impl From<&v1::PoolSettings> for PoolChange {
     }
 }
 
-impl From<&Holding> for v1::Holding {
-    fn from(held: &Holding) -> Self {
+impl ToProto for Holding {
+    type Proto = v1::Holding;
+
+    fn to_proto(&self) -> v1::Holding {
         v1::Holding {
-            amounts: Some((&held.amounts).into()),
-            gpu_parts: held.gpu_parts,
-            tasks: held.tasks,
-            jobs: held.jobs,
-            job_bytes: held.job_bytes,
+            amounts: Some((&self.amounts).into()),
+            gpu_parts: self.gpu_parts,
+            tasks: self.tasks,
+            jobs: self.jobs,
+            job_bytes: self.job_bytes,
         }
     }
 }
 
-impl From<&HolderLimit> for v1::HolderLimit {
-    fn from(limit: &HolderLimit) -> Self {
+impl ToProto for HolderLimit {
+    type Proto = v1::HolderLimit;
+
+    fn to_proto(&self) -> v1::HolderLimit {
         v1::HolderLimit {
-            amounts: Some((&limit.amounts).into()),
-            gpu_parts: limit.gpu_parts,
-            tasks: limit.tasks,
-            jobs: limit.jobs,
-            job_bytes: limit.job_bytes,
+            amounts: Some((&self.amounts).into()),
+            gpu_parts: self.gpu_parts,
+            tasks: self.tasks,
+            jobs: self.jobs,
+            job_bytes: self.job_bytes,
         }
     }
 }
 
-impl From<&v1::HolderLimit> for HolderLimit {
-    fn from(limit: &v1::HolderLimit) -> Self {
+impl FromProto<&v1::HolderLimit> for HolderLimit {
+    fn from_proto(limit: &v1::HolderLimit) -> Self {
         HolderLimit {
             amounts: limit.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
             gpu_parts: limit.gpu_parts,
@@ -248,9 +257,11 @@ pub fn usage_row(state: &State, key: &UsageKey, usage: &Usage) -> v1::UsageRow {
     }
 }
 
-// What has gone is told by its number.
+// A deleted object is shown by its id.
 
-pub(super) fn queue_name(state: &State, id: QueueId) -> String {
+/// The name of a queue, or its id if it was deleted.
+#[must_use]
+pub fn queue_name(state: &State, id: QueueId) -> String {
     state.queues.get(id).map_or_else(|| id.to_string(), |queue| queue.name.to_string())
 }
 

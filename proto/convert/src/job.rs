@@ -1,7 +1,7 @@
 //! Jobs as people see them.
 
-use super::task::allocations;
-use crate::v1;
+use crate::ToProto;
+use crate::task::allocations;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::{JobId, NodeId};
@@ -10,6 +10,7 @@ use yard_common::state::{JobState, TaskState};
 use yard_common::{ExitCause, PendingReason};
 use yard_core::job::{Group, JobPlan, RequestedAmount};
 use yard_core::state::{Counts, Job, Phase, State, TaskStatus};
+use yard_proto::v1;
 
 /// A job. What is summed up from tasks (cause, attempt, nodes) is so from the first
 /// `SUMMARY_RUNS_MAX` runs of them.
@@ -40,13 +41,13 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         spares_held_count: u32::try_from(summary.spares.len()).unwrap_or(u32::MAX),
         is_array: plan.array.is_some(),
         task_count: job.tasks.range().len,
-        counts: Some(job.tasks.counts().into()),
+        counts: Some(job.tasks.counts().to_proto()),
         running_max: plan.array.as_ref().and_then(|array| array.running_max),
         attempt: summary.attempt,
         allocations: job.allocations,
         revision: job.revision,
-        submitted: Some(job.submitted.into()),
-        ended: job.ended.map(Into::into),
+        submitted: Some(job.submitted.to_proto()),
+        ended: job.ended.as_ref().map(ToProto::to_proto),
         held: job.waits.held.as_deref().map(str::to_string),
         suspended: job.waits.suspended.as_deref().map(str::to_string),
         not_before_cluster_ms: (job.waits.until_ms > 0).then_some(job.waits.until_ms),
@@ -60,12 +61,12 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         cancelled_by: cancel.map_or(String::new(), |cancel| state.name_of_actor(cancel.by)),
         cancel_reason: cancel.map_or(String::new(), |cancel| cancel.reason.to_string()),
         cut_off_ms: state.cut_off_ms(plan, job.queue),
-        checkpoint: super::checkpoint::latest(job),
+        checkpoint: crate::checkpoint::latest(job),
         image_digests: image_digests(job),
         ..v1::Job::default()
     };
     message.set_state(job.state.into());
-    message.set_isolation(plan.isolation.class.into());
+    message.set_isolation(plan.isolation.class.to_proto());
     if let Some(reason) = summary.reason {
         message.set_reason(reason.into());
     }
@@ -93,12 +94,12 @@ fn gpu_parts(plan: &JobPlan) -> u64 {
 /// A group as its job file has it: without the spares.
 fn group(plan: &JobPlan, at: usize) -> v1::Group {
     let (nodes_min, nodes_max) = plan.running_nodes(at).into_inner();
-    v1::Group { nodes_min, nodes_max, ..(&plan.shape.groups[at]).into() }
+    v1::Group { nodes_min, nodes_max, ..plan.shape.groups[at].to_proto() }
 }
 
 /// The first few of some nodes.
 fn names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
-    nodes.iter().take(SUMMARY_NODES_MAX).map(|id| super::node::name(state, *id)).collect()
+    nodes.iter().take(SUMMARY_NODES_MAX).map(|id| crate::node_name(state, *id)).collect()
 }
 
 /// What the tasks of a job tell of it.
@@ -179,54 +180,61 @@ fn reason<'a>(
     }
 }
 
-impl From<&Counts> for v1::TaskCounts {
-    fn from(counts: &Counts) -> Self {
+impl ToProto for Counts {
+    type Proto = v1::TaskCounts;
+
+    fn to_proto(&self) -> v1::TaskCounts {
         v1::TaskCounts {
-            blocked: counts.of(TaskState::Blocked),
-            queued: counts.of(TaskState::Queued),
-            backoff: counts.of(TaskState::Backoff),
-            preparing: counts.of(TaskState::Preparing),
-            running: counts.of(TaskState::Running),
-            stopping: counts.of(TaskState::Stopping),
-            succeeded: counts.of(TaskState::Succeeded),
-            failed: counts.of(TaskState::Failed),
-            cancelled: counts.of(TaskState::Cancelled),
+            blocked: self.of(TaskState::Blocked),
+            queued: self.of(TaskState::Queued),
+            backoff: self.of(TaskState::Backoff),
+            preparing: self.of(TaskState::Preparing),
+            running: self.of(TaskState::Running),
+            stopping: self.of(TaskState::Stopping),
+            succeeded: self.of(TaskState::Succeeded),
+            failed: self.of(TaskState::Failed),
+            cancelled: self.of(TaskState::Cancelled),
         }
     }
 }
 
-impl From<&Group> for v1::Group {
-    fn from(group: &Group) -> Self {
+impl ToProto for Group {
+    type Proto = v1::Group;
+
+    fn to_proto(&self) -> v1::Group {
         let exactly = |ask: RequestedAmount| match ask {
             RequestedAmount::Auto => None,
             RequestedAmount::Exactly(amount) => Some(amount),
         };
         v1::Group {
-            name: group.name.to_string(),
-            nodes_min: group.nodes_min,
-            nodes_max: group.nodes_max,
-            ranks_per_node: group.ranks_per_node,
-            cpu_milli: exactly(group.cpus),
-            memory_bytes: exactly(group.memory),
-            disk_bytes: group.disk.0,
-            gpus: Some((&group.gpus).into()),
+            name: self.name.to_string(),
+            nodes_min: self.nodes_min,
+            nodes_max: self.nodes_max,
+            ranks_per_node: self.ranks_per_node,
+            cpu_milli: exactly(self.cpus),
+            memory_bytes: exactly(self.memory),
+            disk_bytes: self.disk.0,
+            gpus: Some(self.gpus.to_proto()),
         }
     }
 }
 
-impl From<&GpuRequest> for v1::GpuRequest {
-    fn from(request: &GpuRequest) -> Self {
+impl ToProto for GpuRequest {
+    type Proto = v1::GpuRequest;
+
+    fn to_proto(&self) -> v1::GpuRequest {
         v1::GpuRequest {
-            parts: request.parts(),
-            models: request.models.clone(),
-            memory_min_bytes: request.memory_min.0,
-            mig_profile: mig_profile(request.count),
+            parts: self.parts(),
+            models: self.models.clone(),
+            memory_min_bytes: self.memory_min.0,
+            mig_profile: mig_profile(self.count),
         }
     }
 }
 
 /// The MIG profile of a request, as people write it; empty without one.
-pub(super) fn mig_profile(count: GpuCount) -> String {
+#[must_use]
+pub fn mig_profile(count: GpuCount) -> String {
     match count {
         GpuCount::Mig(profile, _) => profile.to_string(),
         GpuCount::None | GpuCount::Whole(_) | GpuCount::Part(_) => String::new(),

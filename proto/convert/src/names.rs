@@ -1,9 +1,9 @@
 //! Lookup of names that users give.
 
-use super::ConvertError;
 use yard_common::id::{JobId, NodeId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_core::state::State;
+use yard_proto::convert::ConvertError;
 
 /// Declares the look-up of a name.
 macro_rules! find {

@@ -1,6 +1,6 @@
 //! Nodes as people see them.
 
-use crate::v1::{self, NodeCondition};
+use crate::ToProto;
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, JobId, NodeId};
@@ -8,6 +8,7 @@ use yard_common::limits::CONDITION_BYTES_MAX;
 use yard_common::state::NodeState;
 use yard_core::command::{Capability, Condition, Incapacity, capability};
 use yard_core::state::{Cordon, HeldBack, Leftover, Node, Notice, State};
+use yard_proto::v1::{self, NodeCondition};
 
 /// A node with all that is on it.
 ///
@@ -100,13 +101,13 @@ pub fn node_row(state: &State, id: NodeId, node: &Node, silent_ms: Option<u64>) 
         silent_ms,
         generation: node.generation.0,
         lease_id: node.lease.0,
-        boot_id: super::boot_id_bytes(facts.boot),
+        boot_id: yard_proto::convert::boot_id_bytes(facts.boot),
         health: facts.conditions.iter().chain(&lacks).map(|one| health(node, one)).collect(),
         cordon: node.cordon.as_ref().map(cordon),
         held_back: node.held_back.iter().map(held_back).collect(),
         check_asked: node.check,
         check_done: facts.checked,
-        setup: super::setup::node_setup(state, node),
+        setup: crate::setup::node_setup(state, node),
         ..v1::Node::default()
     };
     message.set_state(node.state.into());
@@ -225,7 +226,7 @@ fn health(node: &Node, condition: &Condition) -> v1::HealthCondition {
 
 fn notice(notice: &Notice) -> v1::Notice {
     v1::Notice {
-        kind: v1::NoticeKind::from(notice.kind).into(),
+        kind: notice.kind.to_proto().into(),
         name: notice.name.to_string(),
         at_cluster_ms: notice.at_ms,
         drain_cluster_ms: notice.drain_ms,
@@ -269,7 +270,8 @@ fn leftover(node: &Node, id: AllocationId, group: u8, left: &Leftover) -> v1::No
 }
 
 /// The name of a node, or its number if it is known no more.
-pub(super) fn name(state: &State, id: NodeId) -> String {
+#[must_use]
+pub fn node_name(state: &State, id: NodeId) -> String {
     state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.to_string())
 }
 

@@ -1,11 +1,12 @@
 //! The setup of a pool: what it is, and how far its machines are.
 
-use crate::{internal, v1};
+use crate::{FromProto, ToProto};
 use std::collections::BTreeMap;
 use yard_common::id::PoolId;
 use yard_common::limits::SETUP_MS;
 use yard_core::command::{Setup, SetupId, SetupStage};
 use yard_core::state::{Node, Pool, State};
+use yard_proto::{internal, v1};
 
 /// How many machines of a pool are how far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +47,7 @@ pub fn pool_setup(pool: &Pool, counts: SetupCounts, whole: bool) -> Option<v1::P
     let setup = pool.setup.as_ref()?;
     Some(v1::PoolSetup {
         revision: pool.setup_id.revision,
-        setup: whole.then(|| setup.into()),
+        setup: whole.then(|| setup.to_proto()),
         nodes_done: counts.done,
         nodes_failed: counts.failed,
         nodes_due: counts.due,
@@ -64,45 +65,49 @@ pub(super) fn node_setup(state: &State, node: &Node) -> Option<v1::NodeSetup> {
     if let Some(report) = node.facts.setup.filter(|report| report.id.is_some()) {
         told.told_revision = report.id.revision;
         told.since_wall_ms = report.since_wall_ms;
-        told.set_stage(report.stage.into());
+        told.set_stage(report.stage.to_proto());
     }
     Some(told)
 }
 
-impl From<&Setup> for v1::Setup {
-    fn from(setup: &Setup) -> Self {
+impl ToProto for Setup {
+    type Proto = v1::Setup;
+
+    fn to_proto(&self) -> v1::Setup {
         let variable = |(name, value): &(String, String)| v1::SetupVariable {
             name: name.clone(),
             value: value.clone(),
         };
         v1::Setup {
-            command: setup.command.clone(),
-            variables: setup.variables.iter().map(variable).collect(),
-            timeout_ms: setup.timeout_ms,
+            command: self.command.clone(),
+            variables: self.variables.iter().map(variable).collect(),
+            timeout_ms: self.timeout_ms,
         }
     }
 }
 
 /// Apply, and an agent that is told one, check its bounds.
-impl From<v1::Setup> for Setup {
-    fn from(told: v1::Setup) -> Self {
-        let variables = told.variables.into_iter().map(|one| (one.name, one.value));
+impl FromProto<v1::Setup> for Setup {
+    fn from_proto(message: v1::Setup) -> Self {
+        let variables = message.variables.into_iter().map(|one| (one.name, one.value));
         let mut variables: Vec<_> = variables.collect();
         variables.sort();
-        let timeout_ms = if told.timeout_ms == 0 { SETUP_MS } else { told.timeout_ms };
-        Setup { command: told.command, variables, timeout_ms }
+        let timeout_ms = if message.timeout_ms == 0 { SETUP_MS } else { message.timeout_ms };
+        Setup { command: message.command, variables, timeout_ms }
     }
 }
 
-impl From<SetupId> for internal::SetupId {
-    fn from(id: SetupId) -> Self {
-        internal::SetupId { revision: id.revision, hash: id.hash }
+impl ToProto for SetupId {
+    type Proto = internal::SetupId;
+
+    fn to_proto(&self) -> internal::SetupId {
+        internal::SetupId { revision: self.revision, hash: self.hash }
     }
 }
 
-impl From<internal::SetupId> for SetupId {
-    fn from(told: internal::SetupId) -> Self {
-        SetupId { revision: told.revision, hash: told.hash }
+impl FromProto<internal::SetupId> for SetupId {
+    fn from_proto(message: internal::SetupId) -> Self {
+        SetupId { revision: message.revision, hash: message.hash }
     }
 }
 
@@ -111,8 +116,8 @@ impl From<internal::SetupId> for SetupId {
 pub fn setup_for(pool: &Pool, held: SetupId) -> internal::PoolSetup {
     let other = held != pool.setup_id;
     internal::PoolSetup {
-        id: Some(pool.setup_id.into()),
-        setup: pool.setup.as_ref().filter(|_| other).map(Into::into),
+        id: Some(pool.setup_id.to_proto()),
+        setup: pool.setup.as_ref().filter(|_| other).map(ToProto::to_proto),
         pool: pool.name.to_string(),
         looks: bytes::Bytes::new(),
     }
@@ -123,8 +128,8 @@ pub fn setup_for(pool: &Pool, held: SetupId) -> internal::PoolSetup {
 /// # Errors
 /// If it has no id, or breaks a bound.
 pub fn setup_told(told: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
-    let id = told.id.ok_or("setup.id is missing")?.into();
-    let setup = told.setup.map(Setup::from);
+    let id = SetupId::from_proto(told.id.ok_or("setup.id is missing")?);
+    let setup = told.setup.map(Setup::from_proto);
     if let Some(Err((field, problem))) = setup.as_ref().map(Setup::check) {
         return Err(format!("{field}: {problem}"));
     }
@@ -142,10 +147,10 @@ mod tests {
 
     #[test]
     fn a_setup_survives_the_wire_in_its_order() {
-        let mut told = v1::Setup::from(&setup());
+        let mut told = setup().to_proto();
         told.variables.reverse();
-        assert_eq!(Setup::from(told), setup());
-        assert_eq!(Setup::from(v1::Setup::default()).timeout_ms, SETUP_MS);
+        assert_eq!(Setup::from_proto(told), setup());
+        assert_eq!(Setup::from_proto(v1::Setup::default()).timeout_ms, SETUP_MS);
     }
 
     #[test]

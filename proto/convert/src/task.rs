@@ -3,7 +3,7 @@
 //! Inside, tasks are counted without gaps: task 4 of the array `0-3,8` is the one that people call
 //! 8. [`TaskIndices`] translates; every range in a public message is as people count.
 
-use crate::v1;
+use crate::ToProto;
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
@@ -12,6 +12,7 @@ use yard_core::agent::Chain;
 use yard_core::job::{JobPlan, Shape};
 use yard_core::retry::Tries;
 use yard_core::state::{Allocation, Job, Phase, Share, State, TaskStatus};
+use yard_proto::v1;
 
 /// How people count the tasks of one job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -123,7 +124,7 @@ fn task_run(state: &State, shown: TaskRange, status: &TaskStatus) -> v1::TaskRun
         tasks: Some(shown.into()),
         attempt: status.attempt.0,
         cause: status.cause.map(Into::into),
-        tries: Some((&status.tries).into()),
+        tries: Some(status.tries.to_proto()),
         until_cluster_ms: match status.phase {
             Phase::Backoff(until_ms) => Some(until_ms),
             Phase::Blocked
@@ -136,7 +137,7 @@ fn task_run(state: &State, shown: TaskRange, status: &TaskStatus) -> v1::TaskRun
             | Phase::Cancelled => None,
         },
         allocation_id: allocation_id.map_or(0, |id| id.0),
-        nodes: shares.iter().map(|share| super::node::name(state, share.node)).collect(),
+        nodes: shares.iter().map(|share| crate::node_name(state, share.node)).collect(),
         silent_cluster_ms: match status.phase {
             Phase::Running(_) => allocation.and_then(Allocation::silent_since_ms),
             Phase::Backoff(_)
@@ -154,13 +155,15 @@ fn task_run(state: &State, shown: TaskRange, status: &TaskStatus) -> v1::TaskRun
     row
 }
 
-impl From<&Tries> for v1::Tries {
-    fn from(tries: &Tries) -> Self {
+impl ToProto for Tries {
+    type Proto = v1::Tries;
+
+    fn to_proto(&self) -> v1::Tries {
         v1::Tries {
-            infra: tries.infra.into(),
-            user: tries.user.into(),
-            reclaimed: tries.reclaimed.into(),
-            rules: tries.rules.iter().map(|spent| u32::from(*spent)).collect(),
+            infra: self.infra.into(),
+            user: self.user.into(),
+            reclaimed: self.reclaimed.into(),
+            rules: self.rules.iter().map(|spent| u32::from(*spent)).collect(),
         }
     }
 }
@@ -183,8 +186,8 @@ pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec
     };
     // Only a job of several nodes has a network, and is read for it.
     let spec = job.filter(|_| shares.len() > 1).and_then(|job| JobSpec::from_json(&job.spec).ok());
-    let network = super::detail::network(state, &allocation.shares, spec.as_ref()).to_string();
-    let spares = allocation.spares().iter().map(|spare| super::node::name(state, spare.node));
+    let network = crate::detail::network(state, &allocation.shares, spec.as_ref()).to_string();
+    let spares = allocation.spares().iter().map(|spare| crate::node_name(state, spare.node));
     let spares: Vec<String> = spares.collect();
     // Of a chain it is the task that runs.
     let silent_ms = allocation.silent_since_ms();
@@ -240,11 +243,11 @@ fn attempt_share(state: &State, shape: Option<&Shape>, ranks: &Ranks<'_>) -> v1:
     let share = ranks.share;
     let group = shape.and_then(|shape| shape.groups.get(usize::from(share.group)));
     let mut message = v1::AttemptShare {
-        node: super::node::name(state, share.node),
+        node: crate::node_name(state, share.node),
         node_id: share.node.0,
         group: group.map_or_else(String::new, |group| group.name.to_string()),
         amounts: Some((&share.amounts).into()),
-        gpu_uuids: super::node::uuids(state, share.node, &share.gpus),
+        gpu_uuids: crate::node::uuids(state, share.node, &share.gpus),
         gpu_parts_each: share.gpus.parts.into(),
         exit: share.exit.map(Into::into),
         ranks: ranks.count,

@@ -1,11 +1,11 @@
 //! Users and what they may do.
 
-use super::ConvertError;
-use super::enums::known;
-use crate::v1;
+use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
-use yard_core::command::{Grant, LimitScope};
+use yard_core::command::{Grant, LimitScope, Role};
 use yard_core::state::{HoldingKey, Principal, State};
+use yard_proto::convert::ConvertError;
+use yard_proto::v1;
 
 /// A user, with what it holds and may hold.
 #[must_use]
@@ -14,14 +14,14 @@ pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
         id: id.0,
         name: user.name.to_string(),
         unix_login: user.unix.as_deref().unwrap_or_default().to_string(),
-        grants: user.grants.iter().map(|grant| told_grant(state, grant)).collect(),
+        grants: user.grants.iter().map(|grant| grant_message(state, grant)).collect(),
         disabled: user.disabled,
-        held: Some((&state.holdings.get(HoldingKey::Owner(id))).into()),
-        limit: state.holdings.limit(LimitScope::Owner(id)).map(Into::into),
+        held: Some(state.holdings.get(HoldingKey::Owner(id)).to_proto()),
+        limit: state.holdings.limit(LimitScope::Owner(id)).map(ToProto::to_proto),
     }
 }
 
-fn told_grant(state: &State, grant: &Grant) -> v1::Grant {
+fn grant_message(state: &State, grant: &Grant) -> v1::Grant {
     let workspace = grant.workspace.map(|id| match state.workspaces.get(id) {
         Some(workspace) => workspace.name.to_string(),
         // A grant in a workspace that went is a grant nowhere, and must not look like one
@@ -29,7 +29,7 @@ fn told_grant(state: &State, grant: &Grant) -> v1::Grant {
         None => id.to_string(),
     });
     let mut message = v1::Grant { workspace: workspace.unwrap_or_default(), role: 0 };
-    message.set_role(grant.role.into());
+    message.set_role(grant.role.to_proto());
     message
 }
 
@@ -41,9 +41,9 @@ pub fn grants(state: &State, grants: &[v1::Grant]) -> Result<Vec<Grant>, Convert
     let read = |grant: &v1::Grant| {
         let workspace = match grant.workspace.as_str() {
             "" => None,
-            name => Some(super::names::workspace_id(state, name)?),
+            name => Some(crate::names::workspace_id(state, name)?),
         };
-        Ok(Grant { workspace, role: known::<v1::Role, _>("role", grant.role)? })
+        Ok(Grant { workspace, role: Role::from_number("role", grant.role)? })
     };
     grants.iter().map(read).collect()
 }

@@ -4,7 +4,6 @@ use super::ConvertError;
 use crate::v1;
 use yard_common::Amounts;
 use yard_common::id::TaskRange;
-use yard_core::command::Stamp;
 
 impl From<&Amounts> for v1::ResourceAmounts {
     fn from(amounts: &Amounts) -> Self {
@@ -17,18 +16,6 @@ impl From<&v1::ResourceAmounts> for Amounts {
     fn from(amounts: &v1::ResourceAmounts) -> Self {
         let v1::ResourceAmounts { cpu_milli, memory_bytes, disk_bytes } = *amounts;
         Amounts { cpu_milli, memory_bytes, disk_bytes }
-    }
-}
-
-impl From<Stamp> for v1::Stamp {
-    fn from(stamp: Stamp) -> Self {
-        v1::Stamp { cluster_ms: stamp.cluster_ms, wall_ms: stamp.wall_ms }
-    }
-}
-
-impl From<v1::Stamp> for Stamp {
-    fn from(stamp: v1::Stamp) -> Self {
-        Stamp { cluster_ms: stamp.cluster_ms, wall_ms: stamp.wall_ms }
     }
 }
 

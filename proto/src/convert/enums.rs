@@ -10,10 +10,6 @@ use yard_common::PendingReason;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, TaskState};
-use yard_core::command::{Role, SetupStage};
-use yard_core::fit::Unfit;
-use yard_core::job::IsolationClass;
-use yard_core::notice::NoticeKind;
 
 /// A value of the wire that stands for none of the domain: the unspecified one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +47,6 @@ same! {
     }
     AttemptState { Preparing, Running, Stopping, Ended }
     AssignmentState { Preparing, Ready, Running, Exited, Gone, Reaped }
-    NoticeKind { Gone, Down, AtRisk, Freeze }
     NodeState { Up, Suspect, Lost, Removed }
     PendingReason {
         Resources, Priority, QueueLimit, OwnerLimit, WorkspaceLimit, QueueClosed, Held, Suspended,
@@ -69,14 +64,6 @@ same! {
     Bars { Nothing, Gpu, Node }
     LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }
     Fault { None, User, Infra, Reclaim, Request }
-    IsolationClass { Strict, Fenced, Tolerant }
-    Role { Viewer, User, Operator, Admin }
-    Unfit {
-        Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
-        Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
-        Gpus, Setup, Lacks, Incapable,
-    }
-    SetupStage { Running, Failed, Done, Refused }
 }
 
 /// The value of the domain that a field's number stands for.

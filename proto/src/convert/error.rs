@@ -13,7 +13,6 @@ use tonic_types::pb;
 use yard_common::ErrorCode;
 use yard_common::limits::STATUS_BYTES_MAX;
 use yard_common::spec::Problems;
-use yard_core::command::Rejection;
 
 /// Whose reasons these are.
 pub const DOMAIN: &str = "trainyard";
@@ -209,55 +208,6 @@ fn millis(delay: &prost_types::Duration) -> u64 {
     seconds
         .saturating_mul(1_000)
         .saturating_add(u64::try_from(delay.nanos / 1_000_000).unwrap_or(0))
-}
-
-/// The class that the refusals of a command fall into.
-fn class(rejection: &Rejection) -> Code {
-    match rejection {
-        Rejection::NotFound(_) => Code::NotFound,
-        Rejection::AlreadyExists(_) => Code::AlreadyExists,
-        Rejection::NotAllowed(_) | Rejection::Revoked(_) => Code::PermissionDenied,
-        Rejection::WrongState(..)
-        | Rejection::InUse(..)
-        | Rejection::FeatureLevelTooLow { .. }
-        | Rejection::QueueClosed(_) => Code::FailedPrecondition,
-        Rejection::LimitReached { .. } => Code::ResourceExhausted,
-        Rejection::InvalidArgument { .. } => Code::InvalidArgument,
-        // Read again, and decide again.
-        Rejection::Changed(_) | Rejection::Stale(_) | Rejection::DoesNotFit(_) => Code::Aborted,
-        // The same request finds the next leader.
-        Rejection::StaleLeader => Code::Unavailable,
-        Rejection::BadToken => Code::Unauthenticated,
-        Rejection::BreaksRule => Code::Internal,
-    }
-}
-
-impl From<&Rejection> for Refused {
-    fn from(rejection: &Rejection) -> Refused {
-        let refused = Refused::new(class(rejection), rejection.code(), rejection.to_string());
-        match rejection {
-            Rejection::NotFound(object)
-            | Rejection::AlreadyExists(object)
-            | Rejection::Changed(object)
-            | Rejection::Stale(object)
-            | Rejection::QueueClosed(object)
-            | Rejection::Revoked(object)
-            | Rejection::WrongState(object, _)
-            | Rejection::InUse(object, _) => refused.with("object", object),
-            Rejection::LimitReached { what, limit } => {
-                refused.with("what", what).with("limit", limit)
-            }
-            Rejection::InvalidArgument { field, .. } => refused.with("field", field),
-            Rejection::FeatureLevelTooLow { needed, have } => {
-                refused.with("needed", needed).with("have", have)
-            }
-            Rejection::StaleLeader => refused.retry_after(0),
-            Rejection::NotAllowed(_)
-            | Rejection::DoesNotFit(_)
-            | Rejection::BadToken
-            | Rejection::BreaksRule => refused,
-        }
-    }
 }
 
 impl From<&ConvertError> for Refused {

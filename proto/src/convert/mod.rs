@@ -1,51 +1,24 @@
-//! The only conversions between messages and domain types.
+//! Conversions between messages and the types of `yard-common`. Those that need `yard-core` are in
+//! the crate `yard-convert`.
 //!
-//! Out of the domain nothing can fail: `From`, or functions that take the [`State`] for the names
-//! of things. Into the domain everything can: `TryFrom`, or functions that answer a
-//! [`ConvertError`], which names the field and what would be right.
-//!
-//! [`State`]: yard_core::state::State
+//! A conversion to a message cannot fail. A conversion from a message returns a [`ConvertError`],
+//! which names the field and the valid values.
 
 mod amount;
 mod cause;
-mod checkpoint;
 mod enums;
-mod event;
-mod explain;
-mod file_server;
-mod holder;
 mod id;
-mod job;
-mod names;
-mod node;
-mod setup;
-mod task;
-mod user;
 
-pub mod detail;
 pub mod error;
 pub mod page;
 pub mod problem;
 
 pub use amount::{range, wall_ms};
 pub use enums::{known, known_all};
-pub use event::{at, event};
-pub use explain::explanation;
-pub use file_server::file_server_told;
-pub use holder::{
-    experiment, limit_scope, limit_scope_of, pool, pool_change, queue, queue_change,
-    queue_settings, usage_row, workspace,
-};
 pub use id::{
     boot_id_bytes, cluster_id, cluster_id_bytes, request_id, request_id_bytes, token_id,
     token_id_bytes,
 };
-pub use job::job;
-pub use names::{job_id, node_id, pool_id, queue_id, user_id, workspace_id};
-pub use node::{facts_len, node, node_row};
-pub use setup::{SetupCounts, pool_setup, setup_counts, setup_for, setup_told};
-pub use task::{TaskIndices, attempts, parameters, task_runs};
-pub use user::{grants, user};
 
 use yard_common::ErrorCode;
 

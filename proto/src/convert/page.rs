@@ -4,7 +4,6 @@ use super::ConvertError;
 use crate::v1;
 use std::str::FromStr;
 use yard_common::limits::PAGE_ROWS_MAX;
-use yard_core::state::State;
 
 /// How many rows are to be given at most.
 #[must_use]
@@ -35,14 +34,4 @@ pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, Co
 #[must_use]
 pub fn after_name(page: Option<&v1::Page>) -> &str {
     page.map_or("", |page| page.after_key.as_str())
-}
-
-/// What is told about a page that was read. `next_key`: of its last row, if there are more.
-#[must_use]
-pub fn info(state: &State, next_key: Option<String>) -> v1::PageInfo {
-    v1::PageInfo {
-        applied_index: state.applied.0,
-        next_key: next_key.unwrap_or_default(),
-        now: Some(state.clock.into()),
-    }
 }

@@ -1,16 +1,14 @@
 //! Payloads of internal messages: what goes out comes in, and nothing else does.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
 use proptest::prelude::*;
 use prost::Message;
 use yard_common::id::*;
 use yard_common::limits::{AGENT_SENDS_MAX, NODES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use yard_common::{Amounts, ExitCause};
+use yard_convert::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
 use yard_core::agent::*;
 use yard_core::command::{Actor, Cluster, Command, Inventory, Object, Rejection, Reply};
 use yard_core::lease::{Ack, LeaseVote, Membership, MembershipId, Promise, Refusal, Renewal};
-use yard_proto::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
 use yard_proto::{internal, v1};
 
 fn comes_back<T: Payload + PartialEq + std::fmt::Debug>(value: &T) {

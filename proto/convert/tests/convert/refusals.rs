@@ -1,7 +1,5 @@
 //! Refusals: every one has its class and code, and a client reads what the server meant.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
 use prost::Message;
 use std::collections::BTreeSet;
 use tonic::{Code, Status};
@@ -9,6 +7,7 @@ use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, JobId, QueueId};
 use yard_common::limits::JOB_FILE_PROBLEMS_MAX;
 use yard_common::spec::{Draft, Features};
+use yard_convert::ToProto;
 use yard_core::command::{Object, Rejection};
 use yard_proto::convert::ConvertError;
 use yard_proto::convert::error::{DOMAIN, Refused};
@@ -46,7 +45,7 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
 fn every_rejection_reaches_the_client() {
     let mut codes = BTreeSet::new();
     for (rejection, code) in every_rejection() {
-        let refused = Refused::from(&rejection);
+        let refused = rejection.to_proto();
         assert_eq!(refused.code, code, "{rejection:?}");
         assert_eq!(refused.reason, rejection.code().to_string());
         assert_eq!(refused.message, rejection.to_string());
@@ -61,7 +60,7 @@ fn every_rejection_reaches_the_client() {
 
 #[test]
 fn facts_for_programs_travel_along() {
-    let refused = Refused::from(&Rejection::LimitReached { what: "jobs".into(), limit: 7 });
+    let refused = Rejection::LimitReached { what: "jobs".into(), limit: 7 }.to_proto();
     let read = Refused::read(&Status::from(refused.retry_after(1_500)));
     assert_eq!(read.metadata["what"], "jobs");
     assert_eq!(read.metadata["limit"], "7");

@@ -1,17 +1,17 @@
 //! What has two forms keeps its value through both.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
 use proptest::prelude::*;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::id::{ClusterId, RequestId, TaskRange, TokenId};
 use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, TaskState};
 use yard_common::{Amounts, ExitCause, PendingReason};
+use yard_convert::{FromProto, FromProtoEnum, TaskIndices, ToProto};
 use yard_core::command::{HolderLimit, PoolChange, Role, SetupStage, Stamp};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
-use yard_proto::convert::{self, ConvertError, TaskIndices, known, known_all};
+use yard_core::notice::NoticeKind;
+use yard_proto::convert::{self, ConvertError, known, known_all};
 use yard_proto::v1;
 
 /// Every number of the wire that has a value comes back as itself, through the domain.
@@ -42,16 +42,37 @@ fn enums_have_the_same_values_on_both_sides() {
         PrepareStep: 15,
         LostReason: 5,
         Fault: 5,
-        IsolationClass: 3,
-        Role: 4,
-        Unfit: 24,
         ConditionKind: 17,
         Bars: 3,
-        SetupStage: 4,
     );
     let states = known_all::<v1::JobState, JobState>("states", &[1, 6]).unwrap();
     assert_eq!(states, [JobState::Queued, JobState::Failed]);
     assert!(known_all::<v1::JobState, JobState>("states", &[1, 99]).is_err());
+}
+
+/// Checks that an enum of `yard-core` has `count` variants, each of which keeps its number.
+fn check_core_enum<E: FromProtoEnum + ToProto<Proto: Into<i32>>>(count: usize) {
+    let name = std::any::type_name::<E>();
+    let mut found = 0;
+    for number in 1..100 {
+        let Ok(value) = E::from_number("field", number) else { continue };
+        assert_eq!(value.to_proto().into(), number, "{name}");
+        found += 1;
+    }
+    assert_eq!(found, count, "{name}");
+    for found in [0, 4_711] {
+        let unknown = ConvertError::Unknown { field: "field", found };
+        assert_eq!(E::from_number("field", found).err(), Some(unknown), "{name}");
+    }
+}
+
+#[test]
+fn core_enums_have_the_same_values_on_both_sides() {
+    check_core_enum::<IsolationClass>(3);
+    check_core_enum::<NoticeKind>(4);
+    check_core_enum::<Role>(4);
+    check_core_enum::<SetupStage>(4);
+    check_core_enum::<Unfit>(24);
 }
 
 fn any_cause() -> impl Strategy<Value = ExitCause> {
@@ -130,9 +151,9 @@ proptest! {
         prop_assert_eq!(Amounts::from(&v1::ResourceAmounts::from(&amounts)), amounts);
         let (jobs, job_bytes) = (Some(1), tasks);
         let limit = HolderLimit { amounts, gpu_parts: gpus, tasks, jobs, job_bytes };
-        prop_assert_eq!(HolderLimit::from(&v1::HolderLimit::from(&limit)), limit);
+        prop_assert_eq!(HolderLimit::from_proto(&limit.to_proto()), limit);
         let stamp = Stamp { cluster_ms: parts[0], wall_ms: parts[1] };
-        prop_assert_eq!(Stamp::from(v1::Stamp::from(stamp)), stamp);
+        prop_assert_eq!(stamp.to_proto(), v1::Stamp { cluster_ms: parts[0], wall_ms: parts[1] });
         // Not named, and none any more, are two things.
         let needs = match parts[0] % 3 {
             0 => None,
@@ -142,7 +163,7 @@ proptest! {
         let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None,
             fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict),
             image: Some("a:1".into()), preload: Some(vec!["b:2".into()]) };
-        prop_assert_eq!(PoolChange::from(&v1::PoolSettings::from(&set)), set);
+        prop_assert_eq!(PoolChange::from_proto(&set.to_proto()), set);
     }
 
     /// The oracle is the plain list of indices: position by position.

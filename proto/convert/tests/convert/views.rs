@@ -1,22 +1,19 @@
 //! What people and agents are told of a state, from submission through the scheduler to the end.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
 use yard_common::gpu::GpuDevice;
 use yard_common::id::*;
 use yard_common::spec::JobSpec;
-use yard_common::{Amounts, Bytes, ExitCause, PendingReason};
+use yard_common::{Amounts, Bytes, ExitCause};
+use yard_convert::detail::{JobText, detail};
+use yard_convert::wire::Payload;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::event::Event;
 use yard_core::job::{Context, JobPlan, compile};
 use yard_core::launch::{Interface, LaunchSpec, Starts};
-use yard_core::scheduler::{self, Budget, Cache, Constraint, Explanation, Policy, explain, plan};
+use yard_core::scheduler::{Budget, Cache, Policy, plan};
 use yard_core::state::State;
-use yard_proto::convert::detail::{JobText, detail};
-use yard_proto::convert::{self, ConvertError, page};
-use yard_proto::v1::constraint::What;
-use yard_proto::wire::Payload;
+use yard_proto::convert::{ConvertError, page};
 use yard_proto::{internal, v1};
 
 const GIB: u64 = 1 << 30;
@@ -127,12 +124,13 @@ impl Lab {
     }
 
     fn job(&self, id: JobId) -> v1::Job {
-        convert::job(&self.state, id, &self.state.jobs[id])
+        yard_convert::job(&self.state, id, &self.state.jobs[id])
     }
 
     fn runs(&self, id: JobId) -> Vec<v1::TaskRun> {
         let job = &self.state.jobs[id];
-        let (runs, next) = convert::task_runs(&self.state, job, job.tasks.range(), |_| true, 100);
+        let (runs, next) =
+            yard_convert::task_runs(&self.state, job, job.tasks.range(), |_| true, 100);
         assert_eq!(next, None);
         runs
     }
@@ -164,7 +162,8 @@ fn a_gang_from_queue_to_nodes() {
     let job = lab.job(id);
     assert_eq!((job.state(), job.attempt), (v1::JobState::Preparing, 1));
     assert_eq!((job.nodes_held, job.nodes_held_count), (vec!["n1".into(), "n2".into()], 2));
-    let attempts = convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
+    let attempts =
+        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
     let [attempt] = &attempts[..] else { panic!("{attempts:?}") };
     assert_eq!((attempt.attempt, attempt.state()), (1, v1::AttemptState::Preparing));
     let shares: Vec<_> = attempt
@@ -174,7 +173,7 @@ fn a_gang_from_queue_to_nodes() {
         .collect();
     assert_eq!(shares, [("n1", 0, 2, 2), ("n2", 2, 2, 2)]);
 
-    let node = convert::node(&lab.state, nodes[0], &lab.state.nodes[nodes[0]], Some(40));
+    let node = yard_convert::node(&lab.state, nodes[0], &lab.state.nodes[nodes[0]], Some(40));
     assert_eq!((&*node.name, node.gpus.len(), node.gpus_free, node.gpus_bad), ("n1", 4, 2, 0));
     assert_eq!((node.silent_ms, node.conditions.len()), (Some(40), 0));
     assert_eq!((node.shares.len(), node.shares[0].job_id), (1, id.0));
@@ -231,7 +230,8 @@ fn ranks_speak_over_the_network_that_their_nodes_share() {
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
     let of_nccl = launch.variables.iter().find(|one| one.name.starts_with("NCCL")).unwrap();
     assert_eq!((&*of_nccl.name, &*of_nccl.value), ("NCCL_SOCKET_IFNAME", "=ib0"));
-    let attempts = convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
+    let attempts =
+        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
     assert_eq!(attempts[0].network, "10.1.0.0/24 (ib0)");
 }
 
@@ -241,10 +241,10 @@ fn details_that_do_not_fit_beside_the_set_come_ahead() {
     let node = lab.join("n1", 0);
     let set = lab.state.desired(node).unwrap();
     let detail = internal::Detail { spec: "x".repeat(3 << 20), ..internal::Detail::default() };
-    let messages = convert::detail::messages(&set, vec![detail; 5]).unwrap();
+    let messages = yard_convert::detail::messages(&set, vec![detail; 5]).unwrap();
     let counts: Vec<_> = messages.iter().map(|m| (m.payload.is_empty(), m.details.len())).collect();
     assert_eq!(counts, [(true, 2), (true, 2), (false, 1)]);
-    let whole = convert::detail::messages(&set, Vec::new()).unwrap();
+    let whole = yard_convert::detail::messages(&set, Vec::new()).unwrap();
     assert_eq!(whole.len(), 1);
 }
 
@@ -259,7 +259,7 @@ fn tasks_are_told_as_people_count_them() {
         runs.iter().map(|run| run.tasks.unwrap()).map(|tasks| (tasks.first, tasks.len)).collect()
     };
     assert_eq!(ranges(&lab.runs(id)), [(0, 1), (8, 3)]);
-    let told = convert::event(
+    let told = yard_convert::event(
         &lab.state,
         &Event::Tasks {
             job: id,
@@ -280,7 +280,8 @@ fn tasks_are_told_as_people_count_them() {
     // The first fails, and is told with its cause; the rest of the chain goes on.
     let chain = lab.state.allocations[allocation].chain.clone();
     lab.report(node, allocation, ReportKind::Started(chain.slice(0, 1)));
-    let attempts = convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
+    let attempts =
+        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
     let told: Vec<_> = attempts
         .iter()
         .map(|a| (a.tasks.unwrap().first, a.tasks.unwrap().len, a.state()))
@@ -290,7 +291,7 @@ fn tasks_are_told_as_people_count_them() {
     let cause = ExitCause::Exited(3);
     let exit = Exit { link, cause, status: None, rank: Some(0) };
     lab.report(node, allocation, ReportKind::Exited(vec![exit]));
-    let ended = lab.events.iter().flat_map(|event| convert::event(&lab.state, event));
+    let ended = lab.events.iter().flat_map(|event| yard_convert::event(&lab.state, event));
     let is_end = |what: &v1::event::What| {
         matches!(what, v1::event::What::AttemptEnded(end)
             if end.tasks.unwrap().first == 0 && end.cause == Some(cause.into()))
@@ -347,60 +348,8 @@ fn a_task_of_rows_has_those_of_its_index() {
     assert_eq!(told, [(0, 1, "b".to_string())], "the chain has half of the tasks");
     assert_eq!(lab.job(id).task_count, 2);
     let spec = yard_common::spec::JobSpec::from_yaml(yaml).unwrap();
-    assert_eq!(convert::parameters(&spec, 3)[0].value, "d");
-    assert!(convert::parameters(&spec, 4).is_empty());
-}
-
-#[test]
-fn an_explanation_has_names_and_numbers() {
-    let mut lab = Lab::new();
-    lab.join("n1", 1);
-    let id = lab.submit("name: big\nresources: { gpus: 8 }\ncommand: train\n");
-    assert!(lab.schedule().is_empty());
-    let policy = Policy::default();
-    let found = explain(&lab.state, lab.now_ms, &policy, id, 0).unwrap();
-    let message = convert::explanation(&lab.state, &found, lab.now_ms, &|_| true);
-    assert_eq!(message.outlook(), v1::Outlook::Waits);
-    assert_eq!(message.reason(), PendingReason::Unsatisfiable.into());
-    let groups = message.constraints.iter().find_map(|constraint| match &constraint.what {
-        Some(v1::constraint::What::Nodes(list)) => Some(&list.groups),
-        _ => None,
-    });
-    let [group] = &groups.unwrap()[..] else { panic!("{message:?}") };
-    assert_eq!((group.wanted, group.nodes, group.ever, group.gpu_parts), (1, 1, 0, 80_000));
-    assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
-    assert!(message.constraints.iter().all(|constraint| !constraint.text.is_empty()));
-    let place = message.constraints.iter().find_map(|constraint| match &constraint.what {
-        Some(v1::constraint::What::Position(place)) => Some(place),
-        _ => None,
-    });
-    assert_eq!(place.unwrap().queue, "default");
-}
-
-#[test]
-fn jobs_that_the_caller_may_not_see_are_counted() {
-    let mut lab = Lab::new();
-    let id = lab.submit("command: train\n");
-    let holder = |job, nodes, gpu_parts| scheduler::Holder { job: JobId(job), nodes, gpu_parts };
-    let constraints = vec![
-        Constraint::HeldBy(vec![holder(7, 2, 10), holder(id.0, 1, 0), holder(8, 1, 5)]),
-        Constraint::Claimed(vec![(JobId(7), 2), (id, 1)]),
-        Constraint::Dependency(vec![JobId(7)]),
-    ];
-    let task = TaskId { job: id, index: 0 };
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), id, 0).unwrap();
-    let found = Explanation { task, constraints, ..found };
-    let message = convert::explanation(&lab.state, &found, lab.now_ms, &|job| job == id);
-    let [held, claimed, waits] = &message.constraints[..] else { panic!("{message:?}") };
-    let Some(What::HeldBy(holders)) = &held.what else { panic!("{held:?}") };
-    let ids: Vec<u64> = holders.holders.iter().map(|holder| holder.job_id).collect();
-    let hidden = holders.hidden.unwrap();
-    assert_eq!((ids, hidden.jobs, hidden.nodes, hidden.gpu_parts), (vec![id.0], 2, 3, 15));
-    let Some(What::Claimed(claims)) = &claimed.what else { panic!("{claimed:?}") };
-    assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
-    let Some(What::Dependency(jobs)) = &waits.what else { panic!("{waits:?}") };
-    assert_eq!((jobs.job_ids.len(), jobs.hidden), (0, 1));
-    assert!(message.constraints.iter().all(|told| !told.text.contains('7')), "{message:?}");
+    assert_eq!(yard_convert::parameters(&spec, 3)[0].value, "d");
+    assert!(yard_convert::parameters(&spec, 4).is_empty());
 }
 
 #[test]
@@ -419,41 +368,42 @@ fn holders_are_told_and_set_by_name() {
     let mut lab = Lab::new();
     let admin = Actor::User(PrincipalId(0));
     let queue = QueueId(0);
-    let told = convert::queue(&lab.state, queue, &lab.state.queues[queue]);
+    let told = yard_convert::queue(&lab.state, queue, &lab.state.queues[queue]);
     let mut settings = told.settings.unwrap();
     settings.pools = vec!["default".into()];
     settings.priority = -3;
-    let change = convert::queue_change(&lab.state, &settings).unwrap();
+    let change = yard_convert::queue_change(&lab.state, &settings).unwrap();
     lab.ok(admin, Command::Holder(Holder::SetQueue(queue, change)));
-    let told = convert::queue(&lab.state, queue, &lab.state.queues[queue]);
+    let told = yard_convert::queue(&lab.state, queue, &lab.state.queues[queue]);
     assert_eq!(told.settings.unwrap(), settings);
     settings.pools.push("nowhere".into());
-    let error = convert::queue_change(&lab.state, &settings).unwrap_err();
+    let error = yard_convert::queue_change(&lab.state, &settings).unwrap_err();
     assert_eq!(error, ConvertError::NoSuch { what: "pool", name: "nowhere".into() });
 
     let scope = LimitScope::EachOwner(queue);
-    let told = convert::limit_scope(&lab.state, scope);
-    assert_eq!(convert::limit_scope_of(&lab.state, Some(&told)), Ok(scope));
-    let missing = convert::limit_scope_of(&lab.state, None);
+    let told = yard_convert::limit_scope(&lab.state, scope);
+    assert_eq!(yard_convert::limit_scope_of(&lab.state, Some(&told)), Ok(scope));
+    let missing = yard_convert::limit_scope_of(&lab.state, None);
     assert_eq!(missing, Err(ConvertError::Missing { field: "scope" }));
 
-    let user = convert::user(&lab.state, PrincipalId(0), &lab.state.principals[PrincipalId(0)]);
+    let user =
+        yard_convert::user(&lab.state, PrincipalId(0), &lab.state.principals[PrincipalId(0)]);
     assert_eq!((&*user.name, &*user.unix_login), ("ada", "ada1"));
-    let grants = convert::grants(&lab.state, &user.grants).unwrap();
+    let grants = yard_convert::grants(&lab.state, &user.grants).unwrap();
     assert_eq!(grants, lab.state.principals[PrincipalId(0)].grants);
     let unknown = v1::Grant { workspace: String::new(), role: 77 };
-    assert!(convert::grants(&lab.state, &[unknown]).is_err());
+    assert!(yard_convert::grants(&lab.state, &[unknown]).is_err());
 }
 
 #[test]
 fn names_and_numbers_of_nothing_are_refused() {
     let lab = Lab::new();
-    assert_eq!(convert::queue_id(&lab.state, "default"), Ok(QueueId(0)));
+    assert_eq!(yard_convert::queue_id(&lab.state, "default"), Ok(QueueId(0)));
     let long = "x".repeat(1_000_000);
-    let error = convert::node_id(&lab.state, &long).unwrap_err();
+    let error = yard_convert::node_id(&lab.state, &long).unwrap_err();
     assert!(error.to_string().len() < 100);
-    assert!(convert::job_id(&lab.state, u64::MAX).is_err());
-    assert!(convert::job_id(&lab.state, 0).is_err());
+    assert!(yard_convert::job_id(&lab.state, u64::MAX).is_err());
+    assert!(yard_convert::job_id(&lab.state, 0).is_err());
 }
 
 #[test]
@@ -469,6 +419,6 @@ fn pages_are_bounded_and_go_on() {
     assert_eq!(page::after_number::<u64>(Some(&page(0, "x"))), Err(ConvertError::BadKey));
     assert_eq!(page::index_min(Some(&page(0, ""))), 9);
     let lab = Lab::new();
-    let info = page::info(&lab.state, Some("812".into()));
+    let info = yard_convert::page_info(&lab.state, Some("812".into()));
     assert_eq!((info.applied_index, &*info.next_key), (lab.state.applied.0, "812"));
 }

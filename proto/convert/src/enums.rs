@@ -1,0 +1,50 @@
+//! Core enums that have the same variants as their protobuf enums.
+//!
+//! Both directions are exhaustive matches, so a new variant does not compile until both sides have
+//! it.
+
+use crate::{FromProtoEnum, ToProto};
+use yard_core::command::{Role, SetupStage};
+use yard_core::fit::Unfit;
+use yard_core::job::IsolationClass;
+use yard_core::notice::NoticeKind;
+use yard_proto::convert::ConvertError;
+use yard_proto::v1;
+
+/// Implements both conversions. The protobuf enum has the additional variant `Unspecified`.
+macro_rules! same_variants {
+    ($($name:ident { $($variant:ident),+ $(,)? })+) => {
+        $(
+            impl ToProto for $name {
+                type Proto = v1::$name;
+
+                fn to_proto(&self) -> v1::$name {
+                    match self { $($name::$variant => v1::$name::$variant,)+ }
+                }
+            }
+
+            impl FromProtoEnum for $name {
+                fn from_number(field: &'static str, number: i32) -> Result<Self, ConvertError> {
+                    match v1::$name::try_from(number) {
+                        $(Ok(v1::$name::$variant) => Ok($name::$variant),)+
+                        Ok(v1::$name::Unspecified) | Err(_) => {
+                            Err(ConvertError::Unknown { field, found: number })
+                        }
+                    }
+                }
+            }
+        )+
+    };
+}
+
+same_variants! {
+    NoticeKind { Gone, Down, AtRisk, Freeze }
+    IsolationClass { Strict, Fenced, Tolerant }
+    Role { Viewer, User, Operator, Admin }
+    Unfit {
+        Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
+        Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
+        Gpus, Setup, Lacks, Incapable,
+    }
+    SetupStage { Running, Failed, Done, Refused }
+}

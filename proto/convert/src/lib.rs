@@ -1,0 +1,51 @@
+//! Conversions between gRPC messages and the types of `yard-core`, for the two daemons.
+//!
+//! - [`ToProto`], [`FromProto`] and [`FromProtoEnum`] convert values that need no context.
+//! - The functions take the [`State`](yard_core::state::State), to map between ids and names.
+//! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
+//! - [`detail`] builds the description of an assignment that its agent receives.
+//! - [`LinkCall`] identifies the gang link that a call is for.
+//!
+//! A conversion to a message cannot fail. A conversion from a message that can fail returns a
+//! [`ConvertError`](yard_proto::convert::ConvertError), which names the field and the valid values.
+//!
+//! **Invariants:** no generated type reaches `yard-core`; no input causes a panic; this crate does
+//! not depend on the scheduler, because the agent links it.
+#![forbid(unsafe_code)]
+
+mod checkpoint;
+mod enums;
+mod event;
+mod file_server;
+mod holder;
+mod job;
+mod link_call;
+mod names;
+mod node;
+mod page;
+mod rejection;
+mod setup;
+mod stamp;
+mod task;
+mod traits;
+mod user;
+
+pub mod detail;
+pub mod wire;
+
+pub use checkpoint::task_checkpoint;
+pub use event::{event, event_at};
+pub use file_server::file_server_told;
+pub use holder::{
+    experiment, limit_scope, limit_scope_of, pool, pool_change, queue, queue_change, queue_name,
+    queue_settings, usage_row, workspace,
+};
+pub use job::{job, mig_profile};
+pub use link_call::LinkCall;
+pub use names::{job_id, node_id, pool_id, queue_id, user_id, workspace_id};
+pub use node::{facts_len, node, node_name, node_row};
+pub use page::page_info;
+pub use setup::{SetupCounts, pool_setup, setup_counts, setup_for, setup_told};
+pub use task::{TaskIndices, attempts, parameters, task_runs};
+pub use traits::{FromProto, FromProtoEnum, ToProto};
+pub use user::{grants, user};

@@ -1,0 +1,16 @@
+//! Pagination metadata.
+
+use crate::ToProto;
+use yard_core::state::State;
+use yard_proto::v1;
+
+/// The metadata of a page that was read from `state`. `next_key` is the key of its last row, if
+/// more rows follow.
+#[must_use]
+pub fn page_info(state: &State, next_key: Option<String>) -> v1::PageInfo {
+    v1::PageInfo {
+        applied_index: state.applied.0,
+        next_key: next_key.unwrap_or_default(),
+        now: Some(state.clock.to_proto()),
+    }
+}

@@ -1,0 +1,57 @@
+//! Rejected commands as gRPC errors.
+
+use crate::ToProto;
+use tonic::Code;
+use yard_core::command::Rejection;
+use yard_proto::convert::error::Refused;
+
+/// The gRPC status code of a rejection.
+fn status_code(rejection: &Rejection) -> Code {
+    match rejection {
+        Rejection::NotFound(_) => Code::NotFound,
+        Rejection::AlreadyExists(_) => Code::AlreadyExists,
+        Rejection::NotAllowed(_) | Rejection::Revoked(_) => Code::PermissionDenied,
+        Rejection::WrongState(..)
+        | Rejection::InUse(..)
+        | Rejection::FeatureLevelTooLow { .. }
+        | Rejection::QueueClosed(_) => Code::FailedPrecondition,
+        Rejection::LimitReached { .. } => Code::ResourceExhausted,
+        Rejection::InvalidArgument { .. } => Code::InvalidArgument,
+        // Read again, and decide again.
+        Rejection::Changed(_) | Rejection::Stale(_) | Rejection::DoesNotFit(_) => Code::Aborted,
+        // The same request finds the next leader.
+        Rejection::StaleLeader => Code::Unavailable,
+        Rejection::BadToken => Code::Unauthenticated,
+        Rejection::BreaksRule => Code::Internal,
+    }
+}
+
+impl ToProto for Rejection {
+    type Proto = Refused;
+
+    fn to_proto(&self) -> Refused {
+        let refused = Refused::new(status_code(self), self.code(), self.to_string());
+        match self {
+            Rejection::NotFound(object)
+            | Rejection::AlreadyExists(object)
+            | Rejection::Changed(object)
+            | Rejection::Stale(object)
+            | Rejection::QueueClosed(object)
+            | Rejection::Revoked(object)
+            | Rejection::WrongState(object, _)
+            | Rejection::InUse(object, _) => refused.with("object", object),
+            Rejection::LimitReached { what, limit } => {
+                refused.with("what", what).with("limit", limit)
+            }
+            Rejection::InvalidArgument { field, .. } => refused.with("field", field),
+            Rejection::FeatureLevelTooLow { needed, have } => {
+                refused.with("needed", needed).with("have", have)
+            }
+            Rejection::StaleLeader => refused.retry_after(0),
+            Rejection::NotAllowed(_)
+            | Rejection::DoesNotFit(_)
+            | Rejection::BadToken
+            | Rejection::BreaksRule => refused,
+        }
+    }
+}

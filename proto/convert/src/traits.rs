@@ -1,0 +1,29 @@
+//! Conversion traits. The orphan rule forbids `From` here: both sides belong to other crates.
+
+use yard_proto::convert::ConvertError;
+
+/// A core type that has a wire representation.
+pub trait ToProto {
+    /// The wire representation.
+    type Proto;
+
+    /// Converts the value to its wire representation.
+    #[must_use]
+    fn to_proto(&self) -> Self::Proto;
+}
+
+/// A core type that every message of type `M` converts to.
+pub trait FromProto<M> {
+    /// Converts the message. Limits are not checked here.
+    #[must_use]
+    fn from_proto(message: M) -> Self;
+}
+
+/// A core enum with the same variants as a protobuf enum.
+pub trait FromProtoEnum: Sized {
+    /// The variant for the number in the message field `field`.
+    ///
+    /// # Errors
+    /// If the number is zero (unspecified) or unknown to this version.
+    fn from_number(field: &'static str, number: i32) -> Result<Self, ConvertError>;
+}
