@@ -19,8 +19,6 @@
 //!
 //! - `job`: what decisions need of a job file, and the compiler that makes it (docs/adr/0005)
 //! - `fit`: whether a node can take its part of a gang, as scheduler, apply and `explain` all ask
-//! - `scheduler`: which waiting tasks start now, and where (docs/adr/0004); why a task waits; a
-//!   linter for plans
 //! - `launch`: launchers, one file each; from a job to the launch spec that an agent carries out
 //!   (docs/adr/0034)
 //! - `locality`: which nodes have what a job would otherwise copy (docs/adr/0044)
@@ -34,8 +32,10 @@
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //!
-//! `core/tests/` has scenario scripts that read like stories, and properties checked against slow
-//! and obvious implementations. `core/benches/` shows what one CPU core can do.
+//! The scheduler is the crate `yard-scheduler`, in `core/scheduler/`.
+//!
+//! `core/tests/` has example-based tests, and properties checked against simple reference
+//! implementations. `core/benches/` measures single-threaded throughput.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -54,7 +54,6 @@ pub mod locality;
 pub mod mutant;
 pub mod notice;
 pub mod retry;
-pub mod scheduler;
 pub mod stall;
 pub mod state;
 pub mod table;

@@ -63,7 +63,8 @@ pub struct LocalityKeys {
 
 impl JobPlan {
     /// Names all that nodes may have of the job already.
-    pub(crate) fn locality_keys(&self) -> BTreeSet<LocalityKey> {
+    #[must_use]
+    pub fn locality_keys(&self) -> BTreeSet<LocalityKey> {
         let keys = self.locality.iter();
         let keys = keys
             .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
@@ -119,12 +120,13 @@ impl Locality {
     }
 
     /// Whether a node has a thing.
-    pub(crate) fn has(&self, key: LocalityKey, node: NodeId) -> bool {
+    #[must_use]
+    pub fn has(&self, key: LocalityKey, node: NodeId) -> bool {
         self.nodes.contains(&(key, node))
     }
 
     /// The nodes that have a thing, with its bytes there: from one on, and then those before it.
-    pub(crate) fn nodes_with(
+    pub fn nodes_with(
         &self,
         key: LocalityKey,
         from: NodeId,

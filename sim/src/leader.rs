@@ -14,7 +14,7 @@ use yard_core::command::{
 use yard_core::event::{Applied, Event as Fact};
 use yard_core::lease::{FailureDetector, NodeLease, Receipt};
 use yard_core::locality::Locality;
-use yard_core::scheduler::{Budget, Policy, plan};
+use yard_scheduler::{Budget, Policy, plan};
 
 /// Commands of one entry.
 const BATCH_MAX: usize = 64;

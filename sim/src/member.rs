@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_core::clock::ClusterClock;
 use yard_core::lease::{LeaseGrantor, LeaseTimes};
-use yard_core::scheduler::Cache;
 use yard_core::state::State;
+use yard_scheduler::Cache;
 
 /// One member, running or not.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use yard_core::command::{
     NodeCommand, PoolChange, QueueChange, Raise, Rejection, Reply, Role, Scope,
 };
 use yard_core::event::{Applied, Event as Fact};
-use yard_core::scheduler::{Planned, Policy};
+use yard_scheduler::{Planned, Policy};
 
 /// By how much the time that a member knows may be behind: it is told a moment later.
 const LATE_MS: u64 = 500;

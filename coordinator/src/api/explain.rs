@@ -18,11 +18,11 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::{AssignmentState, AttemptState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
-use yard_core::scheduler::{Explanation, Policy, explain};
 use yard_core::stall::{Outliers, outliers};
 use yard_core::state::{Allocation, Job, Phase, State, TaskStatus};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
+use yard_scheduler::{Explanation, Policy, explain};
 
 impl Api {
     /// Explains one task of a job.

@@ -5,11 +5,11 @@ use yard_common::id::{JobId, NodeId};
 use yard_convert::{
     TaskIndices, ToProto, limit_scope, mig_profile, node_name, queue_name, task_checkpoint,
 };
-use yard_core::scheduler::{
-    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
-};
 use yard_core::state::State;
 use yard_proto::v1::{self, change, constraint::What};
+use yard_scheduler::{
+    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
+};
 
 /// What the scheduler says about a task. Whoever answers adds how its last attempt failed, and
 /// how far the present one is. `now_ms`: the cluster's time, from which times are told. `sees`:

@@ -30,11 +30,11 @@ use yard_core::command::{
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Context, Group, Isolation, IsolationClass, Shape, compile};
 use yard_core::launch::{self, CodeRef, Sources};
-use yard_core::scheduler::{Constraint, Policy, explain};
 use yard_core::state::{Job, Made, Queue, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
 use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
+use yard_scheduler::{Constraint, Policy, explain};
 
 /// The name of a job file in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use yard_common::limits::PLAN_WORK_MAX;
 use yard_core::command::{Actor, Command, Reply};
-use yard_core::scheduler::{Budget, Cache, Planned, Policy, plan};
 use yard_core::state::State;
 use yard_runtime::backoff::Backoff;
+use yard_scheduler::{Budget, Cache, Planned, Policy, plan};
 
 /// The next round comes no sooner than so many times as long as the last one took: what changes
 /// meanwhile is planned for together, and a busy cluster leaves its leader room for other work.

@@ -6,10 +6,10 @@
 //! a round after one event cost: a job submitted, a job ended, a node drained? What if no two jobs
 //! are alike?
 
-// A benchmark measures time, which `core` itself may not look at.
+// A benchmark measures time, which the scheduler itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../../tests/support/mod.rs"]
 mod support;
 
 use std::time::Instant;
@@ -20,7 +20,7 @@ use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::job::{JobPlan, RequestedAmount};
-use yard_core::scheduler::{Budget, Cache, Planned, Policy, explain, plan};
+use yard_scheduler::{Budget, Cache, Planned, Policy, explain, plan};
 
 const NODES: u32 = 10_000;
 const JOBS: u32 = 100_000;

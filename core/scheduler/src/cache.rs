@@ -1,12 +1,12 @@
 //! The scheduler's cache between rounds: nothing but indexes of the view.
 
-use super::free_nodes::NodeSlots;
-use super::job_classes::JobClasses;
-use super::release_order::Releases;
-use crate::state::{Job, Node, State};
-use crate::table::Table;
+use crate::free_nodes::NodeSlots;
+use crate::job_classes::JobClasses;
+use crate::release_order::Releases;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, NodeId};
+use yard_core::state::{Job, Node, State};
+use yard_core::table::Table;
 
 /// Indexes of the view of the last round. May be dropped at any time, and used with any view:
 /// only what differs from the last one is looked at again.
@@ -14,9 +14,9 @@ use yard_common::id::{JobId, NodeId};
 pub struct Cache {
     /// The tables that the indexes are of; none before the first round.
     seen: Option<Seen>,
-    pub(super) slots: NodeSlots,
-    pub(super) job_classes: JobClasses,
-    pub(super) releases: Releases,
+    pub(crate) slots: NodeSlots,
+    pub(crate) job_classes: JobClasses,
+    pub(crate) releases: Releases,
     /// Nodes whose standing changes as time goes by, without a change of their record.
     timed: Vec<NodeId>,
 }
@@ -29,7 +29,7 @@ struct Seen {
 
 impl Cache {
     /// Brings the indexes in line with a view.
-    pub(super) fn refresh(&mut self, view: &State, now_ms: u64) {
+    pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let (nodes, none) = (view.nodes.records(), Table::default());
         let mut changed = std::mem::take(&mut self.timed);
         nodes.changed_since(self.seen.as_ref().map_or(&none, |seen| &seen.nodes), |id| {

@@ -1,13 +1,13 @@
 //! The open nodes of some kinds, best fit first.
 
-use super::free_nodes::{Free, NodeKind};
+use crate::free_nodes::{Free, NodeKind};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
 
 /// Walks the open nodes of some kinds from the fullest to the emptiest, over those that are too
 /// full by leaps.
-pub(super) struct Candidates<'s> {
+pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
     need: Need,
     /// The next node of each kind.
@@ -16,15 +16,15 @@ pub(super) struct Candidates<'s> {
 
 /// What a node must have free at least to be looked at.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Need {
+pub(crate) struct Need {
     /// In ten-thousandths.
-    pub(super) gpu_parts: u64,
+    pub(crate) gpu_parts: u64,
     /// In thousandths.
-    pub(super) cpu_milli: u64,
+    pub(crate) cpu_milli: u64,
 }
 
 impl<'s> Candidates<'s> {
-    pub(super) fn new(
+    pub(crate) fn new(
         kinds: &'s [NodeKind],
         of: impl IntoIterator<Item = usize>,
         need: Need,

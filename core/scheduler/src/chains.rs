@@ -10,19 +10,19 @@
 
 use yard_common::id::{FeatureLevel, TaskIndex, TaskRange};
 
-use super::Policy;
-use crate::retry::Tries;
-use crate::state::{Job, State};
+use crate::Policy;
 use yard_common::limits::CHAIN_TASKS_MAX;
+use yard_core::retry::Tries;
+use yard_core::state::{Job, State};
 
 /// Tasks of one chain of an array of which `queued` tasks wait for `places` places, those that
 /// its tasks hold already among them.
-pub(super) fn chain_len(queued: u32, places: u32, chain_max: u32) -> u32 {
+pub(crate) fn chain_len(queued: u32, places: u32, chain_max: u32) -> u32 {
     (queued / places.saturating_mul(2).max(1)).clamp(1, chain_max.max(1))
 }
 
 /// Tasks of one chain at most.
-pub(super) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
+pub(crate) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
     // At first nobody noted what tasks took.
     let is_first = view.feature_level == FeatureLevel(0);
     let by_duration = job.task_duration.map_or(1, |task_duration| task_duration.chain_max());
@@ -31,7 +31,7 @@ pub(super) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
 
 /// The queued tasks of a job in order, in chains of the lengths that are asked for. A task that
 /// was tried before runs alone: it may fail again, and would keep the rest of a chain waiting.
-pub(super) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<TaskRange>> {
+pub(crate) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<TaskRange>> {
     let mut runs = job.tasks.queued().map(|(run, status)| (run, status.tries == Tries::default()));
     let mut rest = runs.next();
     let mut chains = Vec::new();
@@ -64,7 +64,7 @@ pub(super) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<Ta
 }
 
 /// So many queued tasks of a gang in order, each alone, without those that are being repaired.
-pub(super) fn deal_around(job: &Job, repaired: &[TaskIndex], count: usize) -> Vec<Vec<TaskRange>> {
+pub(crate) fn deal_around(job: &Job, repaired: &[TaskIndex], count: usize) -> Vec<Vec<TaskRange>> {
     let queued = job.tasks.queued().flat_map(|(run, _)| run.indices());
     let others = queued.filter(|index| repaired.binary_search(index).is_err());
     others.take(count).map(|index| vec![TaskRange::one(index)]).collect()

@@ -2,22 +2,22 @@
 //! many nodes as it needs from all behind it, those that it will have first. The first in line
 //! keeps its share of limits as well: without it the nodes would be of no use once they are free.
 
-use super::free_nodes::{Free, NodeKind, takes_tasks};
-use super::gpus::Offer;
-use super::placement_request::{PlacementRequest, PoolOption};
-use super::release_order::Release;
-use super::round::Round;
-use crate::fit::FreeResources;
-use crate::mutant;
-use crate::state::{Holding, HoldingKey, Node, Payers};
-use crate::table::Ordered;
+use crate::free_nodes::{Free, NodeKind, takes_tasks};
+use crate::gpus::Offer;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::release_order::Release;
+use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, NodeId};
+use yard_core::fit::FreeResources;
+use yard_core::mutant;
+use yard_core::state::{Holding, HoldingKey, Node, Payers};
+use yard_core::table::Ordered;
 
 /// What became of the claims of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(crate) enum Claim {
     /// It waits for something else than the end of others, and leaves nodes alone.
     Pointless,
     /// Every task keeps its nodes, but for those that a limit will stop.
@@ -29,7 +29,7 @@ pub(super) enum Claim {
 impl Round<'_> {
     /// Keeps the nodes of so many tasks of a job from all behind it, if they could start were
     /// others to end.
-    pub(super) fn claim(
+    pub(crate) fn claim(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
@@ -65,7 +65,7 @@ impl Round<'_> {
         Claim::Whole
     }
 
-    pub(super) fn keep(&mut self, job: JobId, nodes: &[NodeId]) {
+    pub(crate) fn keep(&mut self, job: JobId, nodes: &[NodeId]) {
         for id in nodes {
             let slot = self.cache.slots.get(*id).expect("a node that is kept has a slot");
             let free = self.taken.get(id).map_or(slot.free, |taken| taken.free);
@@ -112,14 +112,14 @@ impl Round<'_> {
     }
 
     /// Keeps what a task needs of all limits that it counts for.
-    pub(super) fn keep_share_of_limits(&mut self, job: JobId, payers: &Payers, least: &Holding) {
+    pub(crate) fn keep_share_of_limits(&mut self, job: JobId, payers: &Payers, least: &Holding) {
         let keys = payers.keys().into_iter();
         let limited = keys.filter(|(_, scope, _)| self.holdings.limit(*scope).is_some());
         self.keep_limits(job, limited.map(|(key, ..)| key).collect(), least);
     }
 
     /// Keeps what a task needs of limits from all behind it, unless somebody ahead does.
-    pub(super) fn keep_limits(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
+    pub(crate) fn keep_limits(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
         for key in keys {
             if !self.claims.limits.contains_key(&key) && !mutant!("limit_not_kept") {
                 self.claims.limits.insert(key, job);
@@ -130,7 +130,7 @@ impl Round<'_> {
 
     /// The nodes that one more task has first, of those that nobody ahead keeps, and what it holds
     /// there at least; none if they are too few.
-    pub(super) fn first_free(
+    pub(crate) fn first_free(
         &self,
         request: &PlacementRequest<'_>,
         options: &[&PoolOption<'_>],
@@ -185,7 +185,7 @@ impl Round<'_> {
     }
 
     /// Whether a node that it could use has room for a share of a group now.
-    pub(super) fn has_room(
+    pub(crate) fn has_room(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -217,7 +217,7 @@ impl Round<'_> {
 
     /// The nodes on which a task has room for some share now, whoever keeps them, in each pool
     /// where it could start if others ended.
-    pub(super) fn with_room(
+    pub(crate) fn with_room(
         &self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
@@ -237,7 +237,7 @@ impl Round<'_> {
     }
 
     /// Whether a task could start in a pool if others ended.
-    pub(super) fn could_start(
+    pub(crate) fn could_start(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -289,7 +289,7 @@ impl Round<'_> {
             && kind.has_gpus(&option.demands[at], option.model.as_deref())
     }
 
-    pub(super) fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
+    pub(crate) fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
         option.demands[at].amounts.fits(&node.facts.amounts)
     }
 

@@ -4,22 +4,22 @@
 //! The reason is found by running a round up to the task's turn, and then by asking again in
 //! worlds that differ in one thing: *would it start if nothing were in doubt? if no drain were
 //! planned? if everything else were gone?* So an explanation cannot disagree with what
-//! [`plan`](super::plan) does.
+//! [`plan`](crate::plan) does.
 
-use super::cache::Cache;
-use super::job_classes::{ClassKey, Turn};
-use super::placement_request::PlacementRequest;
-use super::repair::Shortage;
-use super::round::{Round, Stop};
-use super::{Budget, Policy};
-use crate::command::{Lack, ShareChoice};
-use crate::fit::{FreeResources, Unfit};
-use crate::state::{Excess, Failures, Job, Phase, State, pending_of};
+use crate::cache::Cache;
+use crate::job_classes::{ClassKey, Turn};
+use crate::placement_request::PlacementRequest;
+use crate::repair::Shortage;
+use crate::round::{Round, Stop};
+use crate::{Budget, Policy};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex, TaskRange};
 use yard_common::state::TaskState;
 use yard_common::{Amounts, PendingReason};
+use yard_core::command::{Lack, ShareChoice};
+use yard_core::fit::{FreeResources, Unfit};
+use yard_core::state::{Excess, Failures, Job, Phase, State, pending_of};
 
 mod display;
 mod incapable;

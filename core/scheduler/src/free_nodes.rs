@@ -4,29 +4,29 @@
 //! memory and disk are not part of it, because machines of one model report amounts that differ by
 //! a few pages.
 
-use crate::fit::Demand;
-use crate::state::Node;
-use crate::table::Ordered;
 use yard_common::Amounts;
 use yard_common::gpu::{GpuCount, GpuDevice};
 use yard_common::id::{Dense, NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
+use yard_core::fit::Demand;
+use yard_core::state::Node;
+use yard_core::table::Ordered;
 
 /// How much is free on a node: least first, so that the first that fits fits best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Free {
+pub(crate) struct Free {
     /// Parts of healthy GPUs, in ten-thousandths.
-    pub(super) gpu_parts: u64,
+    pub(crate) gpu_parts: u64,
     /// Thousandths of a CPU.
-    pub(super) cpu_milli: u64,
+    pub(crate) cpu_milli: u64,
     /// The node, so that no two are equal.
-    pub(super) node: NodeId,
+    pub(crate) node: NodeId,
 }
 
 impl Free {
     /// What is free on a node as it is in the view.
-    pub(super) fn of(id: NodeId, node: &Node) -> Free {
+    pub(crate) fn of(id: NodeId, node: &Node) -> Free {
         let parts = (0..node.facts.devices.len()).map(|at| u64::from(node.free_parts(at)));
         Free { gpu_parts: parts.sum(), cpu_milli: node.free().cpu_milli, node: id }
     }
@@ -34,21 +34,21 @@ impl Free {
 
 /// Nodes that are alike in all but amounts and labels.
 #[derive(Clone, Debug)]
-pub(super) struct NodeKind {
-    pub(super) pool: PoolId,
+pub(crate) struct NodeKind {
+    pub(crate) pool: PoolId,
     /// From when on nothing may run there.
-    pub(super) drain_ms: Option<u64>,
+    pub(crate) drain_ms: Option<u64>,
     /// Healthy GPUs, their identities blanked.
-    pub(super) gpus: Vec<GpuDevice>,
+    pub(crate) gpus: Vec<GpuDevice>,
     /// Nodes that run tasks: those in `open`, and those that are away for some minutes at most.
-    pub(super) members: Ordered<NodeId, ()>,
+    pub(crate) members: Ordered<NodeId, ()>,
     /// Nodes that take tasks now and are claimed by nobody.
-    pub(super) open: Ordered<Free, ()>,
+    pub(crate) open: Ordered<Free, ()>,
 }
 
 impl NodeKind {
     /// Whether its nodes have the GPUs that are asked for. `model`: the one of the gang.
-    pub(super) fn has_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> bool {
+    pub(crate) fn has_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> bool {
         // Whole machines come with all of their GPUs, wanted or not.
         if demand.exclusive && self.gpus.first().map(|device| device.model.as_str()) != model {
             return false;
@@ -65,7 +65,7 @@ impl NodeKind {
     }
 
     /// Whether an attempt that ends then, if ever, may run here.
-    pub(super) fn lasts_until(&self, ends_ms: Option<u64>) -> bool {
+    pub(crate) fn lasts_until(&self, ends_ms: Option<u64>) -> bool {
         match (self.drain_ms, ends_ms) {
             (None, _) => true,
             (Some(drain_ms), Some(ends_ms)) => ends_ms <= drain_ms,
@@ -86,33 +86,33 @@ impl NodeKind {
 
 /// Where a node is kept.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct NodeSlot {
-    pub(super) kind: usize,
-    pub(super) free: Free,
+pub(crate) struct NodeSlot {
+    pub(crate) kind: usize,
+    pub(crate) free: Free,
     /// What is free of CPU, memory and disk: with this many nodes, a look at each record is dear.
-    pub(super) left: Amounts,
+    pub(crate) left: Amounts,
 }
 
 /// All nodes that take tasks now or within minutes. Cloned in almost no time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FreeNodes {
-    pub(super) kinds: Vec<NodeKind>,
+pub(crate) struct FreeNodes {
+    pub(crate) kinds: Vec<NodeKind>,
 }
 
 /// Free nodes, and where each node is among them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct NodeSlots {
-    pub(super) free_nodes: FreeNodes,
+pub(crate) struct NodeSlots {
+    pub(crate) free_nodes: FreeNodes,
     slots: Vec<Option<NodeSlot>>,
 }
 
 impl NodeSlots {
-    pub(super) fn get(&self, id: NodeId) -> Option<&NodeSlot> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeSlot> {
         self.slots.get(id.index())?.as_ref()
     }
 
     /// Updates the slot of a node from its record, or takes it away.
-    pub(super) fn update(&mut self, id: NodeId, node: Option<&Node>, now_ms: u64) {
+    pub(crate) fn update(&mut self, id: NodeId, node: Option<&Node>, now_ms: u64) {
         let before = self.slots.get(id.index()).copied().flatten();
         if let Some(slot) = before {
             let kind = &mut self.free_nodes.kinds[slot.kind];
@@ -165,14 +165,14 @@ impl NodeSlots {
 }
 
 /// Whether a node takes tasks now, apart from what is free.
-pub(super) fn takes_tasks(node: &Node, now_ms: u64) -> bool {
+pub(crate) fn takes_tasks(node: &Node, now_ms: u64) -> bool {
     node.takes_work(now_ms) && node.allocations.len() + node.leftovers.len() < NODE_ASSIGNMENTS_MAX
 }
 
 /// Whether a node takes tasks now, or is expected to within minutes without anybody's help: a
 /// silent node is back or given up soon, and maintenance ends by itself. To let waiting gangs
 /// lose their place over that would starve them.
-pub(super) fn is_member(node: &Node, now_ms: u64) -> bool {
+pub(crate) fn is_member(node: &Node, now_ms: u64) -> bool {
     let in_touch = match node.state {
         NodeState::Up | NodeState::Suspect => true,
         NodeState::Lost | NodeState::Removed => false,

@@ -1,26 +1,26 @@
 //! Gang placement: the best fit in the best pool, whole or not at all.
 
-use super::candidates::{Candidates, Need};
-use super::gpus::Offer;
-use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use super::round::{Cut, Round};
-use crate::command::ShareChoice;
-use crate::fit::{self, FreeResources};
-use crate::state::{Holding, Node};
+use crate::candidates::{Candidates, Need};
+use crate::gpus::Offer;
+use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::round::{Cut, Round};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GpuGrant;
 use yard_common::id::NodeId;
 use yard_common::limits::GANG_NODES_MAX;
+use yard_core::command::ShareChoice;
+use yard_core::fit::{self, FreeResources};
+use yard_core::state::{Holding, Node};
 
 /// A gang that has all of its nodes.
-pub(super) struct Gang {
+pub(crate) struct Gang {
     /// The place of its pool in the list of pools.
-    pub(super) option: usize,
+    pub(crate) option: usize,
     /// Group by group; within a group by node.
-    pub(super) shares: Vec<ShareChoice>,
+    pub(crate) shares: Vec<ShareChoice>,
     /// What it holds.
-    pub(super) holding: Holding,
+    pub(crate) holding: Holding,
 }
 
 /// A gang that is being put together.
@@ -73,7 +73,7 @@ impl Draft {
 impl Round<'_> {
     /// The nodes of one more task in the first pool that has room for it. Pools whose machines
     /// turn out to pass a limit are left out of the list.
-    pub(super) fn choose(
+    pub(crate) fn choose(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &mut PoolOptions<'_>,
@@ -275,7 +275,7 @@ impl Round<'_> {
     }
 
     /// The open nodes that may have room for a share of a group, best fit first.
-    pub(super) fn candidates(
+    pub(crate) fn candidates(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -291,7 +291,7 @@ impl Round<'_> {
     }
 
     /// What a node has to offer; `room`: what is left of it, if a gang took of it already.
-    pub(super) fn offer<'r>(
+    pub(crate) fn offer<'r>(
         &'r self,
         id: NodeId,
         node: &'r Node,
@@ -304,17 +304,17 @@ impl Round<'_> {
 
 impl Offer<'_> {
     /// Whether a share of a group fits in a pool, and the GPUs that it gets.
-    pub(super) fn take_at(&self, option: &PoolOption<'_>, group: usize) -> Option<GpuGrant> {
+    pub(crate) fn take_at(&self, option: &PoolOption<'_>, group: usize) -> Option<GpuGrant> {
         self.take(&option.demands[group], option.model.as_deref())
     }
 
     /// How many shares of a group fit in a pool, about.
-    pub(super) fn places_at(&self, option: &PoolOption<'_>, group: usize) -> u32 {
+    pub(crate) fn places_at(&self, option: &PoolOption<'_>, group: usize) -> u32 {
         self.places(&option.demands[group], option.model.as_deref())
     }
 
     /// What is free.
-    pub(super) fn room(&self) -> FreeResources {
+    pub(crate) fn room(&self) -> FreeResources {
         self.room.cloned().unwrap_or_else(|| FreeResources::of(self.node))
     }
 }

@@ -1,15 +1,15 @@
 //! GPU assignment: which GPUs of a node a share gets.
 
-use crate::fit::{Demand, FreeResources};
-use crate::state::Node;
 use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
+use yard_core::fit::{Demand, FreeResources};
+use yard_core::state::Node;
 
 /// A node with what is free on it: as in the view, or less by what the round took.
 #[derive(Clone, Copy)]
-pub(super) struct Offer<'r> {
-    pub(super) node: &'r Node,
-    pub(super) room: Option<&'r FreeResources>,
+pub(crate) struct Offer<'r> {
+    pub(crate) node: &'r Node,
+    pub(crate) room: Option<&'r FreeResources>,
 }
 
 impl Offer<'_> {
@@ -21,7 +21,7 @@ impl Offer<'_> {
     }
 
     /// Whether the share fits, and the GPUs that it gets. `model`: the one of the gang.
-    pub(super) fn take(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
+    pub(crate) fn take(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
         let (free, idle) = match self.room {
             Some(room) => (room.amounts, room.idle),
             None => (self.node.free(), self.node.is_idle()),
@@ -30,7 +30,7 @@ impl Offer<'_> {
             return None;
         }
         if demand.exclusive {
-            crate::fit::ever(demand, model, self.node).ok()?;
+            yard_core::fit::ever(demand, model, self.node).ok()?;
             return Some(GpuGrant::whole(
                 self.node.healthy().map(|(position, _)| position).collect(),
             ));
@@ -39,7 +39,7 @@ impl Offer<'_> {
     }
 
     /// How many shares fit, about: parts of GPUs are added up over devices.
-    pub(super) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
+    pub(crate) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.take(demand, model).is_none() {
             return 0;
         }
@@ -82,7 +82,7 @@ impl Offer<'_> {
 }
 
 /// How many shares fit into what is free of CPU, memory, disk and parts of GPUs.
-pub(super) fn places_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
+pub(crate) fn places_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
     let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
     let pairs = [
         (free.cpu_milli, cpu_milli),

@@ -5,32 +5,32 @@
 //! first of them (no room, a limit) stops all, so the whole class leaves the round at once. A
 //! hundred thousand pending jobs are usually a few hundred classes.
 
-use crate::state::{Job, Payers, State, Timer};
-use crate::table::Table;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::Bound;
 use yard_common::id::{JobId, PrincipalId, QueueId, ShapeId, WorkspaceId};
 use yard_common::state::TaskState;
+use yard_core::state::{Job, Payers, State, Timer};
+use yard_core::table::Table;
 
 /// What jobs of one class have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClassKey {
-    pub(super) queue: QueueId,
-    pub(super) workspace: WorkspaceId,
-    pub(super) owner: PrincipalId,
-    pub(super) shape: ShapeId,
-    pub(super) time_limit_ms: Option<u64>,
+pub(crate) struct ClassKey {
+    pub(crate) queue: QueueId,
+    pub(crate) workspace: WorkspaceId,
+    pub(crate) owner: PrincipalId,
+    pub(crate) shape: ShapeId,
+    pub(crate) time_limit_ms: Option<u64>,
 }
 
 impl ClassKey {
-    pub(super) fn of(job: &Job) -> ClassKey {
+    pub(crate) fn of(job: &Job) -> ClassKey {
         let Payers { queue, workspace, owner } = State::payers(job);
         let (shape, time_limit_ms) = (job.shape, job.plan.time_limit_ms);
         ClassKey { queue, workspace, owner, shape, time_limit_ms }
     }
 
-    pub(super) fn payers(&self) -> Payers {
+    pub(crate) fn payers(&self) -> Payers {
         Payers { queue: self.queue, workspace: self.workspace, owner: self.owner }
     }
 }
@@ -49,19 +49,19 @@ impl QueuePosition {
 
 /// Place in the order of all that is planned: by priority of the queue, then as in a class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Turn {
+pub(crate) struct Turn {
     queue: Reverse<i32>,
     place: QueuePosition,
 }
 
 impl Turn {
     /// The turn of a job, were it pending.
-    pub(super) fn of(view: &State, id: JobId, job: &Job) -> Turn {
+    pub(crate) fn of(view: &State, id: JobId, job: &Job) -> Turn {
         Turn { queue: Reverse(view.queues[job.queue].set.priority), place: place_of(id, job) }
     }
 
     /// Whose turn it is.
-    pub(super) fn job(&self) -> JobId {
+    pub(crate) fn job(&self) -> JobId {
         self.place.job
     }
 }
@@ -77,7 +77,7 @@ fn is_pending(job: &Job) -> bool {
 
 /// All classes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct JobClasses {
+pub(crate) struct JobClasses {
     classes: BTreeMap<ClassKey, BTreeSet<QueuePosition>>,
     /// The first job of each class, queue by queue, so that a round begins without a look at every
     /// class: even where no two jobs are alike, it ends after a few turns.
@@ -86,7 +86,7 @@ pub(super) struct JobClasses {
 
 impl JobClasses {
     /// The classes of all pending jobs.
-    pub(super) fn of(view: &State) -> JobClasses {
+    pub(crate) fn of(view: &State) -> JobClasses {
         let mut places: BTreeMap<ClassKey, Vec<QueuePosition>> = BTreeMap::new();
         let tried = view.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job, _) = timer else { return None };
@@ -109,7 +109,7 @@ impl JobClasses {
     }
 
     /// Takes in what changed since an older table of jobs.
-    pub(super) fn update(&mut self, older: &Table<JobId, Job>, newer: &Table<JobId, Job>) {
+    pub(crate) fn update(&mut self, older: &Table<JobId, Job>, newer: &Table<JobId, Job>) {
         newer.changed_since(older, |id| {
             if let Some(job) = older.get(id).filter(|job| is_pending(job)) {
                 self.remove(id, job);
@@ -169,7 +169,7 @@ impl JobClasses {
 }
 
 /// Who is next, over all classes of queues that start tasks.
-pub(super) struct SchedulingQueue<'a> {
+pub(crate) struct SchedulingQueue<'a> {
     classes: &'a JobClasses,
     /// What comes next: of each queue the next class that had no turn yet, and of the classes that
     /// had one and were put back their next job.
@@ -186,7 +186,7 @@ enum Source {
 }
 
 impl<'a> SchedulingQueue<'a> {
-    pub(super) fn new(classes: &'a JobClasses, view: &State) -> SchedulingQueue<'a> {
+    pub(crate) fn new(classes: &'a JobClasses, view: &State) -> SchedulingQueue<'a> {
         let mut turns = SchedulingQueue { classes, next: BinaryHeap::new() };
         for (queue, record) in view.queues.iter().filter(|(_, queue)| queue.set.starts) {
             turns.push_head(queue, Reverse(record.set.priority), None);
@@ -201,7 +201,7 @@ impl<'a> SchedulingQueue<'a> {
     }
 
     /// The next turn and its class, which leaves until it is put back.
-    pub(super) fn pop(&mut self) -> Option<(Turn, ClassKey)> {
+    pub(crate) fn pop(&mut self) -> Option<(Turn, ClassKey)> {
         let Reverse((turn, key, source)) = self.next.pop()?;
         match source {
             Source::Head => self.push_head(key.queue, turn.queue, Some(turn.place)),
@@ -211,7 +211,7 @@ impl<'a> SchedulingQueue<'a> {
     }
 
     /// Lets the rest of a class take part again, behind the turn that was taken.
-    pub(super) fn put_back(&mut self, turn: Turn, key: ClassKey) {
+    pub(crate) fn put_back(&mut self, turn: Turn, key: ClassKey) {
         let rest = (Bound::Excluded(turn.place), Bound::Unbounded);
         let next = self.classes.classes.get(&key).and_then(|class| class.range(rest).next());
         if let Some(place) = next {

@@ -20,6 +20,10 @@
 //!   kind are sorted by what is free (module `free_nodes`), so that a round costs as much as it
 //!   places, not as much as waits. Both indexes live in the [`Cache`], which is derived from the
 //!   view alone: a plan with it equals a plan without it.
+//!
+//! [`explain()`] reports why a task waits, and [`lint()`] checks a plan against these rules. Like
+//! `yard-core`, this crate has no clock, randomness, threads or I/O; `core/clippy.toml` applies.
+#![forbid(unsafe_code)]
 
 mod cache;
 mod candidates;
@@ -45,13 +49,13 @@ pub use explain::{
 };
 pub use lint::{Rule, Violation, lint};
 
-use crate::command::Plan;
-use crate::locality::Locality;
-use crate::state::{HoldingKey, State};
 use round::Round;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, NodeId, TaskId};
 use yard_common::limits::{CHAIN_TASKS_MAX, CLAIMS_MAX};
+use yard_core::command::Plan;
+use yard_core::locality::Locality;
+use yard_core::state::{HoldingKey, State};
 
 #[cfg(test)]
 mod tests;

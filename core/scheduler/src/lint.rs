@@ -1,15 +1,10 @@
 //! A linter for plans: the rules that every legal plan obeys, checked the slow and obvious way.
 //!
-//! It shares the predicates of [`crate::fit`] with the planner and nothing else: no index, no
+//! It shares only the predicates of [`yard_core::fit`] with the planner: no index, no
 //! line, no cache. Tests and the simulator hold each plan against it.
 
-use super::chains::chain_max;
-use super::{Claims, Planned, Policy};
-use crate::command::{Placement, ShareChoice};
-use crate::fit::{self, Demand, FreeResources, Unfit};
-use crate::job::Shape;
-use crate::retry::Tries;
-use crate::state::{Excess, Holding, HoldingKey, Holdings, Job, Node, Phase, State};
+use crate::chains::chain_max;
+use crate::{Claims, Planned, Policy};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
@@ -17,6 +12,11 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId, PoolId, TaskIndex};
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_common::state::TaskState;
+use yard_core::command::{Placement, ShareChoice};
+use yard_core::fit::{self, Demand, FreeResources, Unfit};
+use yard_core::job::Shape;
+use yard_core::retry::Tries;
+use yard_core::state::{Excess, Holding, HoldingKey, Holdings, Job, Node, Phase, State};
 
 mod copies;
 mod repairs;
@@ -317,7 +317,7 @@ impl<'a> Check<'a> {
         }
         let view = self.view;
         let shares = || {
-            let known = |share: &crate::command::ShareChoice| {
+            let known = |share: &yard_core::command::ShareChoice| {
                 view.nodes.get(share.node).map(|node| (node, share.gpus))
             };
             placement.shares.iter().filter_map(known)

@@ -2,18 +2,18 @@
 //! elastic gang grows by. They get what is left when everybody who waits has had a turn, and claim
 //! nothing.
 
-use super::gang_placement::Gang;
-use super::job_classes::{ClassKey, Turn};
-use super::placement_request::{PlacementRequest, PoolOption};
-use super::round::{Cut, Round};
-use crate::command::{MoreNodes, ShareChoice};
-use crate::state::{Holding, Holdings};
+use crate::gang_placement::Gang;
+use crate::job_classes::{ClassKey, Turn};
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::{Cut, Round};
 use yard_common::id::AllocationId;
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
+use yard_core::command::{MoreNodes, ShareChoice};
+use yard_core::state::{Holding, Holdings};
 
 impl Round<'_> {
     /// Gives attempts the nodes that they want, in the order of their jobs.
-    pub(super) fn add_nodes(&mut self) -> Result<(), Cut> {
+    pub(crate) fn add_nodes(&mut self) -> Result<(), Cut> {
         let view = self.view;
         let wanted = view.flexible.iter().filter_map(|(id, ())| {
             let allocation = &view.allocations[*id];

@@ -3,70 +3,70 @@
 //! All shares of a gang lie in one pool and have GPUs of one model. `auto` amounts depend on the
 //! pool, so demands do too.
 
-use super::free_nodes::NodeKind;
-use super::job_classes::ClassKey;
-use super::savings::Savings;
-use crate::fit::{self, Demand};
-use crate::job::Shape;
-use crate::state::{Excess, Holding, Holdings, Job, Node, Payers, State};
+use crate::free_nodes::NodeKind;
+use crate::job_classes::ClassKey;
+use crate::savings::Savings;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{NodeId, PoolId};
+use yard_core::fit::{self, Demand};
+use yard_core::job::Shape;
+use yard_core::state::{Excess, Holding, Holdings, Job, Node, Payers, State};
 
 /// What one task of a class asks for.
-pub(super) struct PlacementRequest<'a> {
-    pub(super) shape: &'a Shape,
+pub(crate) struct PlacementRequest<'a> {
+    pub(crate) shape: &'a Shape,
     /// Pools of the queue; empty: any.
-    pub(super) queue_pools: &'a [PoolId],
+    pub(crate) queue_pools: &'a [PoolId],
     /// When an attempt that starts now ends at the latest.
-    pub(super) ends_ms: Option<u64>,
-    pub(super) payers: Payers,
+    pub(crate) ends_ms: Option<u64>,
+    pub(crate) payers: Payers,
     /// Whether labels, names or capabilities of nodes matter.
-    pub(super) is_choosy: bool,
+    pub(crate) is_choosy: bool,
     /// The groups, those that are hard to place first.
-    pub(super) order: Vec<usize>,
+    pub(crate) order: Vec<usize>,
     /// Nodes that are left alone as long as others are free: attempts of the job failed there.
-    pub(super) avoided: Vec<NodeId>,
+    pub(crate) avoided: Vec<NodeId>,
     /// The name of one that is left alone as long as there are others: its tasks fail there alone.
-    pub(super) bad_node: Option<&'a str>,
+    pub(crate) bad_node: Option<&'a str>,
     /// Names of nodes that lack what the job needs, while others have it.
-    pub(super) lacking: Vec<&'a str>,
+    pub(crate) lacking: Vec<&'a str>,
     /// What nodes save it that have what it needs.
-    pub(super) savings: Savings,
+    pub(crate) savings: Savings,
     /// Nodes that go before all others, each for one group: what a repair has left.
-    pub(super) first: Vec<(NodeId, u8)>,
+    pub(crate) first: Vec<(NodeId, u8)>,
     /// What all repairs have left: but for its own, it leaves these alone.
-    pub(super) reserved: Option<&'a BTreeSet<NodeId>>,
+    pub(crate) reserved: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
-    pub(super) is_repair: bool,
+    pub(crate) is_repair: bool,
 }
 
 /// A pool and a GPU model for a gang.
-pub(super) struct PoolOption<'a> {
-    pub(super) pool: PoolId,
+pub(crate) struct PoolOption<'a> {
+    pub(crate) pool: PoolId,
     /// None for a gang without GPUs.
-    pub(super) model: Option<String>,
+    pub(crate) model: Option<String>,
     /// What a share of each group takes here.
-    pub(super) demands: Vec<Demand<'a>>,
+    pub(crate) demands: Vec<Demand<'a>>,
     /// What the smallest gang holds at least.
-    pub(super) least: Holding,
+    pub(crate) least: Holding,
 }
 
 /// Where a task may go, as far as limits allow.
-pub(super) struct PoolOptions<'a> {
+pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
-    pub(super) options: Vec<PoolOption<'a>>,
+    pub(crate) options: Vec<PoolOption<'a>>,
     /// The first limit that left a pool out, and what was asked for there.
-    pub(super) excess: Option<(Excess, Holding)>,
+    pub(crate) excess: Option<(Excess, Holding)>,
 }
 
 impl<'a> PlacementRequest<'a> {
-    pub(super) fn new(view: &'a State, class: &ClassKey, now_ms: u64) -> PlacementRequest<'a> {
+    pub(crate) fn new(view: &'a State, class: &ClassKey, now_ms: u64) -> PlacementRequest<'a> {
         let shape: &Shape = view.shapes.get(class.shape);
         let mut order: Vec<usize> = (0..shape.groups.len()).collect();
-        let cpus = |group: &crate::job::Group| group.auto_amounts(&[]).cpu_milli;
+        let cpus = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
         order.sort_by_key(|at| {
             let group = &shape.groups[*at];
             (Reverse(group.gpus.parts()), Reverse(cpus(group)), *at)
@@ -94,7 +94,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The same for one job of the class, which goes elsewhere than where it failed.
-    pub(super) fn avoiding(self, view: &'a State, now_ms: u64, job: &Job) -> PlacementRequest<'a> {
+    pub(crate) fn avoiding(self, view: &'a State, now_ms: u64, job: &Job) -> PlacementRequest<'a> {
         let request = self.with_needs(view, job);
         let Some(failures) = &job.failures else { return request };
         let bad_node = job.bad_node(now_ms).and_then(|id| view.nodes.get(id));
@@ -103,38 +103,38 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The same for one job of the class, which needs directories and programs.
-    pub(super) fn with_needs(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
+    pub(crate) fn with_needs(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
         let lacking = view.lacking(job);
         let lacking = lacking.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
         PlacementRequest { lacking: lacking.collect(), ..self }
     }
 
     /// Whether names and labels let the task use a node of a pool that it may use.
-    pub(super) fn allows(&self, node: &Node) -> bool {
+    pub(crate) fn allows(&self, node: &Node) -> bool {
         self.bad_node.is_none_or(|name| *name != *node.name)
             && !self.lacking.contains(&&*node.name)
             && (!self.is_choosy || fit::allowed(self.shape, self.queue_pools, node).is_ok())
     }
 
     /// Whether it leaves a node alone as long as others are free.
-    pub(super) fn shuns(&self, id: NodeId) -> bool {
+    pub(crate) fn shuns(&self, id: NodeId) -> bool {
         let is_reserved = self.reserved.is_some_and(|reserved| reserved.contains(&id));
         self.avoided.contains(&id) || is_reserved && !self.is_first(id)
     }
 
     /// Whether a node goes before others.
-    pub(super) fn is_first(&self, id: NodeId) -> bool {
+    pub(crate) fn is_first(&self, id: NodeId) -> bool {
         self.first.iter().any(|(first, _)| *first == id)
     }
 
     /// The part of a pool that a node lies in: all nodes of a gang that must share a value of a
     /// level lie in one.
-    pub(super) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
+    pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         self.shape.place.within.as_ref().and_then(|level| fit::label_of(node, level))
     }
 
     /// Whether its attempts may run on nodes of a kind, for as long as they may take, in a pool.
-    pub(super) fn may_use(&self, kind: &NodeKind, pool: PoolId) -> bool {
+    pub(crate) fn may_use(&self, kind: &NodeKind, pool: PoolId) -> bool {
         kind.pool == pool && kind.lasts_until(self.ends_ms)
     }
 
@@ -172,7 +172,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The pools that limits leave, for the smallest size of the gang.
-    pub(super) fn options(
+    pub(crate) fn options(
         &self,
         view: &State,
         kinds: &[NodeKind],
@@ -206,7 +206,7 @@ impl<'a> PlacementRequest<'a> {
 
 impl PoolOptions<'_> {
     /// Leaves out the pools where one more task would pass a limit by now.
-    pub(super) fn keep_within(&mut self, holdings: &Holdings, payers: &Payers) {
+    pub(crate) fn keep_within(&mut self, holdings: &Holdings, payers: &Payers) {
         let excess = &mut self.excess;
         self.options.retain(|option| match holdings.excess(payers, &option.least) {
             None => true,

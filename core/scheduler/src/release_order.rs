@@ -5,18 +5,18 @@
 //! that is left to others comes before one that is kept only once something there has ended, and
 //! each change of the choice brings the start nearer.
 
-use super::free_nodes::takes_tasks;
-use crate::mutant;
-use crate::state::State;
-use crate::table::Ordered;
+use crate::free_nodes::takes_tasks;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Bound;
 use yard_common::id::{AllocationId, Dense, NodeId};
+use yard_core::mutant;
+use yard_core::state::State;
+use yard_core::table::Ordered;
 
 /// When a node will be empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Release {
+pub(crate) struct Release {
     /// Whether it takes nothing now, or not for long: others are better.
     closed: bool,
     /// When the last of what it runs has to end, in `cluster_ms`; the end of time if that has no
@@ -56,7 +56,7 @@ impl Release {
 
 /// The nodes of each kind in that order. Cloned in almost no time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReleaseOrder {
+pub(crate) struct ReleaseOrder {
     kinds: Vec<Ordered<Release, ()>>,
 }
 
@@ -69,12 +69,12 @@ impl ReleaseOrder {
     }
 
     /// Takes out a node that has its place.
-    pub(super) fn remove(&mut self, (kind, release): Position) {
+    pub(crate) fn remove(&mut self, (kind, release): Position) {
         self.kinds[kind].remove(&release);
     }
 
     /// The nodes of some kinds, those that will be empty first before others.
-    pub(super) fn of_kinds(
+    pub(crate) fn of_kinds(
         &self,
         kinds: impl Iterator<Item = usize>,
     ) -> impl Iterator<Item = NodeId> {
@@ -97,14 +97,14 @@ type Position = (usize, Release);
 
 /// The order, and where each node is in it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Releases {
-    pub(super) order: ReleaseOrder,
+pub(crate) struct Releases {
+    pub(crate) order: ReleaseOrder,
     places: Vec<Option<Position>>,
 }
 
 impl Releases {
     /// Brings a node in line with the view, or takes it out: it is of no kind.
-    pub(super) fn replace(&mut self, view: &State, now_ms: u64, id: NodeId, kind: Option<usize>) {
+    pub(crate) fn replace(&mut self, view: &State, now_ms: u64, id: NodeId, kind: Option<usize>) {
         if let Some(place) = self.place(id) {
             self.order.remove(place);
         }
@@ -119,7 +119,7 @@ impl Releases {
     }
 
     /// Where a node is.
-    pub(super) fn place(&self, id: NodeId) -> Option<Position> {
+    pub(crate) fn place(&self, id: NodeId) -> Option<Position> {
         self.places.get(id.index()).copied().flatten()
     }
 }

@@ -4,53 +4,53 @@
 //! Repairs have their turns in the order of their jobs. One that can start only with what a later
 //! one has left takes that, so two never wait for each other. It gets no more nodes than it had.
 
-use super::gang_placement::Gang;
-use super::job_classes::{ClassKey, Turn};
-use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use super::round::{Cut, Round, Stop};
-use crate::command::{Placement, ShareChoice};
-use crate::fit::Demand;
-use crate::job::Shape;
-use crate::state::{Holdings, Job, Phase, Repair, State};
+use crate::gang_placement::Gang;
+use crate::job_classes::{ClassKey, Turn};
+use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::round::{Cut, Round, Stop};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, NodeId, PoolId, TaskId, TaskIndex, TaskRange};
+use yard_core::command::{Placement, ShareChoice};
+use yard_core::fit::Demand;
+use yard_core::job::Shape;
+use yard_core::state::{Holdings, Job, Phase, Repair, State};
 
 /// Why a repair has to wait.
 #[derive(Clone, Debug)]
-pub(super) struct Shortage {
-    pub(super) stop: Stop,
+pub(crate) struct Shortage {
+    pub(crate) stop: Stop,
     /// Nodes that each group needs to start now.
-    pub(super) needed: Vec<u32>,
+    pub(crate) needed: Vec<u32>,
     /// The nodes that it has left and could use, each with its group.
-    pub(super) left: Vec<(NodeId, u8)>,
+    pub(crate) left: Vec<(NodeId, u8)>,
     /// Those that it could use, were they not full: an earlier repair took them, say.
     full: Vec<NodeId>,
     /// How many of them have no room until processes of the last attempt are gone.
-    pub(super) reaping: u32,
+    pub(crate) reaping: u32,
     /// Pool and GPU model of those; none: it keeps nothing.
     home: Option<(PoolId, Option<String>)>,
 }
 
 /// The repairs of one job, of which its turn in the queue leaves the tasks out.
 #[derive(Default)]
-pub(super) struct Repaired {
+pub(crate) struct Repaired {
     /// Tasks that are queued, in order.
-    pub(super) queued: Vec<TaskIndex>,
+    pub(crate) queued: Vec<TaskIndex>,
     /// Tasks that wait for their next try.
-    pub(super) tried: u32,
+    pub(crate) tried: u32,
     /// Tasks that the round has placed.
-    pub(super) placed: u32,
+    pub(crate) placed: u32,
 }
 
 /// The place of a repair among the others.
-pub(super) fn turn_of(view: &State, task: TaskId) -> (Turn, TaskIndex) {
+pub(crate) fn turn_of(view: &State, task: TaskId) -> (Turn, TaskIndex) {
     (Turn::of(view, task.job, &view.jobs[task.job]), task.index)
 }
 
 impl Round<'_> {
     /// Gives every repair its turn.
-    pub(super) fn repair_all(&mut self) -> Result<(), Cut> {
+    pub(crate) fn repair_all(&mut self) -> Result<(), Cut> {
         let view = self.view;
         if view.repairs.is_empty() {
             return Ok(());
@@ -74,7 +74,7 @@ impl Round<'_> {
     }
 
     /// What the repairs of a job have come to.
-    pub(super) fn repaired(&self, id: JobId, job: &Job) -> Repaired {
+    pub(crate) fn repaired(&self, id: JobId, job: &Job) -> Repaired {
         let mut found = Repaired::default();
         if self.view.repairs.is_empty() {
             return found;

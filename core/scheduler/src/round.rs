@@ -1,43 +1,43 @@
 //! A scheduling round: every pending task gets its turn, until nothing open is left.
 
-use super::cache::Cache;
-use super::chains;
-use super::claim::Claim;
-use super::free_nodes::{Free, FreeNodes};
-use super::gang_placement::Gang;
-use super::gpus::places_in;
-use super::job_classes::{ClassKey, SchedulingQueue, Turn};
-use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use super::release_order::ReleaseOrder;
-use super::repair::Shortage;
-use super::{Budget, Claims, Policy};
-use crate::command::{LimitScope, MoreNodes, Placement, Plan};
-use crate::fit::{Demand, FreeResources};
-use crate::mutant;
-use crate::state::{Excess, Failures, Holding, HoldingKey, Holdings, Job, Phase, State};
+use crate::cache::Cache;
+use crate::chains;
+use crate::claim::Claim;
+use crate::free_nodes::{Free, FreeNodes};
+use crate::gang_placement::Gang;
+use crate::gpus::places_in;
+use crate::job_classes::{ClassKey, SchedulingQueue, Turn};
+use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::release_order::ReleaseOrder;
+use crate::repair::Shortage;
+use crate::{Budget, Claims, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GpuCount;
 use yard_common::id::{JobId, NodeId, QueueId, ShapeId, TaskId, TaskIndex};
 use yard_common::limits::{NODE_ASSIGNMENTS_MAX, PLAN_PLACEMENTS_MAX, RETRY_CLAIM_MS};
 use yard_common::state::TaskState;
+use yard_core::command::{LimitScope, MoreNodes, Placement, Plan};
+use yard_core::fit::{Demand, FreeResources};
+use yard_core::mutant;
+use yard_core::state::{Excess, Failures, Holding, HoldingKey, Holdings, Job, Phase, State};
 
 /// The budget is used up, or the plan is full.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cut;
+pub(crate) struct Cut;
 
 /// A node that the round placed something on.
-pub(super) struct Taken {
+pub(crate) struct Taken {
     /// What is left.
-    pub(super) room: FreeResources,
+    pub(crate) room: FreeResources,
     /// Allocations that it may still take.
     slots: usize,
     /// Its place among the open nodes.
-    pub(super) free: Free,
+    pub(crate) free: Free,
 }
 
 /// Why the rest of a job's queued tasks stays behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(crate) enum Stop {
     /// As many of its tasks run as it allows.
     Throttle,
     /// A limit would be passed, wherever it went.
@@ -55,40 +55,40 @@ pub(super) enum Stop {
 type Alike = (ShapeId, QueueId, Vec<NodeId>);
 
 /// The state of a round: what is left after what was placed so far.
-pub(super) struct Round<'a> {
-    pub(super) view: &'a State,
-    pub(super) now_ms: u64,
-    pub(super) policy: &'a Policy,
-    pub(super) cache: &'a Cache,
-    pub(super) free_nodes: FreeNodes,
+pub(crate) struct Round<'a> {
+    pub(crate) view: &'a State,
+    pub(crate) now_ms: u64,
+    pub(crate) policy: &'a Policy,
+    pub(crate) cache: &'a Cache,
+    pub(crate) free_nodes: FreeNodes,
     /// What is held, and what is kept of limits.
-    pub(super) holdings: Holdings,
+    pub(crate) holdings: Holdings,
     /// What is held.
-    pub(super) held: Holdings,
+    pub(crate) held: Holdings,
     /// What would be held if all who keep nodes had started there.
-    pub(super) wanted: Holdings,
-    pub(super) taken: BTreeMap<NodeId, Taken>,
-    pub(super) placements: Vec<Placement>,
-    pub(super) more_nodes: Vec<MoreNodes>,
+    pub(crate) wanted: Holdings,
+    pub(crate) taken: BTreeMap<NodeId, Taken>,
+    pub(crate) placements: Vec<Placement>,
+    pub(crate) more_nodes: Vec<MoreNodes>,
     /// Repairs that were placed.
-    pub(super) repaired: Vec<TaskId>,
+    pub(crate) repaired: Vec<TaskId>,
     /// Repairs that wait.
-    pub(super) shortages: BTreeMap<TaskId, Shortage>,
+    pub(crate) shortages: BTreeMap<TaskId, Shortage>,
     units_left: u64,
     /// Jobs like these found neither room nor nodes to keep, from this time limit on: what runs
     /// longer may use no more nodes.
     blocked: BTreeMap<Alike, u64>,
     /// Who keeps what.
-    pub(super) claims: Claims,
+    pub(crate) claims: Claims,
     /// Tasks that may still choose what they keep.
-    pub(super) claims_left: u32,
+    pub(crate) claims_left: u32,
     /// The nodes that nobody keeps, in the order in which they will be empty.
-    pub(super) unkept: ReleaseOrder,
+    pub(crate) unkept: ReleaseOrder,
 }
 
 impl<'a> Round<'a> {
     /// A round over the view that the cache was refreshed for.
-    pub(super) fn new(
+    pub(crate) fn new(
         cache: &'a Cache,
         view: &'a State,
         now_ms: u64,
@@ -118,14 +118,14 @@ impl<'a> Round<'a> {
     }
 
     /// The plan, and who keeps what.
-    pub(super) fn finish(self) -> (Plan, Claims) {
+    pub(crate) fn finish(self) -> (Plan, Claims) {
         let more_nodes = Some(self.more_nodes).filter(|all| !all.is_empty());
         (Plan { placements: self.placements, more_nodes, ..Plan::default() }, self.claims)
     }
 
     /// Gives the repairs their turns, and every pending job or those before a turn. Returns whether
     /// all had theirs.
-    pub(super) fn run(&mut self, until: Option<Turn>) -> bool {
+    pub(crate) fn run(&mut self, until: Option<Turn>) -> bool {
         if self.repair_all().is_err() {
             return false;
         }
@@ -184,7 +184,7 @@ impl<'a> Round<'a> {
     }
 
     /// Places as many tasks of a job as may and can start. Claims what the rest waits for.
-    pub(super) fn serve(&mut self, id: JobId, class: &ClassKey) -> Result<Option<Stop>, Cut> {
+    pub(crate) fn serve(&mut self, id: JobId, class: &ClassKey) -> Result<Option<Stop>, Cut> {
         self.spend(1)?;
         let job = &self.view.jobs[id];
         let mut request = PlacementRequest::new(self.view, class, self.now_ms).avoiding(
@@ -291,7 +291,7 @@ impl<'a> Round<'a> {
 
     /// Why limits stop a job: they are passed, or kept for one ahead. The first that they stop
     /// keeps what comes free of them, unless that would never do.
-    pub(super) fn limited(
+    pub(crate) fn limited(
         &mut self,
         id: JobId,
         request: &PlacementRequest<'_>,
@@ -340,14 +340,14 @@ impl<'a> Round<'a> {
     }
 
     /// Counts work against the budget.
-    pub(super) fn spend(&mut self, units: u64) -> Result<(), Cut> {
+    pub(crate) fn spend(&mut self, units: u64) -> Result<(), Cut> {
         self.units_left = self.units_left.checked_sub(units).ok_or(Cut)?;
         Ok(())
     }
 
     /// Takes what a gang got from the free nodes. Returns whether none of its nodes is to be
     /// drained.
-    pub(super) fn take(
+    pub(crate) fn take(
         &mut self,
         request: &PlacementRequest<'_>,
         demands: &[Demand<'_>],

@@ -1,5 +1,5 @@
-//! What nodes save a job that have what it needs ([`crate::locality`]), and when that counts for
-//! more than how well it fits.
+//! Data locality: how much copying a node saves a job ([`yard_core::locality`]), and when that
+//! outweighs best fit.
 //!
 //! The node that fits best is found first, as for any other job. One that saves more copying takes
 //! its place, unless that would begin a machine that is wholly free, or fill one with GPUs for a
@@ -7,22 +7,22 @@
 //! long as another machine stays as free. So a preference never makes a job wait, and costs a few
 //! looks.
 
-use super::free_nodes::Free;
-use super::gang_placement::Gang;
-use super::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use super::round::{Cut, Round};
-use crate::locality::{Locality, LocalityKey};
-use crate::mutant;
-use crate::state::Job;
+use crate::free_nodes::Free;
+use crate::gang_placement::Gang;
+use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::round::{Cut, Round};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuGrant};
 use yard_common::id::{JobId, NodeId};
 use yard_common::limits::{LOCALITY_LARGE_BYTES, LOCALITY_LOOKS_MAX};
+use yard_core::locality::{Locality, LocalityKey};
+use yard_core::mutant;
+use yard_core::state::Job;
 
 /// The nodes that save a job copying and have room for it.
 #[derive(Debug, Default)]
-pub(super) struct Savings {
+pub(crate) struct Savings {
     /// What nodes keep of it, and how much that is, in bytes.
     things: Vec<(LocalityKey, u64)>,
     /// Those that save most first, and of these the fullest; with what they save.
@@ -30,7 +30,7 @@ pub(super) struct Savings {
 }
 
 impl Savings {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
@@ -43,7 +43,7 @@ impl Savings {
 
 impl Round<'_> {
     /// Finds out which nodes save a job copying.
-    pub(super) fn find_savings(
+    pub(crate) fn find_savings(
         &mut self,
         id: JobId,
         job: &Job,
@@ -82,7 +82,7 @@ impl Round<'_> {
     }
 
     /// Leaves out the nodes of a gang that have no room for another one.
-    pub(super) fn drop_full(
+    pub(crate) fn drop_full(
         &self,
         gang: &Gang,
         request: &mut PlacementRequest<'_>,
@@ -98,7 +98,7 @@ impl Round<'_> {
 
     /// The node that a share goes to in place of the one that fits best, if there is a better one.
     /// `fits`: what another one gives to it. `beside`: nodes that the gang has already.
-    pub(super) fn nearer(
+    pub(crate) fn nearer(
         &self,
         request: &PlacementRequest<'_>,
         usual: NodeId,
@@ -158,7 +158,7 @@ impl Round<'_> {
     }
 
     /// Whether a node is among those that are looked at for a share of a group.
-    pub(super) fn is_candidate(
+    pub(crate) fn is_candidate(
         &self,
         node: NodeId,
         request: &PlacementRequest<'_>,

@@ -1,22 +1,24 @@
 //! The small parts of the planner, each against the plain way to say it.
 
-use super::candidates::{Candidates, Need};
-use super::chains::{chain_len, deal};
-use super::free_nodes::{Free, NodeKind, NodeSlots};
-use super::gpus::{Offer, places_in};
-use crate::command::Inventory;
-use crate::command::Stamp;
-use crate::fit::Demand;
-use crate::job::{Decides, Dependencies, Isolation, IsolationClass, JobPlan, NodeSelector, Shape};
-use crate::retry::{RetryPolicy, Tries};
-use crate::state::{Job, Node, Phase, TaskStatus, Tasks, Waits};
-use crate::table::{Ordered, Shared};
+use crate::candidates::{Candidates, Need};
+use crate::chains::{chain_len, deal};
+use crate::free_nodes::{Free, NodeKind, NodeSlots};
+use crate::gpus::{Offer, places_in};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice, GpuGrant, GpuRequest};
 use yard_common::id::*;
 use yard_common::state::{JobState, NodeState};
 use yard_common::{Amounts, Bytes};
+use yard_core::command::Inventory;
+use yard_core::command::Stamp;
+use yard_core::fit::Demand;
+use yard_core::job::{
+    Decides, Dependencies, Isolation, IsolationClass, JobPlan, NodeSelector, Shape,
+};
+use yard_core::retry::{RetryPolicy, Tries};
+use yard_core::state::{Job, Node, Phase, TaskStatus, Tasks, Waits};
+use yard_core::table::{Ordered, Shared};
 
 fn kind(gpus: usize, free: impl IntoIterator<Item = Free>) -> NodeKind {
     let mut open = Ordered::default();

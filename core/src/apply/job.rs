@@ -204,7 +204,8 @@ impl State {
     }
 
     /// The state as it would be if a job were neither held nor suspended: a copy, for questions.
-    pub(crate) fn as_if_released(&self, id: JobId) -> State {
+    #[must_use]
+    pub fn as_if_released(&self, id: JobId) -> State {
         let mut world = self.clone();
         let leader = LeaderId { term: 0, member: MemberId(0) };
         let stamp = Stamp { cluster_ms: self.now_ms(), ..Stamp::default() };

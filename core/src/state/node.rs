@@ -310,7 +310,7 @@ impl Node {
     ///
     /// # Panics
     /// If they were not held.
-    pub(crate) fn give_back(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
+    pub fn give_back(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
         let used = self.used.checked_sub(amounts);
         self.used = used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
         if gpus.devices.is_empty() {

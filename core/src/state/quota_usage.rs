@@ -216,7 +216,8 @@ impl Holdings {
     /// The totals of which the limit keeps more from being held, the narrowest one last: what is
     /// kept of its wider ones would be of no use to a job that its owner's limit stops. Those
     /// narrower than that come before it, as it needs them too.
-    pub(crate) fn to_keep(&self, payers: &Payers, more: &Holding) -> Vec<HoldingKey> {
+    #[must_use]
+    pub fn to_keep(&self, payers: &Payers, more: &Holding) -> Vec<HoldingKey> {
         let [queue, owner_here, owner, workspace] = payers.keys();
         let mut keys = Vec::new();
         for key in [owner_here, owner, workspace, queue] {
@@ -236,12 +237,13 @@ impl Holdings {
     }
 
     /// The same limits, with nothing held.
-    pub(crate) fn emptied(&self) -> Holdings {
+    #[must_use]
+    pub fn emptied(&self) -> Holdings {
         Holdings { totals: Ordered::default(), limits: self.limits.clone() }
     }
 
     /// Sets or removes a limit.
-    pub(crate) fn set_limit(&mut self, scope: LimitScope, limit: Option<HolderLimit>) {
+    pub fn set_limit(&mut self, scope: LimitScope, limit: Option<HolderLimit>) {
         match limit {
             Some(limit) => self.limits.insert(scope, limit),
             None => self.limits.remove(&scope),
@@ -250,7 +252,8 @@ impl Holdings {
 
     /// Whether the totals of everybody who pays can be counted with more. Nodes may tell of so
     /// much that a thousand of them pass the numbers that there are.
-    pub(crate) fn can_add(&self, payers: &Payers, more: &Holding) -> bool {
+    #[must_use]
+    pub fn can_add(&self, payers: &Payers, more: &Holding) -> bool {
         payers.keys().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
@@ -259,14 +262,20 @@ impl Holdings {
     }
 
     /// Counts more for everybody who pays.
-    pub(crate) fn add(&mut self, payers: &Payers, more: &Holding) {
+    ///
+    /// # Panics
+    /// If a total overflows; check with [`Holdings::can_add`] first.
+    pub fn add(&mut self, payers: &Payers, more: &Holding) {
         for (key, _, _) in payers.keys() {
             self.add_to(key, more);
         }
     }
 
     /// Counts more for one total.
-    pub(crate) fn add_to(&mut self, key: HoldingKey, more: &Holding) {
+    ///
+    /// # Panics
+    /// If the total overflows.
+    pub fn add_to(&mut self, key: HoldingKey, more: &Holding) {
         let Some(held) = self.totals.get_mut(&key) else {
             self.totals.insert(key, *more);
             return;

@@ -50,7 +50,7 @@ impl Shapes {
     }
 
     /// The id of a shape, with one user more.
-    pub(crate) fn acquire(&mut self, shape: &Shape) -> ShapeId {
+    pub fn acquire(&mut self, shape: &Shape) -> ShapeId {
         if let Some(id) = self.by_content.get_by(|probe| (**probe).cmp(shape)).copied() {
             self.records[id].users += 1;
             return id;

@@ -8,7 +8,7 @@
 //! **Invariant.** What is hashed, and in which order, depends on the feature level alone: members
 //! of two versions hash alike as long as the level is the same. Each way to hash has a number, the
 //! schema, which goes along with every hash, and hashes of two schemas are never compared
-//! (docs/adr/0014). `core/tests/schema.rs` fails if a schema changes.
+//! (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
 
 use super::State;
 use crate::encoding::hash_on;

@@ -203,7 +203,7 @@ impl Tasks {
     ///
     /// # Panics
     /// If the step from the old to the new state is not legal, or the tasks are not alike.
-    pub(crate) fn set(&mut self, range: TaskRange, new: TaskStatus) {
+    pub fn set(&mut self, range: TaskRange, new: TaskStatus) {
         let mut runs = self.runs.within(range);
         let old = runs.next().map(|(run, status)| (run, status.phase.state()));
         let Some((run, old)) = old else { panic!("tasks {range} are not of {}", self.range()) };

@@ -1,9 +1,7 @@
 //! Users, tokens, refused certificates, secrets, and the cluster itself, told as stories.
 
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::ErrorCode;
 use yard_common::id::*;
 use yard_common::limits;

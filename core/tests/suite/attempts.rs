@@ -1,8 +1,6 @@
 //! The life of attempts, told as stories.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::id::{AttemptNumber, NodeId, TaskRange};

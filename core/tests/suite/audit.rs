@@ -1,10 +1,8 @@
 //! The audit finds what it is there for: each book of a healthy state is falsified in turn, and
 //! the rule that forbids it must speak.
 
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::ExitCause;
 use yard_common::amount::Amounts;
 use yard_common::id::*;

@@ -1,9 +1,7 @@
 //! Every command by every kind of actor: who is let in, and what the others are told.
 
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::id::*;
 use yard_common::image::Digest;
 use yard_core::command::*;

@@ -1,8 +1,6 @@
 //! What attempts held is billed, whatever ended them.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::id::TaskRange;
 use yard_core::command::*;
 

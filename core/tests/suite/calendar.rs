@@ -1,8 +1,6 @@
 //! Time limits that change, and dates, told as stories.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::id::{FeatureLevel, LogIndex, TaskRange};
 use yard_core::command::*;
 use yard_core::job::JobPlan;

@@ -1,8 +1,6 @@
 //! What is lost with a chain is lost, however well the task before it ended.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 use yard_core::agent::ReportKind;

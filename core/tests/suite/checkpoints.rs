@@ -1,11 +1,6 @@
 //! Checkpoints that attempts report, and stops that wait for one.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::{self, *};
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_common::limits::*;

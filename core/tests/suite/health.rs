@@ -1,11 +1,6 @@
 //! Health of nodes in the state: what they tell, what operators hold back, and cordons that end.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::Bytes;
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};

@@ -1,8 +1,6 @@
 //! Workspaces, pools, queues, limits, settings and volumes, told as stories.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::id::*;
 use yard_common::limits;
 use yard_common::spec::JobSpec;

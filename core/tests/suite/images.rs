@@ -1,11 +1,6 @@
 //! Images: one digest for an attempt, the image of a pool, and logins of registries.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_common::image::Digest;

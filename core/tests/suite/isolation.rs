@@ -1,13 +1,8 @@
 //! What the leader makes of silent nodes by the isolation of their work and by their arbiters, and
 //! what people are told meanwhile.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::id::*;
 use yard_common::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
 use yard_common::state::NodeState;

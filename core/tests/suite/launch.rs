@@ -4,9 +4,8 @@
 //!
 //! `UPDATE=1` writes down what comes of the jobs now, to be read as a diff.
 
-// These tests read files and one variable of the environment, and say so by failing; core itself
-// may not.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+// These tests read files and one environment variable; core itself may not.
+#![allow(clippy::disallowed_methods)]
 
 use std::path::{Path, PathBuf};
 use yard_common::Amounts;

@@ -1,9 +1,7 @@
 //! Machines join as members of the coordinator, vote, and leave, told as stories.
 
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::ErrorCode;
 use yard_common::id::*;
 use yard_common::limits::MEMBERS_MAX;

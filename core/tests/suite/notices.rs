@@ -1,8 +1,6 @@
 //! Notices of clouds, told as stories.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};

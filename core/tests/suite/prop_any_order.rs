@@ -4,14 +4,9 @@
 //! Ids, chains, counts and times are drawn without a look at what makes sense, next to those that
 //! exist. An agent whose disk was put back, or a client of another make, would say no worse.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
+use crate::support::{self, *};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use support::*;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::gpu::{DeviceSet, GpuCount, GpuGrant, GpuRequest};
 use yard_common::id::*;

@@ -1,14 +1,9 @@
 //! An array against the obvious version of it: as many separate jobs, one for each task. What is
 //! done to the tasks of the one is done to the others; each task must be where its job is.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
+use crate::support::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::*;

@@ -2,14 +2,10 @@
 //! steps that `voters` names. No step asks for voters of which no majority answers, nobody votes
 //! without the log, and once all are well everything comes to rest as it is wanted.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
+use crate::support::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::voters::{Standing, Step};

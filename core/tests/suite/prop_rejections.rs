@@ -1,12 +1,10 @@
 //! Random commands of administration by random actors: what is refused leaves no trace, what is
 //! accepted keeps all books, and no command makes the state panic.
 
-mod support;
-
+use crate::support::*;
 use proptest::collection::{btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
-use support::*;
 use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::state::State;

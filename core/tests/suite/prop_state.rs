@@ -2,14 +2,9 @@
 //! `State::check`, the slow and obvious version of all books; a state that went through a
 //! snapshot goes on exactly like the one that did not; refused commands change nothing.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
+use crate::support::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use support::*;
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;

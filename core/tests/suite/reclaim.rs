@@ -1,11 +1,6 @@
 //! Work that was given out early is reclaimed, told as stories.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::{GpuCount, GpuGrant};

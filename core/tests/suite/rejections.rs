@@ -1,9 +1,7 @@
 //! Every way to be refused, each with a command that is, and the words that people read.
 
-mod support;
-
+use crate::support::*;
 use std::collections::BTreeSet;
-use support::*;
 use yard_common::ErrorCode;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;

@@ -1,11 +1,6 @@
 //! What would break a rule of the state is refused, and everything else goes on.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::Amounts;
 use yard_common::id::*;
 use yard_core::command::*;

@@ -5,12 +5,10 @@
 //! `UPDATE=1` writes down a schema that has no file yet. It never changes one that has.
 
 // A test that cannot go on says so by failing, and reads what was written down.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+#![allow(clippy::disallowed_methods)]
 
-mod support;
-
+use crate::support::*;
 use std::path::PathBuf;
-use support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::*;

@@ -1,12 +1,7 @@
 //! The setup of a pool in the state: who sets it, and what machines must tell before they take
 //! work.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::condition::ConditionKind;
 use yard_common::id::*;
 use yard_core::command::*;

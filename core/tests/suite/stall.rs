@@ -1,11 +1,6 @@
 //! Attempts of which no rank does anything: when one is silent, and how it ends for it.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_common::limits::STALL_DEFER_MS;

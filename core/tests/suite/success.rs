@@ -1,8 +1,6 @@
 //! When a gang has succeeded: exit code 0 counts only if the cluster did not interrupt the work.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::*;

@@ -1,11 +1,6 @@
 //! Entries that would have ended every member that applied them, one by one.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::id::*;
 use yard_common::limits::NODE_BYTES_MAX;
 use yard_common::{Bytes, ExitCause};

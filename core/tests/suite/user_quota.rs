@@ -1,11 +1,6 @@
 //! What one user may take of the memory that all members share, told as stories.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::id::*;
 use yard_common::limits::{
     DEPENDENCIES_MAX, ENDED_BYTES_MAX, ENDED_JOBS_MAX, JOB_RECORD_BYTES, OWNER_JOB_BYTES_MAX,

@@ -72,8 +72,8 @@ use yard_common::id::RequestId;
 use yard_core::agent::Fence;
 use yard_core::command::{Actor, Command, Envelope, Rejection, Reply};
 use yard_core::event::Applied;
-use yard_core::scheduler::{Planned, Policy};
 use yard_core::state::State;
+use yard_scheduler::{Planned, Policy};
 
 /// A broken rule.
 #[derive(Clone, Debug)]

@@ -11,8 +11,8 @@ use yard_common::PendingReason as Reason;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Placement, Plan};
-use yard_core::scheduler::{Budget, Cache, Outlook, Planned, Policy, explain, plan};
 use yard_core::state::{Job, Phase, State};
+use yard_scheduler::{Budget, Cache, Outlook, Planned, Policy, explain, plan};
 
 mod limits;
 mod machines;

@@ -3,7 +3,7 @@
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
-use yard_core::scheduler::{Budget, Cache, lint, plan};
+use yard_scheduler::{Budget, Cache, lint, plan};
 
 /// Plans since the last one that was looked at: the audit of a plan costs more than the plan.
 #[derive(Debug, Default)]

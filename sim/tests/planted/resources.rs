@@ -5,7 +5,7 @@ use super::*;
 use yard_common::Bytes;
 use yard_common::gpu::{DeviceSet, GpuGrant};
 use yard_core::agent::AssignmentId;
-use yard_core::scheduler::Planned;
+use yard_scheduler::Planned;
 use yard_sim::ground_truth::Run;
 
 planted! {

@@ -10,7 +10,7 @@ use yard_core::command::{
     Stamp, Submit,
 };
 use yard_core::job::{Context, JobPlan, compile};
-use yard_core::scheduler::{Budget, Cache, Policy, explain, plan};
+use yard_scheduler::{Budget, Cache, Policy, explain, plan};
 
 const NOW_MS: u64 = 1_000;
 const GIB: u64 = 1 << 30;

@@ -4,14 +4,14 @@ use super::{
     Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, NODES_MAX, Outlook,
     RepairNumbers,
 };
-use crate::command::{Incapacity, Lack, LimitScope, capability};
-use crate::state::State;
 use std::fmt;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{JobId, NodeId, QueueId};
 use yard_common::limits::DURATION_MS_MAX;
 use yard_common::spec::time::DurationMs;
 use yard_common::{Amounts, Bytes, Cpus};
+use yard_core::command::{Incapacity, Lack, LimitScope, capability};
+use yard_core::state::State;
 
 impl fmt::Display for Explanation {
     /// One line for the outlook, one for each constraint and change.

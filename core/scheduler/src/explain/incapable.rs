@@ -1,11 +1,11 @@
 //! Nodes that cannot do what a job needs, those with the same lack together.
 
 use super::{Constraint, NODES_MAX};
-use crate::command::Incapacity;
-use crate::fit::{self, Demand, Unfit};
-use crate::state::{Job, Node, State};
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
+use yard_core::command::Incapacity;
+use yard_core::fit::{self, Demand, Unfit};
+use yard_core::state::{Job, Node, State};
 
 /// Nodes that cannot do something, all for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,17 +2,17 @@
 
 use super::what_if;
 use super::{Answer, Change, Constraint, GroupNumbers, Holder, NODES_MAX, Question};
-use crate::fit::{self, Demand, FreeResources, Unfit};
-use crate::job::{Group, Shape};
-use crate::scheduler::gpus::Offer;
-use crate::scheduler::round::Stop;
-use crate::state::Node;
+use crate::gpus::Offer;
+use crate::round::Stop;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::NodeState;
+use yard_core::fit::{self, Demand, FreeResources, Unfit};
+use yard_core::job::{Group, Shape};
+use yard_core::state::Node;
 
 /// Jobs that are named of those that hold or keep something; the rest would not be read.
 const JOBS_MAX: usize = 8;

@@ -1,8 +1,8 @@
 //! What a repair has, and what it waits for.
 
 use super::Question;
-use crate::scheduler::Claims;
-use crate::scheduler::repair::{Shortage, turn_of};
+use crate::Claims;
+use crate::repair::{Shortage, turn_of};
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId};

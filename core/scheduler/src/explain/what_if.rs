@@ -2,14 +2,14 @@
 //! nobody commits.
 
 use super::Question;
-use crate::command::{Capability, LimitScope, capability};
-use crate::job::Shape;
-use crate::mutant;
-use crate::state::{Holdings, Pending, State, Timers};
-use crate::table::{Ordered, Shared};
 use yard_common::Amounts;
 use yard_common::id::{NodeId, QueueId};
 use yard_common::state::NodeState;
+use yard_core::command::{Capability, LimitScope, capability};
+use yard_core::job::Shape;
+use yard_core::mutant;
+use yard_core::state::{Holdings, Pending, State, Timers};
+use yard_core::table::{Ordered, Shared};
 
 fn nodes(view: &State) -> Vec<NodeId> {
     view.nodes.iter().map(|(id, _)| id).collect()

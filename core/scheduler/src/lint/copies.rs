@@ -3,13 +3,13 @@
 
 use super::waiting::Domain;
 use super::{Check, Rule};
-use crate::command::Placement;
-use crate::fit;
-use crate::locality::LocalityKey;
-use crate::state::{Failures, Job};
 use yard_common::gpu::GpuCount;
 use yard_common::id::NodeId;
 use yard_common::limits::LOCALITY_LOOKS_MAX;
+use yard_core::command::Placement;
+use yard_core::fit;
+use yard_core::locality::LocalityKey;
+use yard_core::state::{Failures, Job};
 
 impl Check<'_> {
     /// Checks a placement before it takes anything.

@@ -2,12 +2,12 @@
 //! they had; and whether attempts that run get only nodes that nobody waits for.
 
 use super::{Check, Rule};
-use crate::command::{MoreNodes, Placement};
-use crate::fit::{self, Unfit};
-use crate::scheduler::repair::turn_of;
-use crate::state::{Holding, Job, Phase, Repair, State};
+use crate::repair::turn_of;
 use std::collections::BTreeSet;
 use yard_common::id::{NodeId, TaskId};
+use yard_core::command::{MoreNodes, Placement};
+use yard_core::fit::{self, Unfit};
+use yard_core::state::{Holding, Job, Phase, Repair, State};
 
 impl<'a> Check<'a> {
     /// The repair that a placement ends.

@@ -4,14 +4,14 @@
 //! to decide the general case means to search.
 
 use super::{Check, Rule};
-use crate::command::Placement;
-use crate::fit::{self, Demand};
-use crate::job::Shape;
-use crate::scheduler::free_nodes::is_member;
-use crate::state::{Holding, HoldingKey, Job, Node, State};
+use crate::free_nodes::is_member;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_common::id::{JobId, NodeId, PoolId};
+use yard_core::command::Placement;
+use yard_core::fit::{self, Demand};
+use yard_core::job::Shape;
+use yard_core::state::{Holding, HoldingKey, Job, Node, State};
 
 /// A pool, GPU model, and value of the topology level.
 pub(super) struct Domain<'a> {

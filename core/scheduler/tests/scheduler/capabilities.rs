@@ -1,17 +1,12 @@
 //! Jobs that need more than every agent can do go to nodes whose agents can do it.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::PendingReason;
 use yard_common::id::*;
 use yard_core::command::capability::LAUNCH;
 use yard_core::command::*;
 use yard_core::job::JobPlan;
-use yard_core::scheduler::{Budget, Cache, Constraint, Policy, explain, lint, plan};
+use yard_scheduler::{Budget, Cache, Constraint, Policy, explain, lint, plan};
 
 /// A job that needs launch specs.
 fn needy() -> JobPlan {

@@ -1,17 +1,12 @@
 //! Explanations of tasks that wait for more than one thing.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, TaskRange};
 use yard_common::{ExitCause, PendingReason};
 use yard_core::command::{Command, JobCommand, NodeCommand};
 use yard_core::job::{Dependencies, JobPlan};
-use yard_core::scheduler::{Change, Constraint, Explanation, Holder, Policy, explain};
+use yard_scheduler::{Change, Constraint, Explanation, Holder, Policy, explain};
 
 /// Why the first task of an array waits that waits index by index for another one.
 fn explained(change: impl FnOnce(&mut JobPlan), held: bool) -> Explanation {

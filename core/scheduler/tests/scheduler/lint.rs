@@ -1,15 +1,13 @@
 //! The linter for plans can fail: each rule is broken once.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::{Command, Holder, HolderLimit, LimitScope, Placement, Plan, ShareChoice};
 use yard_core::fit::Unfit;
 use yard_core::job::{Array, JobPlan};
 use yard_core::locality::{Kept, LocalityKey, LocalityKeys};
-use yard_core::scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
+use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
 
 /// Three machines with room for all: two gangs, a job with GPUs, a small one behind them.
 fn lab() -> Lab {

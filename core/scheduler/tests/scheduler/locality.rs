@@ -1,10 +1,7 @@
 //! What it saves that jobs go where their data lies, and whom it costs something: a day of a small
 //! cluster, once with what its nodes tell and once without.
 
-mod scenario;
-mod support;
-
-use scenario::Script;
+use crate::scenario::Script;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId};
 

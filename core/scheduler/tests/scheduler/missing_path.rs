@@ -1,12 +1,7 @@
 //! What is missing on one node and there on others is that node's fault; what nobody has is the
 //! user's, who hears of it soon.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::*;
@@ -17,7 +12,7 @@ use yard_core::command::{
     Actor, Command, Holder, Lack, NodeCommand, PathResult, PoolChange, Rejection,
 };
 use yard_core::job::{JobPlan, RequiredPaths};
-use yard_core::scheduler::{Budget, Cache, Policy, explain, lint, plan};
+use yard_scheduler::{Budget, Cache, Policy, explain, lint, plan};
 
 const NO_DIRECTORY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
 const NO_PROGRAM: ExitCause = ExitCause::StartFailed(2);

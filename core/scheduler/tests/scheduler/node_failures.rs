@@ -1,11 +1,6 @@
 //! Machines on which attempts fail: the next attempt goes elsewhere, and nobody else is hurt.
 
-// A test that cannot go on says so by failing.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
@@ -13,7 +8,7 @@ use yard_common::id::*;
 use yard_common::limits::{CORDON_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
 use yard_core::command::{Actor, Command, Condition, Grant, Inventory, NodeCommand, Role};
 use yard_core::job::JobPlan;
-use yard_core::scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
+use yard_scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
 
 const FAILED: ExitCause = ExitCause::Exited(1);
 

@@ -3,12 +3,10 @@
 //!
 //! A failure prints the script that leads to it, ready to become a scenario.
 
-mod scenario;
-mod support;
-
+use crate::scenario::Script;
+use crate::support;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use scenario::Script;
 use std::collections::BTreeSet;
 use yard_common::PendingReason;
 use yard_common::gpu::GpuCount;
@@ -17,8 +15,8 @@ use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Actor, Command, Placement};
 use yard_core::fit::{self, Demand};
 use yard_core::job::Group;
-use yard_core::scheduler::{self, Budget, Outlook, Planned, Policy};
 use yard_core::state::{Holding, Holdings, Job, Node, Phase, State};
+use yard_scheduler::{Budget, Outlook, Planned, Policy};
 
 /// How each life begins.
 const START: [&str; 6] = [
@@ -237,7 +235,7 @@ fn explained(
     id: JobId,
     task: TaskIndex,
 ) -> Result<(), String> {
-    let found = scheduler::explain(state, now_ms, policy, id, task).expect("the task exists");
+    let found = yard_scheduler::explain(state, now_ms, policy, id, task).expect("the task exists");
     let world = World { state, now_ms, planned };
     let has = |placement: &Placement| {
         placement.job == id && placement.tasks.iter().any(|range| range.contains(task))

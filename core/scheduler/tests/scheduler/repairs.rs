@@ -1,9 +1,7 @@
 //! Gangs that lose nodes: who is blamed, what it costs, and what spares count for. Where the next
 //! attempt goes, the scenarios tell.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
@@ -11,8 +9,8 @@ use yard_common::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::job::{JobPlan, Sizing};
-use yard_core::scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
 use yard_core::state::{HoldingKey, Phase};
+use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
 
 const TASK: TaskRange = TaskRange { first: 0, len: 1 };
 

@@ -1,16 +1,13 @@
-//! Scenario scripts: `scenarios/*.txt` hold commands, `----`, and what must come of them.
+//! Scenario scripts: `tests/scenarios/*.txt` hold commands, `----`, and what must come of them.
 //!
 //! Each block ends with an empty line; `#` starts a comment. The commands are listed in
 //! `scenario/script.rs`. `UPDATE_SCENARIOS=1` writes down what comes of them now, to be read as a
 //! diff.
 
-// These tests read scripts and one variable of the environment; core itself may not.
+// These tests read scripts and one variable of the environment; the scheduler itself may not.
 #![allow(clippy::disallowed_methods)]
 
-mod scenario;
-mod support;
-
-use scenario::Script;
+use crate::scenario::Script;
 use std::path::{Path, PathBuf};
 
 fn scripts() -> Vec<PathBuf> {

@@ -13,9 +13,6 @@
 //!
 //! The same search must find a violation for each weaker rule.
 
-// A test's helpers may unwrap like the test itself.
-#![allow(clippy::unwrap_used)]
-
 mod explore;
 mod oracle;
 mod state;

@@ -2,9 +2,6 @@
 //! cut by phases, delays up to 2.5 s, up to five restarts, lifts, and up to two changes of the
 //! membership. The same schedules must find a violation for each weaker rule.
 
-// A test's helpers may unwrap like the test itself.
-#![allow(clippy::unwrap_used)]
-
 mod chance;
 mod run;
 mod told;

@@ -11,10 +11,10 @@ use yard_core::command::*;
 use yard_core::event::Event;
 use yard_core::job::{Context, JobPlan, compile};
 use yard_core::launch::{Interface, LaunchSpec, Starts};
-use yard_core::scheduler::{Budget, Cache, Policy, plan};
 use yard_core::state::State;
 use yard_proto::convert::{ConvertError, page};
 use yard_proto::{internal, v1};
+use yard_scheduler::{Budget, Cache, Policy, plan};
 
 const GIB: u64 = 1 << 30;
 

@@ -32,8 +32,8 @@ use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Sizing};
 use yard_core::locality::{Kept, Locality, LocalityKey, LocalityKeys};
-use yard_core::scheduler::{self, Budget, Cache, Planned, Policy};
 use yard_core::state::Allocation;
+use yard_scheduler::{Budget, Cache, Planned, Policy};
 
 pub(crate) struct Script {
     pub(crate) lab: Lab,
@@ -230,15 +230,15 @@ impl Script {
     /// Plans with the cache and without, and holds the plan against the rules.
     pub(crate) fn plan_within(&mut self, budget: Budget) -> Planned {
         let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
-        let planned = scheduler::plan(&mut self.cache, state, now_ms, &self.policy, budget);
+        let planned = yard_scheduler::plan(&mut self.cache, state, now_ms, &self.policy, budget);
         let mut none = Cache::default();
-        let fresh = scheduler::plan(&mut none, state, now_ms, &self.policy, budget);
+        let fresh = yard_scheduler::plan(&mut none, state, now_ms, &self.policy, budget);
         assert_eq!(planned, fresh, "a plan with the cache equals a plan without it");
-        let violations = scheduler::lint(state, now_ms, &self.policy, &planned);
+        let violations = yard_scheduler::lint(state, now_ms, &self.policy, &planned);
         assert!(violations.is_empty(), "{}\n{planned:#?}\n{violations:#?}", self.lines.join("\n"));
         if budget == Budget::UNLIMITED && !self.policy.locality.is_empty() {
             let blind = Policy { locality: Locality::default(), ..self.policy.clone() };
-            let fresh = scheduler::plan(&mut Cache::default(), state, now_ms, &blind, budget);
+            let fresh = yard_scheduler::plan(&mut Cache::default(), state, now_ms, &blind, budget);
             let first = |planned: &Planned| planned.plan.placements.first().map(|one| one.job);
             assert_eq!(first(&planned), first(&fresh), "what nodes keep makes nobody wait");
         }
@@ -359,7 +359,7 @@ impl Script {
             |at: usize| words.plain.get(at).map_or(0, |text| text.parse().expect("a number"));
         let (job, task) = (JobId(number(0)), number(1) as TaskIndex);
         let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
-        let explanation = scheduler::explain(state, now_ms, &self.policy, job, task);
+        let explanation = yard_scheduler::explain(state, now_ms, &self.policy, job, task);
         format!("{}\n", explanation.expect("the task exists"))
     }
 }

@@ -4,8 +4,8 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::command::{Placement, Rejection};
 use yard_core::event::Event;
-use yard_core::scheduler::Planned;
 use yard_core::state::State;
+use yard_scheduler::Planned;
 
 fn grant(gpus: &GpuGrant) -> String {
     if gpus.devices.is_empty() {

@@ -1,0 +1,17 @@
+//! The integration tests of `yard-scheduler`, in one binary.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../../../tests/support/mod.rs"]
+mod support;
+
+mod capabilities;
+mod explain;
+mod lint;
+mod locality;
+mod missing_path;
+mod node_failures;
+mod prop_scheduler;
+mod repairs;
+mod scenario;
+mod scenarios;

@@ -1,0 +1,40 @@
+//! The integration tests of `yard-core`, in one binary. Tests that run the scheduler are in
+//! `core/scheduler/tests/`.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod access;
+mod attempts;
+mod audit;
+mod authority;
+mod billing;
+mod calendar;
+mod chain_loss;
+mod checkpoints;
+mod health;
+mod holders;
+mod images;
+mod isolation;
+mod launch;
+mod lease_model;
+mod lease_random;
+mod members;
+mod notices;
+mod prop_any_order;
+mod prop_arrays;
+mod prop_members;
+mod prop_rejections;
+mod prop_state;
+mod prop_tables;
+mod reclaim;
+mod rejections;
+mod rollback;
+mod schema;
+mod setup;
+mod stall;
+mod success;
+mod survives;
+mod user_quota;
