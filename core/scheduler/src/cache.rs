@@ -13,16 +13,16 @@ use yard_core::table::Table;
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
     /// The tables that the indexes are of; none before the first round.
-    seen: Option<Seen>,
+    indexed: Option<IndexedTables>,
     pub(crate) slots: NodeSlots,
     pub(crate) job_classes: JobClasses,
     pub(crate) releases: Releases,
     /// Nodes whose standing changes as time goes by, without a change of their record.
-    timed: Vec<NodeId>,
+    time_dependent_nodes: Vec<NodeId>,
 }
 
 #[derive(Clone, Debug)]
-struct Seen {
+struct IndexedTables {
     nodes: Table<NodeId, Node>,
     jobs: Table<JobId, Job>,
 }
@@ -31,12 +31,12 @@ impl Cache {
     /// Brings the indexes in line with a view.
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let (nodes, none) = (view.nodes.records(), Table::default());
-        let mut changed = std::mem::take(&mut self.timed);
-        nodes.changed_since(self.seen.as_ref().map_or(&none, |seen| &seen.nodes), |id| {
+        let mut changed = std::mem::take(&mut self.time_dependent_nodes);
+        nodes.changed_since(self.indexed.as_ref().map_or(&none, |indexed| &indexed.nodes), |id| {
             changed.push(id);
         });
-        if let Some(seen) = &self.seen {
-            changed.extend(with_other_limit(&seen.jobs, view));
+        if let Some(indexed) = &self.indexed {
+            changed.extend(nodes_with_changed_time_limit(&indexed.jobs, view));
         }
         changed.sort_unstable();
         changed.dedup();
@@ -46,19 +46,19 @@ impl Cache {
             let kind = self.slots.get(id).map(|slot| slot.kind);
             self.releases.replace(view, now_ms, id, kind);
             if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
-                self.timed.push(id);
+                self.time_dependent_nodes.push(id);
             }
         }
-        match &self.seen {
-            Some(seen) => self.job_classes.update(&seen.jobs, &view.jobs),
+        match &self.indexed {
+            Some(indexed) => self.job_classes.update(&indexed.jobs, &view.jobs),
             None => self.job_classes = JobClasses::of(view),
         }
-        self.seen = Some(Seen { nodes: nodes.clone(), jobs: view.jobs.clone() });
+        self.indexed = Some(IndexedTables { nodes: nodes.clone(), jobs: view.jobs.clone() });
     }
 }
 
 /// The nodes of jobs whose time limit was changed: they will be empty at another time.
-fn with_other_limit(before: &Table<JobId, Job>, view: &State) -> Vec<NodeId> {
+fn nodes_with_changed_time_limit(before: &Table<JobId, Job>, view: &State) -> Vec<NodeId> {
     let mut jobs = BTreeSet::new();
     view.jobs.changed_since(before, |id| {
         let limit_in = |jobs: &Table<JobId, Job>| jobs.get(id).map(|job| job.plan.time_limit_ms);

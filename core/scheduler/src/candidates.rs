@@ -1,6 +1,6 @@
 //! The open nodes of some kinds, best fit first.
 
-use crate::free_nodes::{Free, NodeKind};
+use crate::free_nodes::{FreeKey, NodeKind};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
@@ -9,14 +9,23 @@ use yard_common::id::NodeId;
 /// full by leaps.
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
-    need: Need,
+    need: MinimumFree,
     /// The next node of each kind.
-    heads: BinaryHeap<Reverse<(bool, Free, usize)>>,
+    heads: BinaryHeap<Reverse<Head>>,
+}
+
+/// The next node of one kind. The order of the fields is the order of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Head {
+    /// Whether the node has GPUs that the job would not use.
+    wastes_gpus: bool,
+    free: FreeKey,
+    kind: usize,
 }
 
 /// What a node must have free at least to be looked at.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Need {
+pub(crate) struct MinimumFree {
     /// In ten-thousandths.
     pub(crate) gpu_parts: u64,
     /// In thousandths.
@@ -27,10 +36,11 @@ impl<'s> Candidates<'s> {
     pub(crate) fn new(
         kinds: &'s [NodeKind],
         of: impl IntoIterator<Item = usize>,
-        need: Need,
+        need: MinimumFree,
     ) -> Candidates<'s> {
         let mut candidates = Candidates { kinds, need, heads: BinaryHeap::new() };
-        let start = Free { gpu_parts: need.gpu_parts, cpu_milli: need.cpu_milli, node: NodeId(0) };
+        let start =
+            FreeKey { gpu_parts: need.gpu_parts, cpu_milli: need.cpu_milli, node: NodeId(0) };
         for kind in of {
             candidates.push(kind, start);
         }
@@ -38,16 +48,16 @@ impl<'s> Candidates<'s> {
     }
 
     /// Lets a kind take part with its first node at or after a point that has enough CPU.
-    fn push(&mut self, kind: usize, mut from: Free) {
+    fn push(&mut self, kind: usize, mut from: FreeKey) {
         let open = &self.kinds[kind].open;
         while let Some((free, ())) = open.range(from..).next() {
             if free.cpu_milli >= self.need.cpu_milli {
                 // What needs no GPU goes to nodes without them first.
                 let wastes_gpus = self.need.gpu_parts == 0 && !self.kinds[kind].gpus.is_empty();
-                self.heads.push(Reverse((wastes_gpus, *free, kind)));
+                self.heads.push(Reverse(Head { wastes_gpus, free: *free, kind }));
                 return;
             }
-            from = Free { gpu_parts: free.gpu_parts, cpu_milli: self.need.cpu_milli, ..from };
+            from = FreeKey { gpu_parts: free.gpu_parts, cpu_milli: self.need.cpu_milli, ..from };
             from.node = NodeId(0);
         }
     }
@@ -57,9 +67,9 @@ impl Iterator for Candidates<'_> {
     type Item = NodeId;
 
     fn next(&mut self) -> Option<NodeId> {
-        let Reverse((_, free, kind)) = self.heads.pop()?;
+        let Reverse(Head { free, kind, .. }) = self.heads.pop()?;
         if let Some(next) = free.node.0.checked_add(1) {
-            self.push(kind, Free { node: NodeId(next), ..free });
+            self.push(kind, FreeKey { node: NodeId(next), ..free });
         }
         Some(free.node)
     }

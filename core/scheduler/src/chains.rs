@@ -31,7 +31,7 @@ pub(crate) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
 
 /// The queued tasks of a job in order, in chains of the lengths that are asked for. A task that
 /// was tried before runs alone: it may fail again, and would keep the rest of a chain waiting.
-pub(crate) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<TaskRange>> {
+pub(crate) fn build_chains(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<TaskRange>> {
     let mut runs = job.tasks.queued().map(|(run, status)| (run, status.tries == Tries::default()));
     let mut rest = runs.next();
     let mut chains = Vec::new();
@@ -64,7 +64,11 @@ pub(crate) fn deal(job: &Job, lens: impl IntoIterator<Item = u32>) -> Vec<Vec<Ta
 }
 
 /// So many queued tasks of a gang in order, each alone, without those that are being repaired.
-pub(crate) fn deal_around(job: &Job, repaired: &[TaskIndex], count: usize) -> Vec<Vec<TaskRange>> {
+pub(crate) fn single_tasks_except(
+    job: &Job,
+    repaired: &[TaskIndex],
+    count: usize,
+) -> Vec<Vec<TaskRange>> {
     let queued = job.tasks.queued().flat_map(|(run, _)| run.indices());
     let others = queued.filter(|index| repaired.binary_search(index).is_err());
     others.take(count).map(|index| vec![TaskRange::one(index)]).collect()

@@ -2,8 +2,8 @@
 //! many nodes as it needs from all behind it, those that it will have first. The first in line
 //! keeps its share of limits as well: without it the nodes would be of no use once they are free.
 
-use crate::free_nodes::{Free, NodeKind, takes_tasks};
-use crate::gpus::Offer;
+use crate::free_nodes::{FreeKey, NodeKind, takes_tasks};
+use crate::gpus::NodeOffer;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::release_order::Release;
 use crate::round::Round;
@@ -19,11 +19,18 @@ use yard_core::table::Ordered;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     /// It waits for something else than the end of others, and leaves nodes alone.
-    Pointless,
+    NotUseful,
     /// Every task keeps its nodes, but for those that a limit will stop.
     Whole,
     /// Those ahead keep too many nodes for that.
     Partial,
+}
+
+/// The nodes that one waiting task can claim.
+pub(crate) struct Claimable {
+    pub(crate) nodes: Vec<NodeId>,
+    /// The quota that the task would use on them at least.
+    pub(crate) least: Holding,
 }
 
 impl Round<'_> {
@@ -40,45 +47,50 @@ impl Round<'_> {
             return Claim::Whole;
         }
         if !options.iter().any(|option| self.could_start(request, option)) {
-            return Claim::Pointless;
+            return Claim::NotUseful;
         }
         for nth in 0..tasks {
             // Nodes are of no use to those that a limit will stop once the others have started.
             let within = |option: &&PoolOption<'_>| {
-                self.wanted.excess(&request.payers, &option.least).is_none()
+                self.quota_projected.excess(&request.payers, &option.least).is_none()
             };
             let open: Vec<&PoolOption<'_>> = options.iter().filter(within).collect();
-            let Some((least, nodes)) = self.first_free(request, &open) else {
+            let Some(Claimable { nodes, least }) = self.earliest_claimable(request, &open) else {
                 return if open.len() < options.len() { Claim::Whole } else { Claim::Partial };
             };
-            self.wanted.add(&request.payers, &least);
+            self.quota_projected.add(&request.payers, &least);
             if nth == 0 {
-                self.keep_share_of_limits(job, &request.payers, &least);
+                self.claim_quota_share(job, &request.payers, &least);
             }
             let Some(left) = self.claims_left.checked_sub(1) else {
-                self.keep_all(request, options, job);
+                self.claim_all_usable(request, options, job);
                 return Claim::Partial;
             };
             self.claims_left = left;
-            self.keep(job, &nodes);
+            self.claim_nodes(job, &nodes);
         }
         Claim::Whole
     }
 
-    pub(crate) fn keep(&mut self, job: JobId, nodes: &[NodeId]) {
+    pub(crate) fn claim_nodes(&mut self, job: JobId, nodes: &[NodeId]) {
         for id in nodes {
             let slot = self.cache.slots.get(*id).expect("a node that is kept has a slot");
-            let free = self.taken.get(id).map_or(slot.free, |taken| taken.free);
+            let free = self.used_nodes.get(id).map_or(slot.free, |used| used.free);
             self.free_nodes.kinds[slot.kind].open.remove(&free);
             let place = self.cache.releases.place(*id).expect("a node that has a slot has an end");
-            self.unkept.remove(place);
+            self.unclaimed_nodes.remove(place);
             self.claims.nodes.insert(*id, job);
         }
     }
 
     /// Keeps all open nodes that a job could use. To choose for everybody takes too long, so who is
     /// this far behind ends the round for those behind it that need the same.
-    fn keep_all(&mut self, request: &PlacementRequest<'_>, options: &[PoolOption<'_>], job: JobId) {
+    fn claim_all_usable(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+        job: JobId,
+    ) {
         for at in 0..self.free_nodes.kinds.len() {
             let kind = &self.free_nodes.kinds[at];
             let shares = options
@@ -90,7 +102,7 @@ impl Round<'_> {
             if usable.is_empty() {
                 continue;
             }
-            let could_run = |free: &Free| {
+            let could_run = |free: &FreeKey| {
                 let node = &self.view.nodes[free.node];
                 let fits = |(option, group): &(&PoolOption<'_>, usize)| {
                     self.is_big_enough(option, *group, node)
@@ -98,7 +110,7 @@ impl Round<'_> {
                 request.allows(node) && usable.iter().any(fits)
             };
             let open = kind.open.iter().map(|(free, ())| *free);
-            let (kept, left): (Vec<Free>, Vec<Free>) = open.partition(could_run);
+            let (kept, left): (Vec<FreeKey>, Vec<FreeKey>) = open.partition(could_run);
             if kept.is_empty() {
                 continue;
             }
@@ -112,76 +124,82 @@ impl Round<'_> {
     }
 
     /// Keeps what a task needs of all limits that it counts for.
-    pub(crate) fn keep_share_of_limits(&mut self, job: JobId, payers: &Payers, least: &Holding) {
+    pub(crate) fn claim_quota_share(&mut self, job: JobId, payers: &Payers, least: &Holding) {
         let keys = payers.keys().into_iter();
-        let limited = keys.filter(|(_, scope, _)| self.holdings.limit(*scope).is_some());
-        self.keep_limits(job, limited.map(|(key, ..)| key).collect(), least);
+        let stop_at_quota =
+            keys.filter(|(_, scope, _)| self.quota_used_or_claimed.limit(*scope).is_some());
+        self.claim_quota(job, stop_at_quota.map(|(key, ..)| key).collect(), least);
     }
 
     /// Keeps what a task needs of limits from all behind it, unless somebody ahead does.
-    pub(crate) fn keep_limits(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
+    pub(crate) fn claim_quota(&mut self, job: JobId, keys: Vec<HoldingKey>, asked: &Holding) {
         for key in keys {
             if !self.claims.limits.contains_key(&key) && !mutant!("limit_not_kept") {
                 self.claims.limits.insert(key, job);
-                self.holdings.add_to(key, asked);
+                self.quota_used_or_claimed.add_to(key, asked);
             }
         }
     }
 
     /// The nodes that one more task has first, of those that nobody ahead keeps, and what it holds
     /// there at least; none if they are too few.
-    pub(crate) fn first_free(
+    pub(crate) fn earliest_claimable(
         &self,
         request: &PlacementRequest<'_>,
         options: &[&PoolOption<'_>],
-    ) -> Option<(Holding, Vec<NodeId>)> {
+    ) -> Option<Claimable> {
         let gangs = options.iter().filter_map(|option| {
-            let nodes = self.first_free_at(request, option)?;
-            Some((self.waits_for(request, option, &nodes), option.least, nodes))
+            let nodes = self.earliest_claimable_in(request, option)?;
+            Some((
+                self.last_release(request, option, &nodes),
+                Claimable { nodes, least: option.least },
+            ))
         });
-        gangs.min_by_key(|(last, ..)| *last).map(|(_, least, nodes)| (least, nodes))
+        gangs.min_by_key(|(last, _)| *last).map(|(_, claimable)| claimable)
     }
 
-    fn first_free_at(
+    fn earliest_claimable_in(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<Vec<NodeId>> {
-        let alone = request.shape.groups.len() == 1;
+        let is_single_group = request.shape.groups.len() == 1;
         let wanted = request.shape.groups[0].nodes_min as usize;
-        let mut by_corner: BTreeMap<Option<&str>, Vec<NodeId>> = BTreeMap::new();
-        let hardest = request.order[0];
+        let mut by_domain: BTreeMap<Option<&str>, Vec<NodeId>> = BTreeMap::new();
+        let hardest = request.group_order[0];
         let now = self.candidates(request, option, hardest);
         let now = now.filter(|id| self.has_room(request, option, hardest, *id));
-        let later =
-            self.unkept(request, option).filter(|id| !self.has_room(request, option, hardest, *id));
+        let later = self
+            .unclaimed_candidates(request, option)
+            .filter(|id| !self.has_room(request, option, hardest, *id));
         for id in now.chain(later) {
             let domain = request.domain_of(&self.view.nodes[id]);
-            let nodes = by_corner.entry(domain).or_default();
+            let nodes = by_domain.entry(domain).or_default();
             nodes.push(id);
-            if alone && nodes.len() == wanted {
-                return by_corner.remove(&domain);
+            if is_single_group && nodes.len() == wanted {
+                return by_domain.remove(&domain);
             }
         }
-        if alone {
+        if is_single_group {
             return None;
         }
         // Groups may share nodes: how many they need shows when they are put together.
-        let gangs =
-            by_corner.into_values().filter_map(|nodes| self.gang_of(request, option, &nodes));
-        gangs.min_by_key(|nodes| self.waits_for(request, option, nodes))
+        let gangs = by_domain
+            .into_values()
+            .filter_map(|nodes| self.smallest_gang_on(request, option, &nodes));
+        gangs.min_by_key(|nodes| self.last_release(request, option, nodes))
     }
 
     /// The last end that a gang waits for on these nodes; nothing if all have room now.
-    fn waits_for(
+    fn last_release(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         nodes: &[NodeId],
     ) -> Option<Release> {
         let full =
-            nodes.iter().filter(|id| !self.has_room(request, option, request.order[0], **id));
-        full.filter_map(|id| self.cache.releases.place(*id)).map(|(_, release)| release).max()
+            nodes.iter().filter(|id| !self.has_room(request, option, request.group_order[0], **id));
+        full.filter_map(|id| self.cache.releases.place(*id)).map(|position| position.release).max()
     }
 
     /// Whether a node that it could use has room for a share of a group now.
@@ -200,7 +218,7 @@ impl Round<'_> {
 
     /// The nodes that nobody keeps and some share could use, in the order in which they will be
     /// empty.
-    fn unkept<'r>(
+    fn unclaimed_candidates<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
@@ -209,7 +227,7 @@ impl Round<'_> {
         let kinds = self.free_nodes.kinds.iter().enumerate();
         let usable = kinds
             .filter(move |(_, kind)| groups().any(|at| self.could_use(request, option, at, kind)));
-        self.unkept.of_kinds(usable.map(|(at, _)| at)).filter(move |id| {
+        self.unclaimed_nodes.of_kinds(usable.map(|(at, _)| at)).filter(move |id| {
             let node = &self.view.nodes[*id];
             request.allows(node) && groups().any(|at| self.is_big_enough(option, at, node))
         })
@@ -226,7 +244,7 @@ impl Round<'_> {
         for option in options {
             let domains = self.domains(request, option);
             for at in 0..option.demands.len() {
-                let nodes = self.members(request, option, at).filter(|(id, node)| {
+                let nodes = self.capable_nodes(request, option, at).filter(|(id, node)| {
                     domains.contains(&request.domain_of(node))
                         && self.has_room(request, option, at, *id)
                 });
@@ -253,7 +271,7 @@ impl Round<'_> {
     ) -> BTreeSet<Option<&'r str>> {
         let mut domains: BTreeSet<Option<&str>> = [None].into();
         if request.shape.place.within.is_some() {
-            let nodes = self.members(request, option, 0);
+            let nodes = self.capable_nodes(request, option, 0);
             domains = nodes.map(|(id, _)| request.domain_of(&self.view.nodes[id])).collect();
         }
         domains.retain(|domain| self.could_run(request, option, *domain));
@@ -261,7 +279,7 @@ impl Round<'_> {
     }
 
     /// The nodes that could run a share of a group, were they empty.
-    fn members<'r>(
+    fn capable_nodes<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
@@ -303,51 +321,52 @@ impl Round<'_> {
         if let [group] = &request.shape.groups[..] {
             let wanted = group.nodes_min as usize;
             let nodes = self
-                .members(request, option, 0)
+                .capable_nodes(request, option, 0)
                 .filter(|(_, node)| request.domain_of(node) == domain);
             return nodes.take(wanted).count() == wanted;
         }
         // By id: the order of kinds depends on what the cache has seen.
-        let members = (0..option.demands.len()).flat_map(|at| self.members(request, option, at));
+        let members =
+            (0..option.demands.len()).flat_map(|at| self.capable_nodes(request, option, at));
         let members =
             members.filter(|(_, node)| request.domain_of(node) == domain).map(|(id, _)| id);
         let nodes: Vec<NodeId> = members.collect::<BTreeSet<_>>().into_iter().collect();
-        self.gang_of(request, option, &nodes).is_some()
+        self.smallest_gang_on(request, option, &nodes).is_some()
     }
 
     /// The nodes that the smallest gang would use, were they all empty: the first that will do.
-    fn gang_of(
+    fn smallest_gang_on(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         nodes: &[NodeId],
     ) -> Option<Vec<NodeId>> {
         let mut rooms: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
-        for at in &request.order {
+        for at in &request.group_order {
             let wanted = request.shape.groups[*at].nodes_min as usize;
             let members: BTreeSet<NodeId> =
-                self.members(request, option, *at).map(|(id, _)| id).collect();
-            let mut mine = BTreeSet::new();
+                self.capable_nodes(request, option, *at).map(|(id, _)| id).collect();
+            let mut group_nodes = BTreeSet::new();
             // Nodes that no group uses yet first: a share there takes nothing from the others.
             for shared in [false, true] {
                 for id in nodes.iter().filter(|id| members.contains(id)) {
-                    if mine.len() == wanted {
+                    if group_nodes.len() == wanted {
                         break;
                     }
-                    if mine.contains(id) || rooms.contains_key(id) != shared {
+                    if group_nodes.contains(id) || rooms.contains_key(id) != shared {
                         continue;
                     }
                     let node = &self.view.nodes[*id];
-                    let room = rooms.get(id).cloned().unwrap_or_else(|| empty(node));
-                    let offer = Offer { node, room: Some(&room) };
+                    let room = rooms.get(id).cloned().unwrap_or_else(|| resources_when_empty(node));
+                    let offer = NodeOffer { node, room: Some(&room) };
                     let Some(grant) = offer.take_at(option, *at) else { continue };
                     let mut left = offer.room();
                     left.take(&option.demands[*at], node, &grant).expect("the offer was checked");
                     rooms.insert(*id, left);
-                    mine.insert(*id);
+                    group_nodes.insert(*id);
                 }
             }
-            if mine.len() < wanted {
+            if group_nodes.len() < wanted {
                 return None;
             }
         }
@@ -356,7 +375,7 @@ impl Round<'_> {
 }
 
 /// What an empty node has.
-fn empty(node: &Node) -> FreeResources {
+fn resources_when_empty(node: &Node) -> FreeResources {
     let parts = |device| if node.may_grant(device) { GPU_PARTS } else { 0 };
     FreeResources {
         amounts: node.facts.amounts,

@@ -10,7 +10,7 @@ use crate::cache::Cache;
 use crate::job_classes::{ClassKey, Turn};
 use crate::placement_request::PlacementRequest;
 use crate::repair::Shortage;
-use crate::round::{Round, Stop};
+use crate::round::{Round, StopReason};
 use crate::{Budget, Policy};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
@@ -219,7 +219,7 @@ pub fn explain(
 ) -> Option<Explanation> {
     let record = view.jobs.get(job)?;
     let phase = record.tasks.get(task)?.phase;
-    let mut constraints = own_waits(view, record, task, phase);
+    let mut constraints = own_constraints(view, record, task, phase);
     let mut changes = Vec::new();
     let task_id = TaskId { job, index: task };
     let mut outlook = match constraints.first() {
@@ -227,15 +227,15 @@ pub fn explain(
         None => Outlook::NotPending,
     };
     if constraints.is_empty() && phase == Phase::Queued {
-        let question = Question { view, now_ms, policy, task: task_id };
-        let answer = question.ask();
-        outlook = answer.outlook(&question);
+        let dry_run = DryRun { view, now_ms, policy, task: task_id };
+        let result = dry_run.run();
+        outlook = result.outlook(&dry_run);
         if outlook != Outlook::Starts {
-            constraints = question.constraints(&answer, outlook);
-            changes = question.changes(&answer);
+            constraints = dry_run.constraints(&result, outlook);
+            changes = dry_run.changes(&result);
         }
     } else if outlook != Outlook::NotPending {
-        changes.extend(Question { view, now_ms, policy, task: task_id }.own_change(&constraints));
+        changes.extend(DryRun { view, now_ms, policy, task: task_id }.own_change(&constraints));
     }
     if !constraints.is_empty() {
         constraints.extend(incapable::find(view, record));
@@ -258,7 +258,7 @@ fn avoided(job: &Job, task: TaskIndex, now_ms: u64) -> Option<Constraint> {
 }
 
 /// What keeps a task out of the order of its queue, or its queue from starting it.
-fn own_waits(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Constraint> {
+fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Constraint> {
     let mut found = Vec::new();
     if !phase.state().is_pending() {
         return found;
@@ -266,9 +266,9 @@ fn own_waits(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Cons
     let waits = &job.waits;
     found.extend(waits.held.clone().map(Constraint::Held));
     found.extend(waits.suspended.clone().map(Constraint::Suspended));
-    let undone = undone(view, job, task);
-    if waits.jobs > 0 || !undone.is_empty() {
-        found.push(Constraint::Dependency(undone));
+    let unfinished_dependencies = unfinished_dependencies(view, job, task);
+    if waits.jobs > 0 || !unfinished_dependencies.is_empty() {
+        found.push(Constraint::Dependency(unfinished_dependencies));
     }
     if waits.until_ms > 0 {
         found.push(Constraint::NotBefore(waits.until_ms));
@@ -283,7 +283,7 @@ fn own_waits(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Cons
 }
 
 /// Jobs that a task waits for and that have not ended, or whose task of the same index has not.
-fn undone(view: &State, job: &Job, task: TaskIndex) -> Vec<JobId> {
+fn unfinished_dependencies(view: &State, job: &Job, task: TaskIndex) -> Vec<JobId> {
     let whole = job
         .plan
         .after
@@ -325,7 +325,7 @@ impl Constraint {
 
 /// Whether a queued task would start, in some world.
 #[derive(Clone, Copy)]
-struct Question<'a> {
+struct DryRun<'a> {
     view: &'a State,
     now_ms: u64,
     policy: &'a Policy,
@@ -333,24 +333,31 @@ struct Question<'a> {
 }
 
 /// What became of the task in its turn.
-struct Answer {
+struct DryRunResult {
     starts: bool,
-    stop: Option<Stop>,
+    stop: Option<StopReason>,
     /// Allocations of the job in the round.
     placed: u32,
     /// Nodes that it could use and that jobs ahead keep.
     claimed: BTreeMap<NodeId, JobId>,
     /// What the round left on nodes that it placed something on.
     rooms: BTreeMap<NodeId, FreeResources>,
-    /// What the round granted to jobs ahead: node, job, parts of GPUs.
-    granted: Vec<(NodeId, JobId, u64)>,
+    /// What the round granted to jobs ahead.
+    granted: Vec<GrantedShare>,
     /// What it lacks, if it is being repaired.
     shortage: Option<Shortage>,
 }
 
-impl Question<'_> {
+/// A share that the dry run placed.
+struct GrantedShare {
+    node: NodeId,
+    job: JobId,
+    gpu_parts: u64,
+}
+
+impl DryRun<'_> {
     /// Runs a round up to and with the turn of the task's job.
-    fn ask(&self) -> Answer {
+    fn run(&self) -> DryRunResult {
         let mut cache = Cache::default();
         cache.refresh(self.view, self.now_ms);
         let mut round = Round::new(&cache, self.view, self.now_ms, self.policy, Budget::UNLIMITED);
@@ -362,7 +369,11 @@ impl Question<'_> {
         };
         let mut claimed = self.kept_ahead(&round.claims);
         let shares = round.placements.iter().flat_map(|placement| {
-            let grant = |share: &ShareChoice| (share.node, placement.job, share.gpus.total_parts());
+            let grant = |share: &ShareChoice| GrantedShare {
+                node: share.node,
+                job: placement.job,
+                gpu_parts: share.gpus.total_parts(),
+            };
             placement.shares.iter().map(grant)
         });
         let granted = shares.collect();
@@ -372,7 +383,7 @@ impl Question<'_> {
         let class = ClassKey::of(job);
         let cut = !considered
             || !is_repair
-                && match round.serve(id, &class) {
+                && match round.schedule_job(id, &class) {
                     Ok(found) => {
                         stop = found;
                         false
@@ -381,7 +392,8 @@ impl Question<'_> {
                 };
         let request =
             PlacementRequest::new(self.view, &class, self.now_ms).with_needs(self.view, job);
-        let options = request.options(self.view, &round.free_nodes.kinds, &round.held).options;
+        let options =
+            request.options(self.view, &round.free_nodes.kinds, &round.quota_used).options;
         // What is full anyway is not what keeps it back.
         let with_room = round.with_room(&request, &options);
         claimed.retain(|node, _| with_room.contains(node));
@@ -389,8 +401,8 @@ impl Question<'_> {
         let has = |range: &TaskRange| range.contains(self.task.index);
         let starts = cut || mine.clone().any(|placement| placement.tasks.iter().any(has));
         let placed = u32::try_from(mine.count()).unwrap_or(u32::MAX);
-        let rooms = round.taken.iter().map(|(id, taken)| (*id, taken.room.clone())).collect();
-        Answer { starts, stop, placed, claimed, rooms, granted, shortage }
+        let rooms = round.used_nodes.iter().map(|(id, used)| (*id, used.room.clone())).collect();
+        DryRunResult { starts, stop, placed, claimed, rooms, granted, shortage }
     }
 
     /// The one thing of its own that keeps a task back, if it would start without it.
@@ -404,11 +416,11 @@ impl Question<'_> {
             }
             _ => return None,
         };
-        self.in_world(&world).then_some(change)
+        self.starts_in(&world).then_some(change)
     }
 
-    fn in_world(self, view: &State) -> bool {
-        Question { view, ..self }.ask().starts
+    fn starts_in(self, view: &State) -> bool {
+        DryRun { view, ..self }.run().starts
     }
 
     fn job(&self) -> &Job {
@@ -416,29 +428,29 @@ impl Question<'_> {
     }
 }
 
-impl Answer {
+impl DryRunResult {
     /// What is going to happen, and why.
-    fn outlook(&self, question: &Question<'_>) -> Outlook {
+    fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
         if self.starts {
             return Outlook::Starts;
         }
         Outlook::Waits(match &self.stop {
-            Some(Stop::Throttle) => PendingReason::ArrayThrottle,
-            Some(Stop::Limit(excess)) => excess.reason,
-            Some(Stop::Kept(_)) if what_if::ever_starts(question) => PendingReason::Priority,
-            Some(Stop::Kept(_)) => PendingReason::Unsatisfiable,
-            Some(Stop::NoRoom | Stop::Behind) | None => self.machines(question),
+            Some(StopReason::Throttle) => PendingReason::ArrayThrottle,
+            Some(StopReason::Limit(excess)) => excess.reason,
+            Some(StopReason::Kept(_)) if what_if::ever_starts(dry_run) => PendingReason::Priority,
+            Some(StopReason::Kept(_)) => PendingReason::Unsatisfiable,
+            Some(StopReason::NoRoom | StopReason::Behind) | None => self.node_reason(dry_run),
         })
     }
 
     /// Which of the reasons that lie with the machines it is.
-    fn machines(&self, question: &Question<'_>) -> PendingReason {
-        let view = question.view;
-        if !what_if::ever_starts(question) {
+    fn node_reason(&self, dry_run: &DryRun<'_>) -> PendingReason {
+        let view = dry_run.view;
+        if !what_if::ever_starts(dry_run) {
             PendingReason::Unsatisfiable
-        } else if question.in_world(&what_if::without_doubt(view)) {
+        } else if dry_run.starts_in(&what_if::without_doubt(view)) {
             PendingReason::NodesInDoubt
-        } else if question.in_world(&what_if::without_planned_drains(view, question.now_ms)) {
+        } else if dry_run.starts_in(&what_if::without_planned_drains(view, dry_run.now_ms)) {
             PendingReason::PlannedDrain
         } else if self.claimed.is_empty() {
             PendingReason::Resources
@@ -448,23 +460,25 @@ impl Answer {
     }
 }
 
-impl Question<'_> {
+impl DryRun<'_> {
     /// Everything with a number that keeps the task back; what the reason names comes first.
-    fn constraints(&self, answer: &Answer, outlook: Outlook) -> Vec<Constraint> {
+    fn constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
         let job = self.job();
-        let mut found = match answer.stop {
-            Some(Stop::Throttle) => {
+        let mut found = match result.stop {
+            Some(StopReason::Throttle) => {
                 let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-                let running = job.allocations.saturating_add(answer.placed);
+                let running = job.allocations.saturating_add(result.placed);
                 // Repairs that wait keep their places.
                 let running = running.max(max.unwrap_or(0));
                 vec![Constraint::Throttle { running, max: max.unwrap_or(running) }]
             }
-            Some(Stop::Limit(excess)) => vec![Constraint::Limit(excess)],
-            Some(Stop::Kept(job)) => vec![Constraint::Claimed(vec![(job, 0)])],
-            Some(Stop::NoRoom | Stop::Behind) | None => self.machine_constraints(answer, outlook),
+            Some(StopReason::Limit(excess)) => vec![Constraint::Limit(excess)],
+            Some(StopReason::Kept(job)) => vec![Constraint::Claimed(vec![(job, 0)])],
+            Some(StopReason::NoRoom | StopReason::Behind) | None => {
+                self.node_constraints(result, outlook)
+            }
         };
-        if let Some(repair) = answer.shortage.as_ref().and_then(|it| self.repair_numbers(it)) {
+        if let Some(repair) = result.shortage.as_ref().and_then(|it| self.repair_numbers(it)) {
             // It has no place in a queue, and all else is told of what it lacks.
             found.insert(0, Constraint::Repair(repair));
             return found;
@@ -476,15 +490,15 @@ impl Question<'_> {
         found
     }
 
-    fn machine_constraints(&self, answer: &Answer, outlook: Outlook) -> Vec<Constraint> {
-        let nodes = Constraint::Nodes(self.group_numbers(answer));
+    fn node_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
+        let nodes = Constraint::Nodes(self.group_numbers(result));
         let mut by_job: BTreeMap<JobId, u32> = BTreeMap::new();
-        for job in answer.claimed.values() {
+        for job in result.claimed.values() {
             *by_job.entry(*job).or_default() += 1;
         }
         let claimed: Vec<_> = by_job.into_iter().collect();
         let claimed = (!claimed.is_empty()).then_some(Constraint::Claimed(claimed));
-        let holders = self.holders(answer);
+        let holders = self.holders(result);
         let held = (!holders.is_empty()).then_some(Constraint::HeldBy(holders));
         let mut found: Vec<_> = [self.in_doubt(), claimed, Some(nodes), self.cordoned(), held]
             .into_iter()

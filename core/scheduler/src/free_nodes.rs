@@ -15,7 +15,7 @@ use yard_core::table::Ordered;
 
 /// How much is free on a node: least first, so that the first that fits fits best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Free {
+pub(crate) struct FreeKey {
     /// Parts of healthy GPUs, in ten-thousandths.
     pub(crate) gpu_parts: u64,
     /// Thousandths of a CPU.
@@ -24,11 +24,11 @@ pub(crate) struct Free {
     pub(crate) node: NodeId,
 }
 
-impl Free {
+impl FreeKey {
     /// What is free on a node as it is in the view.
-    pub(crate) fn of(id: NodeId, node: &Node) -> Free {
+    pub(crate) fn of(id: NodeId, node: &Node) -> FreeKey {
         let parts = (0..node.facts.devices.len()).map(|at| u64::from(node.free_parts(at)));
-        Free { gpu_parts: parts.sum(), cpu_milli: node.free().cpu_milli, node: id }
+        FreeKey { gpu_parts: parts.sum(), cpu_milli: node.free().cpu_milli, node: id }
     }
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct NodeKind {
     /// Nodes that run tasks: those in `open`, and those that are away for some minutes at most.
     pub(crate) members: Ordered<NodeId, ()>,
     /// Nodes that take tasks now and are claimed by nobody.
-    pub(crate) open: Ordered<Free, ()>,
+    pub(crate) open: Ordered<FreeKey, ()>,
 }
 
 impl NodeKind {
@@ -88,7 +88,7 @@ impl NodeKind {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeSlot {
     pub(crate) kind: usize,
-    pub(crate) free: Free,
+    pub(crate) free: FreeKey,
     /// What is free of CPU, memory and disk: with this many nodes, a look at each record is dear.
     pub(crate) left: Amounts,
 }
@@ -119,9 +119,9 @@ impl NodeSlots {
             kind.members.remove(&id);
             kind.open.remove(&slot.free);
         }
-        let after = node.filter(|node| is_member(node, now_ms)).map(|node| {
+        let after = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
             let drain_ms = node.drain_ms();
-            let (kind, free) = (self.kind_of(node, drain_ms), Free::of(id, node));
+            let (kind, free) = (self.kind_of(node, drain_ms), FreeKey::of(id, node));
             let slot = NodeSlot { kind, free, left: node.free() };
             let kind = &mut self.free_nodes.kinds[kind];
             kind.members.insert(id, ());
@@ -172,11 +172,11 @@ pub(crate) fn takes_tasks(node: &Node, now_ms: u64) -> bool {
 /// Whether a node takes tasks now, or is expected to within minutes without anybody's help: a
 /// silent node is back or given up soon, and maintenance ends by itself. To let waiting gangs
 /// lose their place over that would starve them.
-pub(crate) fn is_member(node: &Node, now_ms: u64) -> bool {
-    let in_touch = match node.state {
+pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
+    let reachable = match node.state {
         NodeState::Up | NodeState::Suspect => true,
         NodeState::Lost | NodeState::Removed => false,
     };
-    let in_use = in_touch && !node.cordoned && !node.unwell && !node.setup_due;
+    let in_use = reachable && !node.cordoned && !node.unwell && !node.setup_due;
     in_use && node.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
 }

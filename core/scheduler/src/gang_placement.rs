@@ -1,9 +1,9 @@
 //! Gang placement: the best fit in the best pool, whole or not at all.
 
-use crate::candidates::{Candidates, Need};
-use crate::gpus::Offer;
-use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Cut, Round};
+use crate::candidates::{Candidates, MinimumFree};
+use crate::gpus::NodeOffer;
+use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
+use crate::round::{Round, Truncated};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::GpuGrant;
@@ -24,7 +24,7 @@ pub(crate) struct Gang {
 }
 
 /// A gang that is being put together.
-struct Draft {
+struct PartialGang {
     /// The shares of each group, as they were found.
     groups: Vec<Vec<(NodeId, GpuGrant)>>,
     /// What is left on nodes that groups of the gang share.
@@ -47,13 +47,13 @@ struct Search<'s> {
     /// None: the nodes may lie anywhere.
     level: Option<Level<'s>>,
     /// Whether nodes count that save copying.
-    saves: bool,
+    prefers_locality: bool,
 }
 
-impl Draft {
-    fn new(groups: usize) -> Draft {
+impl PartialGang {
+    fn new(groups: usize) -> PartialGang {
         let holding = Holding { tasks: 1, ..Holding::default() };
-        Draft { groups: vec![Vec::new(); groups], rooms: BTreeMap::new(), holding }
+        PartialGang { groups: vec![Vec::new(); groups], rooms: BTreeMap::new(), holding }
     }
 
     fn nodes(&self) -> usize {
@@ -77,7 +77,7 @@ impl Round<'_> {
         &mut self,
         request: &PlacementRequest<'_>,
         options: &mut PoolOptions<'_>,
-    ) -> Result<Option<Gang>, Cut> {
+    ) -> Result<Option<Gang>, Truncated> {
         let mut at = 0;
         while at < options.options.len() {
             let Some(draft) = self.choose_at(request, &options.options[at])? else {
@@ -85,10 +85,12 @@ impl Round<'_> {
                 continue;
             };
             // Whole machines may be more than was asked for, so limits are only certain now.
-            match self.holdings.excess(&request.payers, &draft.holding) {
+            match self.quota_used_or_claimed.excess(&request.payers, &draft.holding) {
                 None => return Ok(Some(draft.finish(at))),
                 Some(excess) => {
-                    options.excess.get_or_insert((excess, draft.holding));
+                    options
+                        .over_quota
+                        .get_or_insert(OverQuota { excess, requested: draft.holding });
                     options.options.remove(at);
                 }
             }
@@ -102,17 +104,18 @@ impl Round<'_> {
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) -> Result<Option<Draft>, Cut> {
-        let usual = Search { request, option, level: None, saves: false };
+    ) -> Result<Option<PartialGang>, Truncated> {
+        let usual = Search { request, option, level: None, prefers_locality: false };
         if request.savings.is_empty() {
             return self.choose_by(usual);
         }
-        let near = self.choose_by(Search { saves: true, ..usual })?;
-        let is_legal =
-            |draft: &Draft| self.holdings.excess(&request.payers, &draft.holding).is_none();
+        let near = self.choose_by(Search { prefers_locality: true, ..usual })?;
+        let is_within_quota = |draft: &PartialGang| {
+            self.quota_used_or_claimed.excess(&request.payers, &draft.holding).is_none()
+        };
         let most: u32 = request.shape.groups.iter().map(|group| group.nodes_max).sum();
-        let size = |draft: &Option<Draft>| draft.as_ref().map_or(0, Draft::nodes);
-        let near = near.filter(is_legal);
+        let size = |draft: &Option<PartialGang>| draft.as_ref().map_or(0, PartialGang::nodes);
+        let near = near.filter(is_within_quota);
         if size(&near) >= most as usize {
             return Ok(near);
         }
@@ -120,7 +123,7 @@ impl Round<'_> {
         Ok(if near.is_some() && size(&near) >= size(&usual) { near } else { usual })
     }
 
-    fn choose_by(&mut self, search: Search<'_>) -> Result<Option<Draft>, Cut> {
+    fn choose_by(&mut self, search: Search<'_>) -> Result<Option<PartialGang>, Truncated> {
         let place = &search.request.shape.place;
         if let Some(label) = &place.within {
             return self.choose_within(search, label);
@@ -128,7 +131,7 @@ impl Round<'_> {
         let anywhere = self.draft(search)?;
         if let (Some(any), Some(label)) = (&anywhere, &place.prefer)
             && any.nodes() > 1
-            && search.request.first.is_empty()
+            && search.request.preferred.is_empty()
             && let Some(close) = self.choose_within(search, label)?
             && close.nodes() >= any.nodes()
         {
@@ -139,9 +142,13 @@ impl Round<'_> {
 
     /// The nodes of a gang that share a value of a level: where an elastic gang is largest, then
     /// where a repair has most left, then where the fewest nodes are left over.
-    fn choose_within(&mut self, search: Search<'_>, label: &str) -> Result<Option<Draft>, Cut> {
+    fn choose_within(
+        &mut self,
+        search: Search<'_>,
+        label: &str,
+    ) -> Result<Option<PartialGang>, Truncated> {
         let Search { request, option, .. } = search;
-        let Some(&hardest) = request.order.first() else { return Ok(None) };
+        let Some(&hardest) = request.group_order.first() else { return Ok(None) };
         let group = &request.shape.groups[hardest];
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         let (view, mut steps) = (self.view, 0);
@@ -150,7 +157,7 @@ impl Round<'_> {
             let node = &view.nodes[id];
             let fits = || {
                 request.allows(node)
-                    && !request.shuns(id)
+                    && !request.avoids(id)
                     && self.offer(id, node, None).take_at(option, hardest).is_some()
             };
             if let Some(value) = fit::label_of(node, label).filter(|_| fits()) {
@@ -161,7 +168,7 @@ impl Round<'_> {
         let enough = counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
         let mut values: Vec<_> = enough.collect();
         let left = |value: &str| {
-            let first = request.first.iter().map(|(id, _)| &view.nodes[*id]);
+            let first = request.preferred.iter().map(|(id, _)| &view.nodes[*id]);
             first.filter(|node| fit::label_of(node, label) == Some(value)).count()
         };
         values.sort_by_cached_key(|(value, count)| {
@@ -177,17 +184,17 @@ impl Round<'_> {
     }
 
     /// The nodes of a gang; of an elastic one as many as there are.
-    fn draft(&mut self, search: Search<'_>) -> Result<Option<Draft>, Cut> {
+    fn draft(&mut self, search: Search<'_>) -> Result<Option<PartialGang>, Truncated> {
         let Search { request, .. } = search;
         let groups = &request.shape.groups;
-        let mut draft = Draft::new(groups.len());
-        for at in &request.order {
+        let mut draft = PartialGang::new(groups.len());
+        for at in &request.group_order {
             self.extend(&mut draft, search, *at, groups[*at].nodes_min)?;
             if draft.groups[*at].len() < groups[*at].nodes_min as usize {
                 return Ok(None);
             }
         }
-        for at in &request.order {
+        for at in &request.group_order {
             if groups[*at].nodes_max > groups[*at].nodes_min {
                 self.extend(&mut draft, search, *at, groups[*at].nodes_max)?;
             }
@@ -198,25 +205,25 @@ impl Round<'_> {
     /// Gives a group more nodes, up to a number of them.
     fn extend(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut PartialGang,
         search: Search<'_>,
         at: usize,
         upto: u32,
-    ) -> Result<(), Cut> {
-        let Search { request, option, saves, .. } = search;
+    ) -> Result<(), Truncated> {
+        let Search { request, option, prefers_locality, .. } = search;
         let (demand, nodes_min) = (&option.demands[at], request.shape.groups[at].nodes_min);
         let shared = request.shape.groups.len() > 1;
         let mut steps = 0;
         // No node comes twice in one go.
-        let mut known: BTreeSet<NodeId> = draft.groups[at].iter().map(|(id, _)| *id).collect();
-        let first = request.first.iter().filter(|(id, group)| {
+        let mut chosen: BTreeSet<NodeId> = draft.groups[at].iter().map(|(id, _)| *id).collect();
+        let first = request.preferred.iter().filter(|(id, group)| {
             usize::from(*group) == at && self.is_candidate(*id, request, option, at)
         });
         let mut candidates = first.map(|(id, _)| *id).chain(self.candidates(request, option, at));
         // The best fit, where a nearer one was taken before it.
-        let mut passed = None;
+        let mut skipped_best_fit = None;
         while draft.groups[at].len() < upto as usize && draft.nodes() < GANG_NODES_MAX as usize {
-            let share_on = |id: NodeId| match known.contains(&id) {
+            let share_on = |id: NodeId| match chosen.contains(&id) {
                 true => None,
                 false => self.share_on(id, draft, search, at),
             };
@@ -226,19 +233,23 @@ impl Round<'_> {
                     Some((id, share_on(id)?))
                 })
             };
-            let Some(usual) = passed.take().or_else(next) else { break };
+            let Some(usual) = skipped_best_fit.take().or_else(next) else { break };
             let near = |id| share_on(id).filter(|_| self.is_candidate(id, request, option, at));
-            let nearer = || self.nearer(request, usual.0, draft.nodes(), near);
-            let nearer = if saves && !request.is_first(usual.0) { nearer() } else { None };
-            passed = nearer.is_some().then_some(usual);
-            let (id, grant) = nearer.unwrap_or(usual);
+            let better_locality = || self.better_locality(request, usual.0, draft.nodes(), near);
+            let better_locality = if prefers_locality && !request.is_preferred(usual.0) {
+                better_locality()
+            } else {
+                None
+            };
+            skipped_best_fit = better_locality.is_some().then_some(usual);
+            let (id, grant) = better_locality.unwrap_or(usual);
             let node = &self.view.nodes[id];
             let mut holding = draft.holding;
             let sum = holding.amounts.checked_add(&demand.amounts_on(node));
             holding.amounts = sum.expect("what fits the nodes can be added up");
             holding.gpu_parts += grant.total_parts();
             let optional = draft.groups[at].len() >= nodes_min as usize;
-            if optional && self.holdings.excess(&request.payers, &holding).is_some() {
+            if optional && self.quota_used_or_claimed.excess(&request.payers, &holding).is_some() {
                 break;
             }
             if shared {
@@ -248,8 +259,8 @@ impl Round<'_> {
             }
             draft.holding = holding;
             draft.groups[at].push((id, grant));
-            if saves || !request.first.is_empty() {
-                known.insert(id);
+            if prefers_locality || !request.preferred.is_empty() {
+                chosen.insert(id);
             }
         }
         self.spend(steps)
@@ -260,7 +271,7 @@ impl Round<'_> {
     fn share_on(
         &self,
         id: NodeId,
-        draft: &Draft,
+        draft: &PartialGang,
         search: Search<'_>,
         at: usize,
     ) -> Option<GpuGrant> {
@@ -268,7 +279,7 @@ impl Round<'_> {
         let node = &self.view.nodes[id];
         let elsewhere =
             level.is_some_and(|level| fit::label_of(node, level.label) != Some(level.value));
-        if elsewhere || request.shuns(id) || !request.allows(node) {
+        if elsewhere || request.avoids(id) || !request.allows(node) {
             return None;
         }
         self.offer(id, node, draft.rooms.get(&id)).take_at(option, at)
@@ -282,7 +293,8 @@ impl Round<'_> {
         at: usize,
     ) -> Candidates<'_> {
         let demand = &option.demands[at];
-        let need = Need { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli };
+        let need =
+            MinimumFree { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli };
         let kinds = self.free_nodes.kinds.iter().enumerate();
         let fitting = kinds.filter(|(_, kind)| {
             request.may_use(kind, option.pool) && kind.has_gpus(demand, option.model.as_deref())
@@ -296,13 +308,13 @@ impl Round<'_> {
         id: NodeId,
         node: &'r Node,
         room: Option<&'r FreeResources>,
-    ) -> Offer<'r> {
-        let room = room.or_else(|| self.taken.get(&id).map(|taken| &taken.room));
-        Offer { node, room }
+    ) -> NodeOffer<'r> {
+        let room = room.or_else(|| self.used_nodes.get(&id).map(|used| &used.room));
+        NodeOffer { node, room }
     }
 }
 
-impl Offer<'_> {
+impl NodeOffer<'_> {
     /// Whether a share of a group fits in a pool, and the GPUs that it gets.
     pub(crate) fn take_at(&self, option: &PoolOption<'_>, group: usize) -> Option<GpuGrant> {
         self.take(&option.demands[group], option.model.as_deref())

@@ -7,12 +7,12 @@ use yard_core::state::Node;
 
 /// A node with what is free on it: as in the view, or less by what the round took.
 #[derive(Clone, Copy)]
-pub(crate) struct Offer<'r> {
+pub(crate) struct NodeOffer<'r> {
     pub(crate) node: &'r Node,
     pub(crate) room: Option<&'r FreeResources>,
 }
 
-impl Offer<'_> {
+impl NodeOffer<'_> {
     fn parts(&self, position: usize) -> u16 {
         match self.room {
             Some(room) => room.parts[position],

@@ -88,11 +88,11 @@ impl JobClasses {
     /// The classes of all pending jobs.
     pub(crate) fn of(view: &State) -> JobClasses {
         let mut places: BTreeMap<ClassKey, Vec<QueuePosition>> = BTreeMap::new();
-        let tried = view.timers.iter().filter_map(|(_, timer)| {
+        let in_backoff = view.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job, _) = timer else { return None };
             view.jobs.get(job).is_some_and(is_pending).then_some(job)
         });
-        for id in view.pending.iter().map(|(key, ())| key.job).chain(tried) {
+        for id in view.pending.iter().map(|(key, ())| key.job).chain(in_backoff) {
             let job = &view.jobs[id];
             places.entry(ClassKey::of(job)).or_default().push(place_of(id, job));
         }
@@ -173,7 +173,15 @@ pub(crate) struct SchedulingQueue<'a> {
     classes: &'a JobClasses,
     /// What comes next: of each queue the next class that had no turn yet, and of the classes that
     /// had one and were put back their next job.
-    next: BinaryHeap<Reverse<(Turn, ClassKey, Source)>>,
+    next: BinaryHeap<Reverse<Entry>>,
+}
+
+/// A job in the scheduling queue. Entries are ordered by `turn` first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    turn: Turn,
+    key: ClassKey,
+    source: Source,
 }
 
 /// Where a turn comes from.
@@ -196,13 +204,14 @@ impl<'a> SchedulingQueue<'a> {
 
     fn push_head(&mut self, queue: QueueId, priority: Reverse<i32>, after: Option<QueuePosition>) {
         if let Some((place, key)) = self.classes.head_after(queue, after) {
-            self.next.push(Reverse((Turn { queue: priority, place }, key, Source::Head)));
+            let turn = Turn { queue: priority, place };
+            self.next.push(Reverse(Entry { turn, key, source: Source::Head }));
         }
     }
 
     /// The next turn and its class, which leaves until it is put back.
     pub(crate) fn pop(&mut self) -> Option<(Turn, ClassKey)> {
-        let Reverse((turn, key, source)) = self.next.pop()?;
+        let Reverse(Entry { turn, key, source }) = self.next.pop()?;
         match source {
             Source::Head => self.push_head(key.queue, turn.queue, Some(turn.place)),
             Source::Rest => {}
@@ -216,7 +225,7 @@ impl<'a> SchedulingQueue<'a> {
         let next = self.classes.classes.get(&key).and_then(|class| class.range(rest).next());
         if let Some(place) = next {
             let turn = Turn { place: *place, ..turn };
-            self.next.push(Reverse((turn, key, Source::Rest)));
+            self.next.push(Reverse(Entry { turn, key, source: Source::Rest }));
         }
     }
 }

@@ -74,7 +74,7 @@ pub enum Rule {
 #[must_use]
 pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Vec<Violation> {
     let placements = &planned.plan.placements;
-    let mut check = Check::new(view, now_ms, policy, planned);
+    let mut check = Linter::new(view, now_ms, policy, planned);
     if let Some(last) = placements.get(PLAN_PLACEMENTS_MAX) {
         check.report(last.job, Rule::TooMany(placements.len()));
     }
@@ -82,7 +82,7 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
     check.turns = order.iter().enumerate().map(|(at, job)| (*job, at)).collect();
     let repaired = placements.iter().take_while(|one| check.repair_of(one).is_some()).count();
     let (repaired, placements) = placements.split_at(repaired);
-    check.repairs(repaired, planned.complete);
+    check.check_repairs(repaired, planned.complete);
     check.placements = placements;
     let place = |job: JobId| order.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
@@ -104,26 +104,26 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
             view.repairs_of(*id).map(|(task, _)| task).filter(is_queued).collect();
         let mut placed = view.repairs_of(*id).count();
         for placement in placements.iter().filter(|placement| placement.job == *id) {
-            check.placement(job, placement, placed, &mut taken);
+            check.check_placement(job, placement, placed, &mut taken);
             placed += 1;
         }
         let left = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
         if at < considered && left > 0 && !check.is_throttled(job, placed) {
-            check.waiting(*id, job, left);
+            check.check_waiting(*id, job, left);
         }
     }
-    planned.plan.more_nodes.iter().flatten().for_each(|more| check.more_nodes(more));
-    check.losses();
-    check.found
+    planned.plan.more_nodes.iter().flatten().for_each(|more| check.check_more_nodes(more));
+    check.check_claimants();
+    check.violations
 }
 
 /// Tasks of several nodes that wait for their next try.
-fn tried(job: &Job) -> u32 {
+fn gang_tasks_in_backoff(job: &Job) -> u32 {
     if job.plan.is_gang() { job.tasks.counts().of(TaskState::Backoff) } else { 0 }
 }
 
 /// The state of the world after the placements that were checked so far.
-struct Check<'a> {
+struct Linter<'a> {
     view: &'a State,
     now_ms: u64,
     policy: &'a Policy,
@@ -132,17 +132,30 @@ struct Check<'a> {
     placements: &'a [Placement],
     /// The place of each job in the order in which they are served.
     turns: BTreeMap<JobId, usize>,
-    /// What is left on nodes, and the allocations that came in.
-    rooms: BTreeMap<NodeId, (FreeResources, usize)>,
+    /// The nodes that checked placements use.
+    rooms: BTreeMap<NodeId, NodeRoom>,
     holdings: Holdings,
-    /// Who keeps nodes, and what a task would hold in each domain where limits let it start.
-    keepers: Vec<(JobId, Vec<Holding>)>,
-    found: Vec<Violation>,
+    claimants: Vec<Claimant>,
+    violations: Vec<Violation>,
 }
 
-impl<'a> Check<'a> {
-    fn new(view: &'a State, now_ms: u64, policy: &'a Policy, planned: &'a Planned) -> Check<'a> {
-        Check {
+/// A node after the placements that were checked so far.
+#[derive(Clone)]
+struct NodeRoom {
+    free: FreeResources,
+    new_allocations: usize,
+}
+
+/// A waiting job that claims nodes.
+struct Claimant {
+    job: JobId,
+    /// The quota that a task would use, for each domain in which limits let it start.
+    quota_needed: Vec<Holding>,
+}
+
+impl<'a> Linter<'a> {
+    fn new(view: &'a State, now_ms: u64, policy: &'a Policy, planned: &'a Planned) -> Linter<'a> {
+        Linter {
             view,
             now_ms,
             policy,
@@ -151,20 +164,20 @@ impl<'a> Check<'a> {
             turns: BTreeMap::new(),
             rooms: BTreeMap::new(),
             holdings: view.holdings.clone(),
-            keepers: Vec::new(),
-            found: Vec::new(),
+            claimants: Vec::new(),
+            violations: Vec::new(),
         }
     }
 
     fn report(&mut self, job: JobId, rule: Rule) {
-        self.found.push(Violation { job, rule });
+        self.violations.push(Violation { job, rule });
     }
 
     /// All jobs with tasks that wait to be placed, of queues that start tasks, in the order in
     /// which they are served.
     fn order(&self) -> Vec<JobId> {
         let jobs = self.view.jobs.iter().filter(|(_, job)| {
-            let tasks = job.tasks.counts().of(TaskState::Queued) + tried(job);
+            let tasks = job.tasks.counts().of(TaskState::Queued) + gang_tasks_in_backoff(job);
             tasks > 0 && self.view.queues[job.queue].set.starts
         });
         let mut jobs: Vec<_> = jobs
@@ -183,7 +196,7 @@ impl<'a> Check<'a> {
     }
 
     /// The job before another that keeps a node from it.
-    fn kept_before(&self, id: JobId, node: NodeId) -> Option<JobId> {
+    fn claimed_ahead_by(&self, id: JobId, node: NodeId) -> Option<JobId> {
         let ahead = *self.claims.nodes.get(&node)?;
         (self.claims.repairs.contains_key(&node) || self.is_before(ahead, id)).then_some(ahead)
     }
@@ -200,21 +213,24 @@ impl<'a> Check<'a> {
         Demand::of(shape, &shape.groups[group], &self.view.pools[pool])
     }
 
-    fn room(&self, id: NodeId, node: &Node) -> (FreeResources, usize) {
-        self.rooms.get(&id).cloned().unwrap_or_else(|| (FreeResources::of(node), 0))
+    fn room(&self, id: NodeId, node: &Node) -> NodeRoom {
+        self.rooms
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| NodeRoom { free: FreeResources::of(node), new_allocations: 0 })
     }
 
     /// Whether a node takes one more allocation, apart from what is free.
     fn open(&self, id: NodeId, node: &Node, job: &Job) -> Result<(), Unfit> {
-        let came = self.room(id, node).1;
-        let held = node.allocations.len() + node.leftovers.len() + came;
+        let added = self.room(id, node).new_allocations;
+        let held = node.allocations.len() + node.leftovers.len() + added;
         if held >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
             return Err(Unfit::Full);
         }
         fit::open(node, self.now_ms, job.plan.time_limit_ms)
     }
 
-    fn placement(
+    fn check_placement(
         &mut self,
         job: &Job,
         placement: &Placement,
@@ -225,28 +241,28 @@ impl<'a> Check<'a> {
         if self.is_throttled(job, nth) {
             self.report(id, Rule::Throttle(job.allocations));
         }
-        self.tasks(job, placement, taken);
+        self.check_tasks(job, placement, taken);
         let repair = self.repair_of(placement).map(|(task, _)| task);
         if repair.is_none() {
-            self.copies(job, placement);
+            self.check_locality(job, placement);
         }
         let mut holding = Holding { tasks: 1, ..Holding::default() };
-        let mut came = BTreeSet::new();
+        let mut gang_nodes = BTreeSet::new();
         for share in &placement.shares {
             let is_ahead =
                 |_: &JobId| repair.is_none_or(|it| self.is_reserved_before(it, share.node));
-            if let Some(ahead) = self.kept_before(id, share.node).filter(is_ahead) {
+            if let Some(ahead) = self.claimed_ahead_by(id, share.node).filter(is_ahead) {
                 self.report(id, Rule::Overtakes(share.node, ahead));
             }
-            self.share(id, job, share, came.insert(share.node), &mut holding);
+            self.check_share(id, job, share, gang_nodes.insert(share.node), &mut holding);
         }
-        self.gang(shape, placement);
-        self.pay(id, job, &holding);
+        self.check_gang(shape, placement);
+        self.charge_quota(id, job, &holding);
     }
 
     /// Takes a share from its node, and adds it to what its gang holds. `first`: whether it is the
     /// first of the gang there.
-    fn share(
+    fn check_share(
         &mut self,
         id: JobId,
         job: &Job,
@@ -260,30 +276,31 @@ impl<'a> Check<'a> {
         let shape = self.shape(job);
         let demand = self.demand(shape, usize::from(share.group), node.pool);
         let pools = &self.view.queues[job.queue].set.pools;
-        let (mut room, count) = self.room(share.node, node);
+        let mut room = self.room(share.node, node);
         let open = if first { self.open(share.node, node, job) } else { Ok(()) };
         let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
         let fits = fit::allowed(shape, pools, node)
             .and(if lacks { Err(Unfit::Lacks) } else { Ok(()) })
             .and(open)
-            .and_then(|()| room.take(&demand, node, &share.gpus));
+            .and_then(|()| room.free.take(&demand, node, &share.gpus));
         if let Err(why) = fits {
             return self.report(id, Rule::Unfit(share.node, why));
         }
-        self.rooms.insert(share.node, (room, count + usize::from(first)));
+        room.new_allocations += usize::from(first);
+        self.rooms.insert(share.node, room);
         let sum = holding.amounts.checked_add(&demand.amounts_on(node));
         holding.amounts = sum.unwrap_or(Amounts::ZERO);
         holding.gpu_parts += share.gpus.total_parts();
     }
 
-    fn pay(&mut self, id: JobId, job: &Job, holding: &Holding) {
+    fn charge_quota(&mut self, id: JobId, job: &Job, holding: &Holding) {
         if let Some(excess) = self.holdings.excess(&State::payers(job), holding) {
             self.report(id, Rule::Limit(excess));
         }
         self.holdings.add(&State::payers(job), holding);
     }
 
-    fn tasks(&mut self, job: &Job, placement: &Placement, taken: &mut BTreeSet<TaskIndex>) {
+    fn check_tasks(&mut self, job: &Job, placement: &Placement, taken: &mut BTreeSet<TaskIndex>) {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
         let status = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
@@ -303,7 +320,7 @@ impl<'a> Check<'a> {
     }
 
     /// All or nothing, and together.
-    fn gang(&mut self, shape: &Shape, placement: &Placement) {
+    fn check_gang(&mut self, shape: &Shape, placement: &Placement) {
         for (at, group) in shape.groups.iter().enumerate() {
             let of_group = placement.shares.iter().filter(|share| usize::from(share.group) == at);
             let nodes: Vec<NodeId> = of_group.map(|share| share.node).collect();
@@ -317,9 +334,8 @@ impl<'a> Check<'a> {
         }
         let view = self.view;
         let shares = || {
-            let known = |share: &yard_core::command::ShareChoice| {
-                view.nodes.get(share.node).map(|node| (node, share.gpus))
-            };
+            let known =
+                |share: &ShareChoice| view.nodes.get(share.node).map(|node| (node, share.gpus));
             placement.shares.iter().filter_map(known)
         };
         let pools: BTreeSet<_> = shares().map(|(node, _)| node.pool).collect();

@@ -5,7 +5,7 @@
 use crate::gang_placement::Gang;
 use crate::job_classes::{ClassKey, Turn};
 use crate::placement_request::{PlacementRequest, PoolOption};
-use crate::round::{Cut, Round};
+use crate::round::{Round, Truncated};
 use yard_common::id::AllocationId;
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_core::command::{MoreNodes, ShareChoice};
@@ -13,7 +13,7 @@ use yard_core::state::{Holding, Holdings};
 
 impl Round<'_> {
     /// Gives attempts the nodes that they want, in the order of their jobs.
-    pub(crate) fn add_nodes(&mut self) -> Result<(), Cut> {
+    pub(crate) fn add_nodes(&mut self) -> Result<(), Truncated> {
         let view = self.view;
         let wanted = view.flexible.iter().filter_map(|(id, ())| {
             let allocation = &view.allocations[*id];
@@ -27,7 +27,7 @@ impl Round<'_> {
         wanted.into_iter().try_for_each(|(_, id, nodes)| self.add_nodes_to(id, nodes))
     }
 
-    fn add_nodes_to(&mut self, id: AllocationId, wanted: usize) -> Result<(), Cut> {
+    fn add_nodes_to(&mut self, id: AllocationId, wanted: usize) -> Result<(), Truncated> {
         let (view, allocation) = (self.view, &self.view.allocations[id]);
         let job = &view.jobs[allocation.job];
         let request = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
@@ -58,8 +58,8 @@ impl Round<'_> {
                 let Some(amounts) = gang.holding.amounts.checked_add(&amounts) else { break };
                 let gpu_parts = gang.holding.gpu_parts + gpus.total_parts();
                 let holding = Holding { amounts, gpu_parts, ..gang.holding };
-                if self.holdings.excess(&request.payers, &holding).is_some()
-                    || !self.holdings.can_add(&request.payers, &holding)
+                if self.quota_used_or_claimed.excess(&request.payers, &holding).is_some()
+                    || !self.quota_used_or_claimed.can_add(&request.payers, &holding)
                 {
                     break;
                 }
@@ -71,7 +71,7 @@ impl Round<'_> {
             }
             self.spend(steps)?;
             if !gang.shares.is_empty() {
-                self.take(&request, &option.demands, &gang);
+                self.allocate(&request, &option.demands, &gang);
                 gang.shares.sort_unstable_by_key(|share| share.node);
                 self.more_nodes.push(MoreNodes { allocation: id, shares: gang.shares });
                 break;

@@ -24,9 +24,9 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) ends_ms: Option<u64>,
     pub(crate) payers: Payers,
     /// Whether labels, names or capabilities of nodes matter.
-    pub(crate) is_choosy: bool,
+    pub(crate) has_node_selector: bool,
     /// The groups, those that are hard to place first.
-    pub(crate) order: Vec<usize>,
+    pub(crate) group_order: Vec<usize>,
     /// Nodes that are left alone as long as others are free: attempts of the job failed there.
     pub(crate) avoided: Vec<NodeId>,
     /// The name of one that is left alone as long as there are others: its tasks fail there alone.
@@ -36,7 +36,7 @@ pub(crate) struct PlacementRequest<'a> {
     /// What nodes save it that have what it needs.
     pub(crate) savings: Savings,
     /// Nodes that go before all others, each for one group: what a repair has left.
-    pub(crate) first: Vec<(NodeId, u8)>,
+    pub(crate) preferred: Vec<(NodeId, u8)>,
     /// What all repairs have left: but for its own, it leaves these alone.
     pub(crate) reserved: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
@@ -58,8 +58,15 @@ pub(crate) struct PoolOption<'a> {
 pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
     pub(crate) options: Vec<PoolOption<'a>>,
-    /// The first limit that left a pool out, and what was asked for there.
-    pub(crate) excess: Option<(Excess, Holding)>,
+    /// The first limit that excluded a pool.
+    pub(crate) over_quota: Option<OverQuota>,
+}
+
+/// A request that would exceed a limit.
+#[derive(Clone, Copy)]
+pub(crate) struct OverQuota {
+    pub(crate) excess: Excess,
+    pub(crate) requested: Holding,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -77,17 +84,17 @@ impl<'a> PlacementRequest<'a> {
             queue_pools: &view.queues[class.queue].set.pools,
             ends_ms: class.time_limit_ms.and_then(|limit_ms| now_ms.checked_add(limit_ms)),
             payers: class.payers(),
-            is_choosy: !(place.labels.is_empty()
+            has_node_selector: !(place.labels.is_empty()
                 && place.exclude_nodes.is_empty()
                 && place.only_nodes.is_empty()
                 && place.within.is_none()
                 && place.needs.is_none()),
-            order,
+            group_order: order,
             avoided: Vec::new(),
             bad_node: None,
             lacking: Vec::new(),
             savings: Savings::default(),
-            first: Vec::new(),
+            preferred: Vec::new(),
             reserved: None,
             is_repair: false,
         }
@@ -113,18 +120,18 @@ impl<'a> PlacementRequest<'a> {
     pub(crate) fn allows(&self, node: &Node) -> bool {
         self.bad_node.is_none_or(|name| *name != *node.name)
             && !self.lacking.contains(&&*node.name)
-            && (!self.is_choosy || fit::allowed(self.shape, self.queue_pools, node).is_ok())
+            && (!self.has_node_selector || fit::allowed(self.shape, self.queue_pools, node).is_ok())
     }
 
     /// Whether it leaves a node alone as long as others are free.
-    pub(crate) fn shuns(&self, id: NodeId) -> bool {
+    pub(crate) fn avoids(&self, id: NodeId) -> bool {
         let is_reserved = self.reserved.is_some_and(|reserved| reserved.contains(&id));
-        self.avoided.contains(&id) || is_reserved && !self.is_first(id)
+        self.avoided.contains(&id) || is_reserved && !self.is_preferred(id)
     }
 
     /// Whether a node goes before others.
-    pub(crate) fn is_first(&self, id: NodeId) -> bool {
-        self.first.iter().any(|(first, _)| *first == id)
+    pub(crate) fn is_preferred(&self, id: NodeId) -> bool {
+        self.preferred.iter().any(|(node, _)| *node == id)
     }
 
     /// The part of a pool that a node lies in: all nodes of a gang that must share a value of a
@@ -178,7 +185,7 @@ impl<'a> PlacementRequest<'a> {
         kinds: &[NodeKind],
         holdings: &Holdings,
     ) -> PoolOptions<'a> {
-        let mut found = PoolOptions { options: Vec::new(), excess: None };
+        let mut found = PoolOptions { options: Vec::new(), over_quota: None };
         let mut allowed = Vec::new();
         for pool in self.pools(view) {
             let groups = self.shape.groups.iter();
@@ -186,17 +193,20 @@ impl<'a> PlacementRequest<'a> {
                 groups.map(|group| Demand::of(self.shape, group, &view.pools[pool])).collect();
             let least = least_holding(self.shape, &demands);
             match holdings.excess(&self.payers, &least) {
-                None => allowed.push((pool, demands, least)),
-                Some(excess) => found.excess = found.excess.or(Some((excess, least))),
+                None => allowed.push(PoolOption { pool, model: None, demands, least }),
+                Some(excess) => {
+                    found.over_quota.get_or_insert(OverQuota { excess, requested: least });
+                }
             }
         }
         if allowed.is_empty() {
             return found;
         }
         for model in self.models(kinds) {
-            let option = |(pool, demands, least): &(PoolId, Vec<Demand<'a>>, Holding)| {
-                let (model, demands) = (model.clone(), demands.clone());
-                PoolOption { pool: *pool, model, demands, least: *least }
+            let option = |pool: &PoolOption<'a>| PoolOption {
+                model: model.clone(),
+                demands: pool.demands.clone(),
+                ..*pool
             };
             found.options.extend(allowed.iter().map(option));
         }
@@ -206,12 +216,12 @@ impl<'a> PlacementRequest<'a> {
 
 impl PoolOptions<'_> {
     /// Leaves out the pools where one more task would pass a limit by now.
-    pub(crate) fn keep_within(&mut self, holdings: &Holdings, payers: &Payers) {
-        let excess = &mut self.excess;
+    pub(crate) fn retain_within_quota(&mut self, holdings: &Holdings, payers: &Payers) {
+        let over_quota = &mut self.over_quota;
         self.options.retain(|option| match holdings.excess(payers, &option.least) {
             None => true,
-            Some(passed) => {
-                excess.get_or_insert((passed, option.least));
+            Some(excess) => {
+                over_quota.get_or_insert(OverQuota { excess, requested: option.least });
                 false
             }
         });

@@ -1,6 +1,6 @@
 //! The order in which nodes become empty, and in which they are kept for waiting jobs.
 //!
-//! What is kept is chosen anew in each round, from the records alone, and yet it does not wander:
+//! What is kept is chosen again in each round, from the records alone, and yet it does not wander:
 //! what starts on a node later than the rest moves it back in the order, never forward. So a node
 //! that is left to others comes before one that is kept only once something there has ended, and
 //! each change of the choice brings the start nearer.
@@ -69,8 +69,8 @@ impl ReleaseOrder {
     }
 
     /// Takes out a node that has its place.
-    pub(crate) fn remove(&mut self, (kind, release): Position) {
-        self.kinds[kind].remove(&release);
+    pub(crate) fn remove(&mut self, position: Position) {
+        self.kinds[position.kind].remove(&position.release);
     }
 
     /// The nodes of some kinds, those that will be empty first before others.
@@ -93,7 +93,11 @@ impl ReleaseOrder {
 }
 
 /// The kind of a node, and where it stands there.
-type Position = (usize, Release);
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position {
+    kind: usize,
+    pub(crate) release: Release,
+}
 
 /// The order, and where each node is in it.
 #[derive(Clone, Debug, Default)]
@@ -108,8 +112,8 @@ impl Releases {
         if let Some(place) = self.place(id) {
             self.order.remove(place);
         }
-        let place = kind.map(|kind| (kind, Release::of(view, now_ms, id)));
-        if let Some((kind, release)) = place {
+        let place = kind.map(|kind| Position { kind, release: Release::of(view, now_ms, id) });
+        if let Some(Position { kind, release }) = place {
             self.order.insert(kind, release);
         }
         if self.places.len() <= id.index() {

@@ -4,10 +4,11 @@
 //! Repairs have their turns in the order of their jobs. One that can start only with what a later
 //! one has left takes that, so two never wait for each other. It gets no more nodes than it had.
 
+use crate::claim::Claimable;
 use crate::gang_placement::Gang;
 use crate::job_classes::{ClassKey, Turn};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Cut, Round, Stop};
+use crate::round::{Round, StopReason, Truncated};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, NodeId, PoolId, TaskId, TaskIndex, TaskRange};
@@ -19,26 +20,33 @@ use yard_core::state::{Holdings, Job, Phase, Repair, State};
 /// Why a repair has to wait.
 #[derive(Clone, Debug)]
 pub(crate) struct Shortage {
-    pub(crate) stop: Stop,
+    pub(crate) stop: StopReason,
     /// Nodes that each group needs to start now.
     pub(crate) needed: Vec<u32>,
     /// The nodes that it has left and could use, each with its group.
-    pub(crate) left: Vec<(NodeId, u8)>,
+    pub(crate) surviving: Vec<(NodeId, u8)>,
     /// Those that it could use, were they not full: an earlier repair took them, say.
     full: Vec<NodeId>,
     /// How many of them have no room until processes of the last attempt are gone.
     pub(crate) reaping: u32,
     /// Pool and GPU model of those; none: it keeps nothing.
-    home: Option<(PoolId, Option<String>)>,
+    home: Option<HomePool>,
+}
+
+/// The pool and GPU model of the surviving nodes of a repair.
+#[derive(Clone, Debug)]
+struct HomePool {
+    pool: PoolId,
+    model: Option<String>,
 }
 
 /// The repairs of one job, of which its turn in the queue leaves the tasks out.
 #[derive(Default)]
-pub(crate) struct Repaired {
+pub(crate) struct JobRepairs {
     /// Tasks that are queued, in order.
     pub(crate) queued: Vec<TaskIndex>,
     /// Tasks that wait for their next try.
-    pub(crate) tried: u32,
+    pub(crate) in_backoff: u32,
     /// Tasks that the round has placed.
     pub(crate) placed: u32,
 }
@@ -50,7 +58,7 @@ pub(crate) fn turn_of(view: &State, task: TaskId) -> (Turn, TaskIndex) {
 
 impl Round<'_> {
     /// Gives every repair its turn.
-    pub(crate) fn repair_all(&mut self) -> Result<(), Cut> {
+    pub(crate) fn repair_all(&mut self) -> Result<(), Truncated> {
         let view = self.view;
         if view.repairs.is_empty() {
             return Ok(());
@@ -63,7 +71,7 @@ impl Round<'_> {
         for (task, repair) in &order {
             match self.repair(**task, repair, &reserved)? {
                 Some(shortage) => drop(self.shortages.insert(**task, shortage)),
-                None => self.repaired.push(**task),
+                None => self.placed_repairs.push(**task),
             }
         }
         // Only now, or one would keep what another one has left, while other nodes are free.
@@ -74,17 +82,17 @@ impl Round<'_> {
     }
 
     /// What the repairs of a job have come to.
-    pub(crate) fn repaired(&self, id: JobId, job: &Job) -> Repaired {
-        let mut found = Repaired::default();
+    pub(crate) fn job_repairs(&self, id: JobId, job: &Job) -> JobRepairs {
+        let mut found = JobRepairs::default();
         if self.view.repairs.is_empty() {
             return found;
         }
         for (index, _) in self.view.repairs_of(id) {
             match is_queued(job, index) {
                 true => found.queued.push(index),
-                false => found.tried += 1,
+                false => found.in_backoff += 1,
             }
-            found.placed += u32::from(self.repaired.contains(&TaskId { job: id, index }));
+            found.placed += u32::from(self.placed_repairs.contains(&TaskId { job: id, index }));
         }
         found
     }
@@ -95,25 +103,26 @@ impl Round<'_> {
         task: TaskId,
         repair: &Repair,
         reserved: &BTreeSet<NodeId>,
-    ) -> Result<Option<Shortage>, Cut> {
+    ) -> Result<Option<Shortage>, Truncated> {
         self.spend(repair.shares.len() as u64)?;
         let (view, job) = (self.view, &self.view.jobs[task.job]);
         let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
         let usual = usual.avoiding(view, self.now_ms, job);
         let usual = PlacementRequest { bad_node: None, is_repair: true, ..usual };
-        let (mut shortage, shape) = self.take_stock(job, repair, &usual);
-        let running = job.allocations.saturating_add(self.repaired(task.job, job).placed);
+        let (mut shortage, shape) = self.assess_repair(job, repair, &usual);
+        let running = job.allocations.saturating_add(self.job_repairs(task.job, job).placed);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         if running_max.is_some_and(|max| running >= max) {
-            return Ok(Some(Shortage { stop: Stop::Throttle, ..shortage }));
+            return Ok(Some(Shortage { stop: StopReason::Throttle, ..shortage }));
         }
-        let first = shortage.left.clone();
+        let preferred = shortage.surviving.clone();
         let mut request =
-            PlacementRequest { shape: &shape, first, reserved: Some(reserved), ..usual };
-        request.avoided.retain(|node| shortage.left.iter().all(|(left, _)| left != node));
-        let mut options = request.options(view, &self.free_nodes.kinds, &self.holdings);
+            PlacementRequest { shape: &shape, preferred, reserved: Some(reserved), ..usual };
+        request.avoided.retain(|node| shortage.surviving.iter().all(|(left, _)| left != node));
+        let mut options =
+            request.options(view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
         let at_home = |option: &PoolOption<'_>| {
-            let left = shortage.left.iter();
+            let left = shortage.surviving.iter();
             left.filter(|(node, group)| self.is_usable(*node, *group, &request, option)).count()
         };
         options.options.sort_by_cached_key(|option| Reverse(at_home(option)));
@@ -123,23 +132,24 @@ impl Round<'_> {
         let waits = !is_queued(job, task.index) || is_held_up && self.now_ms < repair.reaped_ms();
         if !waits {
             request.savings = self.find_savings(task.job, job, &request, &options)?;
-            if let Some((gang, demands)) = self.refill(&mut request, &mut options)? {
-                self.take(&request, &demands, &gang);
-                let (tasks, shares) = (vec![TaskRange::one(task.index)], in_order(repair, &gang));
+            if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options)? {
+                self.allocate(&request, &demands, &gang);
+                let (tasks, shares) =
+                    (vec![TaskRange::one(task.index)], shares_in_rank_order(repair, &gang));
                 self.placements.push(Placement { job: task.job, tasks, shares });
                 return Ok(None);
             }
         }
-        match (options.options.first(), options.excess) {
+        match (options.options.first(), options.over_quota) {
             (Some(option), _) => {
-                let left = shortage.left.iter().map(|(node, _)| node);
+                let left = shortage.surviving.iter().map(|(node, _)| node);
                 self.reserve(task, left.chain(&shortage.full).copied());
-                self.wanted.add(&request.payers, &option.least);
-                self.keep_share_of_limits(task.job, &request.payers, &option.least);
-                shortage.home = Some((option.pool, option.model.clone()));
+                self.quota_projected.add(&request.payers, &option.least);
+                self.claim_quota_share(task.job, &request.payers, &option.least);
+                shortage.home = Some(HomePool { pool: option.pool, model: option.model.clone() });
             }
-            (None, Some((excess, asked))) => {
-                shortage.stop = self.limited(task.job, &request, excess, &asked);
+            (None, Some(over)) => {
+                shortage.stop = self.stop_at_quota(task.job, &request, &over);
             }
             (None, None) => {}
         }
@@ -147,7 +157,7 @@ impl Round<'_> {
     }
 
     /// What a repair has left, and the shape that it looks for now.
-    fn take_stock(
+    fn assess_repair(
         &self,
         job: &Job,
         repair: &Repair,
@@ -179,12 +189,22 @@ impl Round<'_> {
         group.nodes_min = if is_late { own.clamp(least, repair.size) } else { repair.size };
         let sized = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
         let sized = PlacementRequest { shape: &shape, ..sized };
-        if sized.options(view, kinds, &self.holdings).options.is_empty() {
+        if sized.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
             // No replacement would get it past a limit.
             shape.groups[at].nodes_min = least;
         }
         let needed = shape.groups.iter().map(|group| group.nodes_min).collect();
-        (Shortage { stop: Stop::NoRoom, needed, left, full, reaping, home: None }, shape)
+        (
+            Shortage {
+                stop: StopReason::NoRoom,
+                needed,
+                surviving: left,
+                full,
+                reaping,
+                home: None,
+            },
+            shape,
+        )
     }
 
     /// Whether a node is open to a share of a group, whatever is free there.
@@ -202,11 +222,11 @@ impl Round<'_> {
 
     /// The next gang: with nodes on which the job failed only if it lacks some otherwise, and with
     /// those of other repairs only if it cannot start without.
-    fn refill<'r>(
+    fn choose_repaired_gang<'r>(
         &mut self,
         request: &mut PlacementRequest<'_>,
         options: &mut PoolOptions<'r>,
-    ) -> Result<Option<(Gang, Vec<Demand<'r>>)>, Cut> {
+    ) -> Result<Option<(Gang, Vec<Demand<'r>>)>, Truncated> {
         let most: usize = request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
         let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
             let gang = round.choose(request, options)?;
@@ -226,17 +246,18 @@ impl Round<'_> {
             return Ok(best);
         }
         // As few of theirs as will do: all others go first.
-        let all = request.options(self.view, &self.free_nodes.kinds, &self.holdings).options;
+        let all =
+            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed).options;
         let mut others = Vec::new();
         for (at, group) in (0u8..).zip(&request.shape.groups) {
             for option in &all {
                 let free = self.candidates(request, option, at.into()).filter(|id| {
-                    !request.shuns(*id) && self.has_room(request, option, at.into(), *id)
+                    !request.avoids(*id) && self.has_room(request, option, at.into(), *id)
                 });
                 others.extend(free.take(group.nodes_max as usize).map(|id| (id, at)));
             }
         }
-        request.first.extend(others);
+        request.preferred.extend(others);
         request.reserved = None;
         choose(self, request)
     }
@@ -244,13 +265,14 @@ impl Round<'_> {
     /// Keeps nodes for a repair from all behind it.
     fn reserve(&mut self, task: TaskId, nodes: impl Iterator<Item = NodeId>) {
         let nodes: Vec<NodeId> = nodes.collect();
-        self.keep(task.job, &nodes);
+        self.claim_nodes(task.job, &nodes);
         self.claims.repairs.extend(nodes.into_iter().map(|node| (node, task)));
     }
 
     /// A repair that waits claims the nodes that it lacks, as any task that is first in line.
     fn claim_replacements(&mut self, task: TaskId) {
-        let Some(Shortage { needed, left, home: Some(home), .. }) = self.shortages.get(&task)
+        let Some(Shortage { needed, surviving: left, home: Some(home), .. }) =
+            self.shortages.get(&task)
         else {
             return;
         };
@@ -266,8 +288,10 @@ impl Round<'_> {
         let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
         let request = PlacementRequest { shape: &shape, ..usual.with_needs(view, job) };
         let options = request.options(view, &self.free_nodes.kinds, &Holdings::default()).options;
-        let at_home = options.iter().filter(|one| (one.pool, &one.model) == (home.0, &home.1));
-        if let Some((_, nodes)) = self.first_free(&request, &at_home.collect::<Vec<_>>()) {
+        let at_home = options.iter().filter(|one| one.pool == home.pool && one.model == home.model);
+        if let Some(Claimable { nodes, .. }) =
+            self.earliest_claimable(&request, &at_home.collect::<Vec<_>>())
+        {
             self.reserve(task, nodes.into_iter());
         }
     }
@@ -279,7 +303,7 @@ fn is_queued(job: &Job, index: TaskIndex) -> bool {
 
 /// The shares of a gang such that each node that is left has its place again, and so its ranks and
 /// their part of the data. Spares fill the gaps before other nodes do.
-fn in_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
+fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
     let ran: BTreeSet<(u8, Option<NodeId>)> = repair.shares.iter().copied().collect();
     let mut shares = Vec::with_capacity(gang.shares.len());
     for group in gang.shares.chunk_by(|a, b| a.group == b.group) {

@@ -3,11 +3,11 @@
 use crate::cache::Cache;
 use crate::chains;
 use crate::claim::Claim;
-use crate::free_nodes::{Free, FreeNodes};
+use crate::free_nodes::{FreeKey, FreeNodes};
 use crate::gang_placement::Gang;
 use crate::gpus::places_in;
 use crate::job_classes::{ClassKey, SchedulingQueue, Turn};
-use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
 use crate::release_order::ReleaseOrder;
 use crate::repair::Shortage;
 use crate::{Budget, Claims, Policy};
@@ -19,25 +19,25 @@ use yard_common::state::TaskState;
 use yard_core::command::{LimitScope, MoreNodes, Placement, Plan};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::mutant;
-use yard_core::state::{Excess, Failures, Holding, HoldingKey, Holdings, Job, Phase, State};
+use yard_core::state::{Excess, Failures, HoldingKey, Holdings, Job, Phase, State};
 
 /// The budget is used up, or the plan is full.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cut;
+pub(crate) struct Truncated;
 
 /// A node that the round placed something on.
-pub(crate) struct Taken {
+pub(crate) struct UsedNode {
     /// What is left.
     pub(crate) room: FreeResources,
-    /// Allocations that it may still take.
-    slots: usize,
+    /// How many more allocations the node accepts.
+    slots_left: usize,
     /// Its place among the open nodes.
-    pub(crate) free: Free,
+    pub(crate) free: FreeKey,
 }
 
 /// Why the rest of a job's queued tasks stays behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum StopReason {
     /// As many of its tasks run as it allows.
     Throttle,
     /// A limit would be passed, wherever it went.
@@ -50,9 +50,27 @@ pub(crate) enum Stop {
     Behind,
 }
 
-/// What jobs have in common that may use the same nodes: shape, queue, and the nodes that lack what
-/// they need.
-type Alike = (ShapeId, QueueId, Vec<NodeId>);
+/// Jobs with the same key may use the same nodes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EligibilityKey {
+    shape: ShapeId,
+    queue: QueueId,
+    /// The nodes that lack a path which the jobs need.
+    lacking: Vec<NodeId>,
+}
+
+impl EligibilityKey {
+    fn new(class: &ClassKey, lacking: Vec<NodeId>) -> EligibilityKey {
+        EligibilityKey { shape: class.shape, queue: class.queue, lacking }
+    }
+}
+
+/// A gang whose resources are allocated, and which has no tasks yet.
+struct AllocatedGang {
+    gang: Gang,
+    /// Whether none of its nodes has a planned drain.
+    drain_free: bool,
+}
 
 /// The state of a round: what is left after what was placed so far.
 pub(crate) struct Round<'a> {
@@ -61,29 +79,30 @@ pub(crate) struct Round<'a> {
     pub(crate) policy: &'a Policy,
     pub(crate) cache: &'a Cache,
     pub(crate) free_nodes: FreeNodes,
-    /// What is held, and what is kept of limits.
-    pub(crate) holdings: Holdings,
-    /// What is held.
-    pub(crate) held: Holdings,
-    /// What would be held if all who keep nodes had started there.
-    pub(crate) wanted: Holdings,
-    pub(crate) taken: BTreeMap<NodeId, Taken>,
+    /// Quota in use, plus quota claimed for waiting jobs. Placements are checked against this.
+    pub(crate) quota_used_or_claimed: Holdings,
+    /// Quota in use, including this round's placements.
+    pub(crate) quota_used: Holdings,
+    /// Quota that would be in use if every task that claims nodes had started on them.
+    pub(crate) quota_projected: Holdings,
+    /// The nodes that this round has placed something on.
+    pub(crate) used_nodes: BTreeMap<NodeId, UsedNode>,
     pub(crate) placements: Vec<Placement>,
     pub(crate) more_nodes: Vec<MoreNodes>,
     /// Repairs that were placed.
-    pub(crate) repaired: Vec<TaskId>,
+    pub(crate) placed_repairs: Vec<TaskId>,
     /// Repairs that wait.
     pub(crate) shortages: BTreeMap<TaskId, Shortage>,
-    units_left: u64,
+    budget_left: u64,
     /// Jobs like these found neither room nor nodes to keep, from this time limit on: what runs
     /// longer may use no more nodes.
-    blocked: BTreeMap<Alike, u64>,
-    /// Who keeps what.
+    blocked: BTreeMap<EligibilityKey, u64>,
+    /// The nodes and quota reserved for waiting jobs.
     pub(crate) claims: Claims,
-    /// Tasks that may still choose what they keep.
+    /// How many more tasks may choose which nodes they claim.
     pub(crate) claims_left: u32,
-    /// The nodes that nobody keeps, in the order in which they will be empty.
-    pub(crate) unkept: ReleaseOrder,
+    /// The unclaimed nodes, in the order in which they will be empty.
+    pub(crate) unclaimed_nodes: ReleaseOrder,
 }
 
 impl<'a> Round<'a> {
@@ -101,23 +120,23 @@ impl<'a> Round<'a> {
             policy,
             cache,
             free_nodes: cache.slots.free_nodes.clone(),
-            holdings: view.holdings.clone(),
-            held: view.holdings.clone(),
-            wanted: view.holdings.clone(),
-            taken: BTreeMap::new(),
+            quota_used_or_claimed: view.holdings.clone(),
+            quota_used: view.holdings.clone(),
+            quota_projected: view.holdings.clone(),
+            used_nodes: BTreeMap::new(),
             placements: Vec::new(),
             more_nodes: Vec::new(),
-            repaired: Vec::new(),
+            placed_repairs: Vec::new(),
             shortages: BTreeMap::new(),
-            units_left: budget.0,
+            budget_left: budget.0,
             blocked: BTreeMap::new(),
             claims: Claims::default(),
             claims_left: policy.claims_max,
-            unkept: cache.releases.order.clone(),
+            unclaimed_nodes: cache.releases.order.clone(),
         }
     }
 
-    /// The plan, and who keeps what.
+    /// The plan and the claims.
     pub(crate) fn finish(self) -> (Plan, Claims) {
         let more_nodes = Some(self.more_nodes).filter(|all| !all.is_empty());
         (Plan { placements: self.placements, more_nodes, ..Plan::default() }, self.claims)
@@ -131,32 +150,34 @@ impl<'a> Round<'a> {
         }
         let mut turns = SchedulingQueue::new(&self.cache.job_classes, self.view);
         while let Some((turn, class)) = turns.pop() {
-            if until.is_some_and(|until| until <= turn) || self.is_nothing_open() {
+            if until.is_some_and(|until| until <= turn) || self.has_no_open_nodes() {
                 return true;
             }
             if self.is_blocked(&class, Vec::new()) {
-                self.pass_over(turn.job(), &class);
+                self.claim_quota_only(turn.job(), &class);
                 continue;
             }
             let lacking = self.lacking(turn.job());
             if !lacking.is_empty() && self.is_blocked(&class, lacking) {
-                self.pass_over(turn.job(), &class);
+                self.claim_quota_only(turn.job(), &class);
                 // Others of its class may use the nodes that lack what it needs.
                 turns.put_back(turn, class);
                 continue;
             }
-            match self.serve(turn.job(), &class) {
-                Err(Cut) => return false,
+            match self.schedule_job(turn.job(), &class) {
+                Err(Truncated) => return false,
                 // What stops one job of a class stops those behind it, except its own throttle.
                 // Each keeps nodes of its own, as long as there are any.
-                Ok(Some(Stop::Limit(_) | Stop::Kept(_) | Stop::Behind)) => {}
-                Ok(Some(Stop::Throttle | Stop::NoRoom) | None) => turns.put_back(turn, class),
+                Ok(Some(StopReason::Limit(_) | StopReason::Kept(_) | StopReason::Behind)) => {}
+                Ok(Some(StopReason::Throttle | StopReason::NoRoom) | None) => {
+                    turns.put_back(turn, class)
+                }
             }
         }
         true
     }
 
-    fn is_nothing_open(&self) -> bool {
+    fn has_no_open_nodes(&self) -> bool {
         self.free_nodes.kinds.iter().all(|kind| kind.open.is_empty())
     }
 
@@ -166,25 +187,29 @@ impl<'a> Round<'a> {
     }
 
     fn is_blocked(&self, class: &ClassKey, lacking: Vec<NodeId>) -> bool {
-        let from_ms = self.blocked.get(&(class.shape, class.queue, lacking));
-        from_ms.is_some_and(|from_ms| *from_ms <= self.limit_that_matters(class))
+        let from_ms = self.blocked.get(&EligibilityKey::new(class, lacking));
+        from_ms.is_some_and(|from_ms| *from_ms <= self.relevant_time_limit_ms(class))
     }
 
     fn block(&mut self, class: &ClassKey, lacking: Vec<NodeId>) {
-        let limit_ms = self.limit_that_matters(class);
-        let from_ms = self.blocked.entry((class.shape, class.queue, lacking)).or_insert(limit_ms);
+        let limit_ms = self.relevant_time_limit_ms(class);
+        let from_ms = self.blocked.entry(EligibilityKey::new(class, lacking)).or_insert(limit_ms);
         *from_ms = limit_ms.min(*from_ms);
     }
 
     /// The time limit of a class; zero unless something is about to be drained.
-    fn limit_that_matters(&self, class: &ClassKey) -> u64 {
+    fn relevant_time_limit_ms(&self, class: &ClassKey) -> u64 {
         let mut kinds = self.free_nodes.kinds.iter().filter(|kind| !kind.members.is_empty());
         let drains = kinds.any(|kind| kind.drain_ms.is_some());
         if drains { class.time_limit_ms.unwrap_or(u64::MAX) } else { 0 }
     }
 
     /// Places as many tasks of a job as may and can start. Claims what the rest waits for.
-    pub(crate) fn serve(&mut self, id: JobId, class: &ClassKey) -> Result<Option<Stop>, Cut> {
+    pub(crate) fn schedule_job(
+        &mut self,
+        id: JobId,
+        class: &ClassKey,
+    ) -> Result<Option<StopReason>, Truncated> {
         self.spend(1)?;
         let job = &self.view.jobs[id];
         let mut request = PlacementRequest::new(self.view, class, self.now_ms).avoiding(
@@ -192,14 +217,16 @@ impl<'a> Round<'a> {
             self.now_ms,
             job,
         );
-        let repaired = self.repaired(id, job);
+        let repaired = self.job_repairs(id, job);
         let queued = job.tasks.counts().of(TaskState::Queued) - repaired.queued.len() as u32;
         // A repair keeps its place among the tasks that may run at a time, also while it waits.
-        let held = job.allocations.saturating_add(repaired.queued.len() as u32 + repaired.tried);
+        let active_tasks =
+            job.allocations.saturating_add(repaired.queued.len() as u32 + repaired.in_backoff);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.unwrap_or(u32::MAX);
-        let mut gangs: Vec<(Gang, bool)> = Vec::new();
-        let mut options = request.options(self.view, &self.free_nodes.kinds, &self.holdings);
+        let mut gangs: Vec<AllocatedGang> = Vec::new();
+        let mut options =
+            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
         if request.bad_node.is_some()
             && !options.options.iter().any(|at| self.could_start(&request, at))
         {
@@ -210,35 +237,42 @@ impl<'a> Round<'a> {
             if gangs.len() as u32 >= queued {
                 break Ok(None);
             }
-            let running = held.saturating_add(gangs.len() as u32);
+            let running = active_tasks.saturating_add(gangs.len() as u32);
             if running >= running_max && !mutant!("throttle_ignored") {
-                break Ok(Some(Stop::Throttle));
+                break Ok(Some(StopReason::Throttle));
             }
             if self.placements.len() + gangs.len() >= PLAN_PLACEMENTS_MAX {
-                break Err(Cut);
+                break Err(Truncated);
             }
-            options.keep_within(&self.holdings, &request.payers);
+            options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
             match self.choose(&request, &mut options) {
                 Err(cut) => break Err(cut),
                 Ok(Some(gang)) => {
-                    let lasting = self.take(&request, &options.options[gang.option].demands, &gang);
+                    let drain_free =
+                        self.allocate(&request, &options.options[gang.option].demands, &gang);
                     self.drop_full(&gang, &mut request, &options);
-                    gangs.push((gang, lasting));
+                    gangs.push(AllocatedGang { gang, drain_free });
                 }
                 // A bad machine is better than none.
                 Ok(None) if !request.avoided.is_empty() => request.avoided.clear(),
-                Ok(None) => break Ok(Some(Stop::NoRoom)),
+                Ok(None) => break Ok(Some(StopReason::NoRoom)),
             }
         };
-        let unseen = if stop.is_err() { self.count_places(&request, &options, queued) } else { 0 };
-        let may = running_max.saturating_sub(held.saturating_add(gangs.len() as u32));
-        let left = queued - self.deal((id, job), &repaired.queued, gangs, unseen);
+        let unreached_places =
+            if stop.is_err() { self.count_places(&request, &options, queued) } else { 0 };
+        let throttle_room =
+            running_max.saturating_sub(active_tasks.saturating_add(gangs.len() as u32));
+        let left = queued - self.assign_tasks(id, job, &repaired.queued, gangs, unreached_places);
         // What waits for its next try keeps nodes until then.
-        let waiting = left.saturating_add(self.tried(job).saturating_sub(repaired.tried)).min(may);
+        let waiting = left
+            .saturating_add(self.tasks_retrying_soon(job).saturating_sub(repaired.in_backoff))
+            .min(throttle_room);
         match stop? {
-            Some(Stop::NoRoom) => Ok(Some(self.no_room(id, waiting, class, &request, &options))),
+            Some(StopReason::NoRoom) => {
+                Ok(Some(self.claim_after_no_fit(id, waiting, class, &request, &options)))
+            }
             None => {
-                options.keep_within(&self.holdings, &request.payers);
+                options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
                 let _ = self.claim(&request, &options.options, id, waiting);
                 Ok(None)
             }
@@ -246,8 +280,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Tasks of several nodes that are tried again soon.
-    fn tried(&self, job: &Job) -> u32 {
+    /// The number of multi-node tasks whose backoff ends soon.
+    fn tasks_retrying_soon(&self, job: &Job) -> u32 {
         if !job.plan.is_gang() || job.tasks.counts().of(TaskState::Backoff) == 0 {
             return 0;
         }
@@ -259,64 +293,65 @@ impl<'a> Round<'a> {
 
     /// Why no gang was found: limits, if they left no pool where it could ever start; else the
     /// machines, of which it keeps what so many tasks need.
-    fn no_room(
+    fn claim_after_no_fit(
         &mut self,
         id: JobId,
         tasks: u32,
         class: &ClassKey,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-    ) -> Stop {
-        match (self.claim(request, &options.options, id, tasks), options.excess) {
-            (Claim::Whole, _) => Stop::NoRoom,
+    ) -> StopReason {
+        match (self.claim(request, &options.options, id, tasks), options.over_quota) {
+            (Claim::Whole, _) => StopReason::NoRoom,
             // Others of its class may use the nodes that it stays away from.
-            (Claim::Partial, _) | (Claim::Pointless, None) if request.bad_node.is_some() => {
-                Stop::NoRoom
+            (Claim::Partial, _) | (Claim::NotUseful, None) if request.bad_node.is_some() => {
+                StopReason::NoRoom
             }
-            (Claim::Partial, _) | (Claim::Pointless, None) if !request.lacking.is_empty() => {
-                if options.excess.is_none() {
+            (Claim::Partial, _) | (Claim::NotUseful, None) if !request.lacking.is_empty() => {
+                if options.over_quota.is_none() {
                     self.block(class, self.lacking(id));
                 }
-                Stop::NoRoom
+                StopReason::NoRoom
             }
-            (Claim::Pointless, Some((excess, asked))) => self.limited(id, request, excess, &asked),
+            (Claim::NotUseful, Some(over)) => self.stop_at_quota(id, request, &over),
             // Behind limits others may find more pools.
-            (Claim::Partial, Some(_)) => Stop::Behind,
-            (Claim::Partial | Claim::Pointless, None) => {
+            (Claim::Partial, Some(_)) => StopReason::Behind,
+            (Claim::Partial | Claim::NotUseful, None) => {
                 self.block(class, Vec::new());
-                Stop::Behind
+                StopReason::Behind
             }
         }
     }
 
     /// Why limits stop a job: they are passed, or kept for one ahead. The first that they stop
     /// keeps what comes free of them, unless that would never do.
-    pub(crate) fn limited(
+    pub(crate) fn stop_at_quota(
         &mut self,
         id: JobId,
         request: &PlacementRequest<'_>,
-        excess: Excess,
-        asked: &Holding,
-    ) -> Stop {
-        let keys = self.holdings.to_keep(&request.payers, asked);
+        over: &OverQuota,
+    ) -> StopReason {
+        let OverQuota { excess, requested } = *over;
+        let keys = self.quota_used_or_claimed.to_keep(&request.payers, &requested);
         let first = keys.last().and_then(|key| self.claims.limits.get(key)).copied();
-        let stop = match (self.held.excess(&request.payers, asked), first) {
-            (Some(excess), _) => Stop::Limit(excess),
-            (None, Some(first)) => Stop::Kept(first),
-            (None, None) => Stop::Limit(excess),
+        let stop = match (self.quota_used.excess(&request.payers, &requested), first) {
+            (Some(excess), _) => StopReason::Limit(excess),
+            (None, Some(first)) => StopReason::Kept(first),
+            (None, None) => StopReason::Limit(excess),
         };
-        if first.is_none() && self.would_do(request) {
-            self.keep_limits(id, keys, asked);
+        if first.is_none() && self.could_start_alone(request) {
+            self.claim_quota(id, keys, &requested);
         }
         stop
     }
 
     /// A job that finds no nodes to keep is not looked at, but a limit may stop it as well. What is
     /// left of that is kept for it like for any other.
-    fn pass_over(&mut self, id: JobId, class: &ClassKey) {
+    fn claim_quota_only(&mut self, id: JobId, class: &ClassKey) {
         let (job, payers) = (&self.view.jobs[id], class.payers());
         let is_open = |(key, scope, _): &(HoldingKey, LimitScope, _)| {
-            self.holdings.limit(*scope).is_some() && !self.claims.limits.contains_key(key)
+            self.quota_used_or_claimed.limit(*scope).is_some()
+                && !self.claims.limits.contains_key(key)
         };
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let is_throttled = running_max.is_some_and(|max| job.allocations >= max);
@@ -325,14 +360,15 @@ impl<'a> Round<'a> {
         }
         let request =
             PlacementRequest::new(self.view, class, self.now_ms).with_needs(self.view, job);
-        let options = request.options(self.view, &self.free_nodes.kinds, &self.holdings);
-        if let (true, Some((excess, asked))) = (options.options.is_empty(), options.excess) {
-            self.limited(id, &request, excess, &asked);
+        let options =
+            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
+        if let (true, Some(over)) = (options.options.is_empty(), options.over_quota) {
+            self.stop_at_quota(id, &request, &over);
         }
     }
 
-    /// Whether a task could start if everybody else ended.
-    fn would_do(&self, request: &PlacementRequest<'_>) -> bool {
+    /// Whether a task could start if all other jobs finished.
+    fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
         let options = request
             .options(self.view, &self.free_nodes.kinds, &self.view.holdings.emptied())
             .options;
@@ -340,65 +376,66 @@ impl<'a> Round<'a> {
     }
 
     /// Counts work against the budget.
-    pub(crate) fn spend(&mut self, units: u64) -> Result<(), Cut> {
-        self.units_left = self.units_left.checked_sub(units).ok_or(Cut)?;
+    pub(crate) fn spend(&mut self, units: u64) -> Result<(), Truncated> {
+        self.budget_left = self.budget_left.checked_sub(units).ok_or(Truncated)?;
         Ok(())
     }
 
-    /// Takes what a gang got from the free nodes. Returns whether none of its nodes is to be
-    /// drained.
-    pub(crate) fn take(
+    /// Subtracts a gang from the free resources and adds it to the quotas. Returns whether none of
+    /// its nodes has a planned drain.
+    pub(crate) fn allocate(
         &mut self,
         request: &PlacementRequest<'_>,
         demands: &[Demand<'_>],
         gang: &Gang,
     ) -> bool {
-        let mut lasting = true;
+        let mut drain_free = true;
         // Only groups can share a node.
         let (shared, mut touched) = (demands.len() > 1, BTreeSet::new());
         for share in &gang.shares {
             let (id, node) = (share.node, &self.view.nodes[share.node]);
             let slot = self.cache.slots.get(id).expect("a candidate has a slot");
             let kind = &mut self.free_nodes.kinds[slot.kind];
-            lasting &= kind.drain_ms.is_none();
-            let taken = self.taken.entry(id).or_insert_with(|| Taken {
+            drain_free &= kind.drain_ms.is_none();
+            let used = self.used_nodes.entry(id).or_insert_with(|| UsedNode {
                 room: FreeResources::of(node),
-                slots: NODE_ASSIGNMENTS_MAX - node.allocations.len() - node.leftovers.len(),
+                slots_left: NODE_ASSIGNMENTS_MAX - node.allocations.len() - node.leftovers.len(),
                 free: slot.free,
             });
             let demand = &demands[usize::from(share.group)];
-            taken.room.take(demand, node, &share.gpus).expect("the gang was checked");
-            taken.slots -= usize::from(!shared || touched.insert(id));
-            kind.open.remove(&taken.free);
-            let parts = taken.room.parts.iter().map(|parts| u64::from(*parts));
-            taken.free.gpu_parts = parts.sum();
-            taken.free.cpu_milli = taken.room.amounts.cpu_milli;
-            if taken.slots > 0 {
-                kind.open.insert(taken.free, ());
+            used.room.take(demand, node, &share.gpus).expect("the gang was checked");
+            used.slots_left -= usize::from(!shared || touched.insert(id));
+            kind.open.remove(&used.free);
+            let parts = used.room.parts.iter().map(|parts| u64::from(*parts));
+            used.free.gpu_parts = parts.sum();
+            used.free.cpu_milli = used.room.amounts.cpu_milli;
+            if used.slots_left > 0 {
+                kind.open.insert(used.free, ());
             }
         }
-        self.holdings.add(&request.payers, &gang.holding);
-        self.held.add(&request.payers, &gang.holding);
-        self.wanted.add(&request.payers, &gang.holding);
-        lasting
+        self.quota_used_or_claimed.add(&request.payers, &gang.holding);
+        self.quota_used.add(&request.payers, &gang.holding);
+        self.quota_projected.add(&request.payers, &gang.holding);
+        drain_free
     }
 
-    /// Deals the queued tasks of a job to the gangs that were found for them, and returns how many.
-    /// `repaired`: tasks that had their turn. `unseen`: places that the round had no time to look
-    /// at.
-    fn deal(
+    /// Assigns queued tasks of a job to the gangs that were found for it, and returns how many.
+    /// `repaired`: tasks to skip, which were handled as repairs. `unreached_places`: free places
+    /// that the round had no budget for.
+    fn assign_tasks(
         &mut self,
-        (id, job): (JobId, &Job),
+        id: JobId,
+        job: &Job,
         repaired: &[TaskIndex],
-        gangs: Vec<(Gang, bool)>,
-        unseen: u32,
+        gangs: Vec<AllocatedGang>,
+        unreached_places: u32,
     ) -> u32 {
         let queued = job.tasks.counts().of(TaskState::Queued);
         let found = u32::try_from(gangs.len()).expect("a plan is bounded");
         let len = if !job.plan.chains() || queued <= found {
             1
         } else {
-            let places = job.allocations.saturating_add(found).saturating_add(unseen);
+            let places = job.allocations.saturating_add(found).saturating_add(unreached_places);
             chains::chain_len(queued, places, chains::chain_max(self.view, job, self.policy))
         };
         // A chain outlasts the time limit of one task, and must not run into a planned drain.
@@ -413,22 +450,22 @@ impl<'a> Round<'a> {
             let node = gang.shares.first().and_then(|share| self.view.nodes.get(share.node));
             node.is_some_and(|node| self.view.pools[node.pool].saves())
         };
-        let len_of = |(gang, lasting): &(Gang, bool)| {
-            if *lasting && !fails(gang) && !saves(gang) { len } else { 1 }
+        let len_of = |AllocatedGang { gang, drain_free }: &AllocatedGang| {
+            if *drain_free && !fails(gang) && !saves(gang) { len } else { 1 }
         };
         let lens = gangs.iter().map(len_of);
         let chains = match repaired {
-            [] => chains::deal(job, lens.collect::<Vec<_>>()),
-            repaired => chains::deal_around(job, repaired, gangs.len()),
+            [] => chains::build_chains(job, lens.collect::<Vec<_>>()),
+            repaired => chains::single_tasks_except(job, repaired, gangs.len()),
         };
-        let dealt = chains.iter().flatten().map(|tasks| tasks.len).sum();
+        let assigned = chains.iter().flatten().map(|tasks| tasks.len).sum();
         let placements = gangs.into_iter().zip(chains);
-        self.placements.extend(placements.map(|((gang, _), tasks)| Placement {
+        self.placements.extend(placements.map(|(AllocatedGang { gang, .. }, tasks)| Placement {
             job: id,
             tasks,
             shares: gang.shares,
         }));
-        dealt
+        assigned
     }
 
     /// How many more tasks would find a place if the plan had room for them, up to a number.
@@ -458,12 +495,12 @@ impl<'a> Round<'a> {
         option: &PoolOption<'_>,
     ) -> u32 {
         let demand = &option.demands[0];
-        let plain = !request.is_choosy
+        let plain = !request.has_node_selector
             && request.lacking.is_empty()
             && !demand.exclusive
             && demand.gpus.count == GpuCount::None;
         if plain
-            && !self.taken.contains_key(&id)
+            && !self.used_nodes.contains_key(&id)
             && let Some(slot) = self.cache.slots.get(id)
         {
             return places_in(&slot.left, 0, demand);

@@ -7,10 +7,10 @@
 //! long as another machine stays as free. So a preference never makes a job wait, and costs a few
 //! looks.
 
-use crate::free_nodes::Free;
+use crate::free_nodes::FreeKey;
 use crate::gang_placement::Gang;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Cut, Round};
+use crate::round::{Round, Truncated};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuGrant};
@@ -24,9 +24,16 @@ use yard_core::state::Job;
 #[derive(Debug, Default)]
 pub(crate) struct Savings {
     /// What nodes keep of it, and how much that is, in bytes.
-    things: Vec<(LocalityKey, u64)>,
+    cached_items: Vec<(LocalityKey, u64)>,
     /// Those that save most first, and of these the fullest; with what they save.
-    nodes: Vec<(u64, NodeId)>,
+    nodes: Vec<NodeSaving>,
+}
+
+/// A node, and how many bytes need not be copied to it.
+#[derive(Clone, Copy, Debug)]
+struct NodeSaving {
+    node: NodeId,
+    bytes: u64,
 }
 
 impl Savings {
@@ -36,7 +43,7 @@ impl Savings {
 
     /// What a node saves, in bytes.
     fn of(&self, node: NodeId, locality: &Locality) -> u64 {
-        let here = self.things.iter().filter(|(key, _)| locality.has(*key, node));
+        let here = self.cached_items.iter().filter(|(key, _)| locality.has(*key, node));
         here.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
@@ -49,7 +56,7 @@ impl Round<'_> {
         job: &Job,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-    ) -> Result<Savings, Cut> {
+    ) -> Result<Savings, Truncated> {
         let mut savings = Savings::default();
         let locality = &self.policy.locality;
         if locality.is_empty() || mutant!("locality_ignored") {
@@ -67,17 +74,20 @@ impl Round<'_> {
                 nodes.insert(node);
                 steps += 1;
             }
-            savings.things.push((key, most));
+            savings.cached_items.push((key, most));
         }
         self.spend(steps)?;
-        nodes.retain(|node| self.has_place(*node, request, &options.options));
+        nodes.retain(|node| self.has_unclaimed_room(*node, request, &options.options));
         let ranked = nodes.into_iter().filter_map(|node| {
             let (_, free) = self.free_on(node)?;
             Some((Reverse(savings.of(node, locality)), free))
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
-        savings.nodes = ranked.iter().map(|(Reverse(bytes), free)| (*bytes, free.node)).collect();
+        savings.nodes = ranked
+            .iter()
+            .map(|(Reverse(bytes), free)| NodeSaving { node: free.node, bytes: *bytes })
+            .collect();
         Ok(savings)
     }
 
@@ -89,60 +99,68 @@ impl Round<'_> {
         options: &PoolOptions<'_>,
     ) {
         let mut nodes = std::mem::take(&mut request.savings.nodes);
-        nodes.retain(|(_, id)| {
+        nodes.retain(|NodeSaving { node: id, .. }| {
             let is_taken = gang.shares.iter().any(|share| share.node == *id);
-            !is_taken || self.has_place(*id, request, &options.options)
+            !is_taken || self.has_unclaimed_room(*id, request, &options.options)
         });
         request.savings.nodes = nodes;
     }
 
     /// The node that a share goes to in place of the one that fits best, if there is a better one.
-    /// `fits`: what another one gives to it. `beside`: nodes that the gang has already.
-    pub(crate) fn nearer(
+    /// `fits`: the GPUs that a node would grant. `gang_nodes`: how many nodes the gang has so far.
+    pub(crate) fn better_locality(
         &self,
         request: &PlacementRequest<'_>,
-        usual: NodeId,
-        beside: usize,
+        best_fit: NodeId,
+        gang_nodes: usize,
         fits: impl Fn(NodeId) -> Option<GpuGrant>,
     ) -> Option<(NodeId, GpuGrant)> {
         let savings = &request.savings;
-        let usually = savings.of(usual, &self.policy.locality);
-        let better = savings.nodes.iter().take_while(|(bytes, _)| *bytes > usually);
-        let mut worth = better.filter(|(bytes, node)| {
-            self.is_worth(bytes - usually, *node, usual, beside, request.wants_gpus())
+        let best_fit_bytes = savings.of(best_fit, &self.policy.locality);
+        let better = savings.nodes.iter().take_while(|saving| saving.bytes > best_fit_bytes);
+        let mut worth = better.filter(|NodeSaving { node, bytes }| {
+            self.outweighs_fit(
+                bytes - best_fit_bytes,
+                *node,
+                best_fit,
+                gang_nodes,
+                request.wants_gpus(),
+            )
         });
-        worth.find_map(|(_, node)| Some((*node, fits(*node)?)))
+        worth.find_map(|saving| Some((saving.node, fits(saving.node)?)))
     }
 
     /// Whether so many bytes are worth a node that fits less well.
-    fn is_worth(
+    fn outweighs_fit(
         &self,
         bytes: u64,
         node: NodeId,
-        usual: NodeId,
-        beside: usize,
+        best_fit: NodeId,
+        gang_nodes: usize,
         wants_gpus: bool,
     ) -> bool {
-        let Some(((kind, free), (usual_kind, usual_free))) =
-            self.free_on(node).zip(self.free_on(usual))
+        let Some(((kind, free), (best_fit_kind, best_fit_free))) =
+            self.free_on(node).zip(self.free_on(best_fit))
         else {
             return false;
         };
         let kinds = &self.free_nodes.kinds;
-        let size = |free: Free| (free.gpu_parts, free.cpu_milli);
+        let size = |free: FreeKey| (free.gpu_parts, free.cpu_milli);
         let fills_gpus =
-            !wants_gpus && !kinds[kind].gpus.is_empty() && kinds[usual_kind].gpus.is_empty();
-        let begins = self.is_idle(node) && (!self.is_idle(usual) || size(free) > size(usual_free));
-        if !fills_gpus && !begins {
+            !wants_gpus && !kinds[kind].gpus.is_empty() && kinds[best_fit_kind].gpus.is_empty();
+        let breaks_idle_node =
+            self.is_idle(node) && (!self.is_idle(best_fit) || size(free) > size(best_fit_free));
+        if !fills_gpus && !breaks_idle_node {
             return true;
         }
-        let as_free = || kinds[kind].open.range(Free { node: NodeId(0), ..free }..);
+        let as_free = || kinds[kind].open.range(FreeKey { node: NodeId(0), ..free }..);
         // Beside itself, and what the gang takes.
-        bytes >= LOCALITY_LARGE_BYTES && (!begins || as_free().nth(beside + 1).is_some())
+        bytes >= LOCALITY_LARGE_BYTES
+            && (!breaks_idle_node || as_free().nth(gang_nodes + 1).is_some())
     }
 
     /// Whether a node has room for some share of a job, and nobody ahead keeps it.
-    fn has_place(
+    fn has_unclaimed_room(
         &self,
         node: NodeId,
         request: &PlacementRequest<'_>,
@@ -173,14 +191,14 @@ impl Round<'_> {
     }
 
     /// The kind of a node, and what is free there now; none: it is not there, or given up.
-    fn free_on(&self, node: NodeId) -> Option<(usize, Free)> {
+    fn free_on(&self, node: NodeId) -> Option<(usize, FreeKey)> {
         let slot = self.cache.slots.get(node)?;
-        Some((slot.kind, self.taken.get(&node).map_or(slot.free, |taken| taken.free)))
+        Some((slot.kind, self.used_nodes.get(&node).map_or(slot.free, |used| used.free)))
     }
 
     fn is_idle(&self, node: NodeId) -> bool {
-        let taken = self.taken.get(&node);
-        taken.map_or_else(|| self.view.nodes[node].is_idle(), |taken| taken.room.idle)
+        let used = self.used_nodes.get(&node);
+        used.map_or_else(|| self.view.nodes[node].is_idle(), |used| used.room.idle)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The small parts of the planner, each against the plain way to say it.
 
-use crate::candidates::{Candidates, Need};
-use crate::chains::{chain_len, deal};
-use crate::free_nodes::{Free, NodeKind, NodeSlots};
-use crate::gpus::{Offer, places_in};
+use crate::candidates::{Candidates, MinimumFree};
+use crate::chains::{build_chains, chain_len};
+use crate::free_nodes::{FreeKey, NodeKind, NodeSlots};
+use crate::gpus::{NodeOffer, places_in};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice, GpuGrant, GpuRequest};
@@ -20,7 +20,7 @@ use yard_core::retry::{RetryPolicy, Tries};
 use yard_core::state::{Job, Node, Phase, TaskStatus, Tasks, Waits};
 use yard_core::table::{Ordered, Shared};
 
-fn kind(gpus: usize, free: impl IntoIterator<Item = Free>) -> NodeKind {
+fn kind(gpus: usize, free: impl IntoIterator<Item = FreeKey>) -> NodeKind {
     let mut open = Ordered::default();
     for free in free {
         open.insert(free, ());
@@ -89,7 +89,7 @@ fn node(models: &[&str], held: &[u16]) -> Node {
 fn grant(node: &Node, count: GpuCount, model: Option<&str>) -> Option<GpuGrant> {
     let gpus = GpuRequest { count, ..GpuRequest::NONE };
     let demand = Demand { amounts: Amounts::ZERO, gpus: &gpus, exclusive: false };
-    Offer { node, room: None }.take(&demand, model)
+    NodeOffer { node, room: None }.take(&demand, model)
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn tasks_that_were_tried_before_run_alone() {
     let running = TaskStatus { phase: Phase::Preparing(AllocationId(1)), ..fresh };
     tasks.set(TaskRange::between(8, 9), running);
     let job = job(tasks);
-    let chains = deal(&job, [3, 3, 3, 3, 3, 3, 3]);
+    let chains = build_chains(&job, [3, 3, 3, 3, 3, 3, 3]);
     let shown: Vec<String> = chains
         .iter()
         .map(|chain| chain.iter().map(TaskRange::to_string).collect::<Vec<_>>().join(","))
@@ -195,8 +195,8 @@ fn tasks_that_were_tried_before_run_alone() {
     assert_eq!(shown, ["0-2", "3", "4", "5", "6-7,9", "10-11"]);
 }
 
-fn any_free() -> impl Strategy<Value = Free> {
-    (0..5u64, 0..6u64, 0..40u32).prop_map(|(gpus, cpus, node)| Free {
+fn any_free() -> impl Strategy<Value = FreeKey> {
+    (0..5u64, 0..6u64, 0..40u32).prop_map(|(gpus, cpus, node)| FreeKey {
         gpu_parts: gpus * 5_000,
         cpu_milli: cpus * 1_000,
         node: NodeId(node),
@@ -206,7 +206,7 @@ fn any_free() -> impl Strategy<Value = Free> {
 proptest! {
     /// A slot says as much as the record of its node, for shares without GPUs.
     #[test]
-    fn places_are_the_same_by_seat_and_by_record(
+    fn places_are_the_same_by_slot_and_by_record(
         used in (0..=8_000u64, 0..=64u64),
         need in (0..=9_000u64, 0..=65u64),
     ) {
@@ -217,7 +217,7 @@ proptest! {
         let mut slots = NodeSlots::default();
         slots.update(NodeId(0), Some(&node), 0);
         let slot = slots.get(NodeId(0)).unwrap();
-        let by_record = Offer { node: &node, room: None }.places(&demand, None);
+        let by_record = NodeOffer { node: &node, room: None }.places(&demand, None);
         prop_assert_eq!(places_in(&slot.left, 0, &demand), by_record);
     }
 
@@ -229,11 +229,11 @@ proptest! {
         gpus in 0..4u64,
         cpus in 0..6u64,
     ) {
-        let without = without.into_iter().map(|free| Free { gpu_parts: 0, ..free });
+        let without = without.into_iter().map(|free| FreeKey { gpu_parts: 0, ..free });
         let kinds = [kind(2, with), kind(0, without)];
-        let need = Need { gpu_parts: gpus * 5_000, cpu_milli: cpus * 1_000 };
+        let need = MinimumFree { gpu_parts: gpus * 5_000, cpu_milli: cpus * 1_000 };
         let found: Vec<NodeId> = Candidates::new(&kinds, [0, 1], need).collect();
-        let mut expected: Vec<(bool, Free)> = Vec::new();
+        let mut expected: Vec<(bool, FreeKey)> = Vec::new();
         for (at, kind) in kinds.iter().enumerate() {
             let fits = kind.open.iter().map(|(free, ())| *free).filter(|free| {
                 free.gpu_parts >= need.gpu_parts && free.cpu_milli >= need.cpu_milli

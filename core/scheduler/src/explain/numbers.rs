@@ -1,9 +1,9 @@
 //! The numbers of an explanation: what is asked for, what there is, who has it, who keeps it.
 
 use super::what_if;
-use super::{Answer, Change, Constraint, GroupNumbers, Holder, NODES_MAX, Question};
-use crate::gpus::Offer;
-use crate::round::Stop;
+use super::{Change, Constraint, DryRun, DryRunResult, GroupNumbers, Holder, NODES_MAX};
+use crate::gpus::NodeOffer;
+use crate::round::StopReason;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
@@ -17,7 +17,7 @@ use yard_core::state::Node;
 /// Jobs that are named of those that hold or keep something; the rest would not be read.
 const JOBS_MAX: usize = 8;
 
-impl Question<'_> {
+impl DryRun<'_> {
     fn shape(&self) -> &Shape {
         self.view.shapes.get(self.job().shape)
     }
@@ -47,7 +47,7 @@ impl Question<'_> {
         fit::open(node, self.now_ms, self.job().plan.time_limit_ms)?;
         let demand = self.demand(group, node.pool);
         room.left(&demand.amounts_on(node), demand.exclusive)?;
-        let offer = Offer { node, room: Some(room) };
+        let offer = NodeOffer { node, room: Some(room) };
         let models = node.healthy().map(|(_, device)| device.model.as_str());
         let models: BTreeSet<&str> = models.collect();
         let fits = offer.take(&demand, None).is_some_and(|_| group.gpus.count == GpuCount::None)
@@ -62,7 +62,7 @@ impl Question<'_> {
         self.view.nodes.iter().filter(move |(_, node)| usable(node))
     }
 
-    pub(super) fn group_numbers(&self, answer: &Answer) -> Vec<GroupNumbers> {
+    pub(super) fn group_numbers(&self, result: &DryRunResult) -> Vec<GroupNumbers> {
         let numbers = |(at, group): (usize, &Group)| {
             let pools = self.view.pools.iter().map(|(id, _)| id);
             let mut mine = pools.filter(|pool| {
@@ -73,7 +73,7 @@ impl Question<'_> {
                 mine.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
             let mut found = GroupNumbers {
                 name: group.name.clone(),
-                wanted: answer.shortage.as_ref().map_or(group.nodes_min, |it| it.needed[at]),
+                wanted: result.shortage.as_ref().map_or(group.nodes_min, |it| it.needed[at]),
                 amounts,
                 gpus: group.gpus.count,
                 nodes: 0,
@@ -91,9 +91,9 @@ impl Question<'_> {
                     continue;
                 }
                 let room =
-                    answer.rooms.get(&id).cloned().unwrap_or_else(|| FreeResources::of(node));
+                    result.rooms.get(&id).cloned().unwrap_or_else(|| FreeResources::of(node));
                 let before = found.free;
-                self.count(&mut found, group, node, &room, answer.claimed.contains_key(&id));
+                self.count(&mut found, group, node, &room, result.claimed.contains_key(&id));
                 let within = self.shape().place.within.as_ref();
                 if let Some(value) = within.and_then(|level| fit::label_of(node, level)) {
                     *by_value.entry(value).or_default() += found.free - before;
@@ -142,7 +142,7 @@ impl Question<'_> {
     }
 
     /// Who holds resources of the nodes that the task could use.
-    pub(super) fn holders(&self, answer: &Answer) -> Vec<Holder> {
+    pub(super) fn holders(&self, result: &DryRunResult) -> Vec<Holder> {
         let usable: BTreeSet<NodeId> = self.usable().map(|(id, _)| id).collect();
         let mut held: BTreeMap<(JobId, NodeId), u64> = BTreeMap::new();
         for id in &usable {
@@ -157,8 +157,8 @@ impl Question<'_> {
                 *held.entry((job, *id)).or_default() += spare.gpus.total_parts();
             }
         }
-        for (node, job, parts) in answer.granted.iter().filter(|(id, ..)| usable.contains(id)) {
-            *held.entry((*job, *node)).or_default() += parts;
+        for share in result.granted.iter().filter(|share| usable.contains(&share.node)) {
+            *held.entry((share.job, share.node)).or_default() += share.gpu_parts;
         }
         let mut by_job: BTreeMap<JobId, Holder> = BTreeMap::new();
         for ((job, _), parts) in held {
@@ -190,34 +190,34 @@ impl Question<'_> {
     }
 
     /// Changes that would let the task start at once: asked of the planner, not guessed.
-    pub(super) fn changes(&self, answer: &Answer) -> Vec<Change> {
-        match &answer.stop {
-            Some(Stop::Limit(excess)) => {
+    pub(super) fn changes(&self, result: &DryRunResult) -> Vec<Change> {
+        match &result.stop {
+            Some(StopReason::Limit(excess)) => {
                 let bound = excess.held.saturating_add(excess.asked);
                 let world = what_if::with_limit(self.view, excess.scope, excess.what, bound);
-                self.in_world(&world)
+                self.starts_in(&world)
                     .then_some(Change::Limit { what: excess.what, bound })
                     .into_iter()
                     .collect()
             }
             // A job that has run keeps its shape, and spares are no nodes to do without.
-            Some(Stop::NoRoom | Stop::Behind)
-                if answer.shortage.is_some() || self.job().plan.sizing().spares > 0 =>
+            Some(StopReason::NoRoom | StopReason::Behind)
+                if result.shortage.is_some() || self.job().plan.sizing().spares > 0 =>
             {
                 Vec::new()
             }
-            Some(Stop::NoRoom | Stop::Behind) => self.smaller_shapes(answer),
-            Some(Stop::Throttle | Stop::Kept(_)) | None => Vec::new(),
+            Some(StopReason::NoRoom | StopReason::Behind) => self.smaller_shapes(result),
+            Some(StopReason::Throttle | StopReason::Kept(_)) | None => Vec::new(),
         }
     }
 
     /// A smaller gang, or fewer GPUs a node.
-    fn smaller_shapes(&self, answer: &Answer) -> Vec<Change> {
-        let ([group], [numbers]) = (&self.shape().groups[..], &self.group_numbers(answer)[..])
+    fn smaller_shapes(&self, result: &DryRunResult) -> Vec<Change> {
+        let ([group], [numbers]) = (&self.shape().groups[..], &self.group_numbers(result)[..])
         else {
             return Vec::new();
         };
-        let starts = |shape: &Shape| self.in_world(&what_if::with_shape(self, shape));
+        let starts = |shape: &Shape| self.starts_in(&what_if::with_shape(self, shape));
         let mut changes = Vec::new();
         if numbers.free > 0 && numbers.free < group.nodes_min {
             let mut smaller = self.shape().clone();

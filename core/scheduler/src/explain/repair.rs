@@ -1,6 +1,6 @@
 //! What a repair has, and what it waits for.
 
-use super::Question;
+use super::DryRun;
 use crate::Claims;
 use crate::repair::{Shortage, turn_of};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub struct RepairNumbers {
     pub until_ms: u64,
 }
 
-impl Question<'_> {
+impl DryRun<'_> {
     /// The nodes that are kept from the task. Repairs have their turns together, so of one that
     /// is, the claims are also its own and those of later ones.
     pub(super) fn kept_ahead(&self, claims: &Claims) -> BTreeMap<NodeId, JobId> {
@@ -44,7 +44,7 @@ impl Question<'_> {
         Some(RepairNumbers {
             cause: repair.cause,
             needed,
-            left: shortage.left.iter().map(|(node, _)| *node).collect(),
+            left: shortage.surviving.iter().map(|(node, _)| *node).collect(),
             reaping: shortage.reaping,
             smaller: may_shrink.then_some((repair.smaller_ms, least)),
             until_ms: repair.until_ms(),

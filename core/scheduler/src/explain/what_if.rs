@@ -1,7 +1,7 @@
 //! What-if copies of the state, which differ from the view in one thing. They are copies that
 //! nobody commits.
 
-use super::Question;
+use super::DryRun;
 use yard_common::Amounts;
 use yard_common::id::{NodeId, QueueId};
 use yard_common::state::NodeState;
@@ -59,8 +59,8 @@ pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
 
 /// Whether some task of the job would start in a cluster of the same machines, all of them in
 /// use and empty, without other jobs and without limits.
-pub(super) fn ever_starts(question: &Question<'_>) -> bool {
-    let view = question.view;
+pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
+    let view = dry_run.view;
     let mut world = view.clone();
     for id in nodes(view) {
         let old = &view.nodes[id];
@@ -88,17 +88,17 @@ pub(super) fn ever_starts(question: &Question<'_>) -> bool {
     world.holdings = Holdings::default();
     // Timers say who waits for another try, and keeps nodes for it.
     (world.pending, world.timers) = (Pending::default(), Timers::default());
-    let job = &mut world.jobs[question.task.job];
+    let job = &mut world.jobs[dry_run.task.job];
     job.allocations = 0;
-    let answer = Question { view: &world, ..*question }.ask();
-    answer.starts || answer.placed > 0
+    let result = DryRun { view: &world, ..*dry_run }.run();
+    result.starts || result.placed > 0
 }
 
 /// The job asks for another shape.
-pub(super) fn with_shape(question: &Question<'_>, shape: &Shape) -> State {
-    let mut world = question.view.clone();
+pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
+    let mut world = dry_run.view.clone();
     let id = world.shapes.acquire(shape);
-    world.jobs[question.task.job].shape = id;
+    world.jobs[dry_run.task.job].shape = id;
     world
 }
 

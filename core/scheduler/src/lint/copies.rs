@@ -2,7 +2,7 @@
 //! it. Only tasks of one node are judged: for gangs it depends on how they are put together.
 
 use super::waiting::Domain;
-use super::{Check, Rule};
+use super::{Linter, Rule};
 use yard_common::gpu::GpuCount;
 use yard_common::id::NodeId;
 use yard_common::limits::LOCALITY_LOOKS_MAX;
@@ -11,9 +11,9 @@ use yard_core::fit;
 use yard_core::locality::LocalityKey;
 use yard_core::state::{Failures, Job};
 
-impl Check<'_> {
+impl Linter<'_> {
     /// Checks a placement before it takes anything.
-    pub(super) fn copies(&mut self, job: &Job, placement: &Placement) {
+    pub(super) fn check_locality(&mut self, job: &Job, placement: &Placement) {
         let shape = self.shape(job);
         let ([group], [share]) = (&shape.groups[..], &placement.shares[..]) else { return };
         let (view, locality) = (self.view, &self.policy.locality);
@@ -21,17 +21,17 @@ impl Check<'_> {
         if locality.is_empty() || group.nodes_max > 1 || shape.exclusive {
             return;
         }
-        let mut things: Vec<(LocalityKey, u64)> = Vec::new();
+        let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.plan.locality_keys() {
             let found: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
             if found.len() > LOCALITY_LOOKS_MAX {
                 // Some of them are not looked at.
                 return;
             }
-            things.push((key, found.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
+            cached_items.push((key, found.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
         }
         let saves = |id: NodeId| -> u64 {
-            let here = things.iter().filter(|(key, _)| locality.has(*key, id));
+            let here = cached_items.iter().filter(|(key, _)| locality.has(*key, id));
             here.map(|(_, bytes)| bytes).sum()
         };
         let demand = self.demand(shape, 0, chosen.pool);
@@ -47,13 +47,13 @@ impl Check<'_> {
         };
         let is_better = |id: &NodeId| {
             saves(*id) > saves(share.node)
-                && !self.room(*id, &view.nodes[*id]).0.idle
+                && !self.room(*id, &view.nodes[*id]).free.idle
                 && !fills_gpus(*id)
                 && !avoided.contains(id)
                 && !lacking.iter().any(|(lacks, _)| lacks == id)
-                && self.kept_before(placement.job, *id).is_none()
-                && self.could(job, &demand, &domain, &view.nodes[*id])
-                && self.can(job, &demand, &domain, *id)
+                && self.claimed_ahead_by(placement.job, *id).is_none()
+                && self.could_fit(job, &demand, &domain, &view.nodes[*id])
+                && self.fits_now(job, &demand, &domain, *id)
         };
         let better = view.nodes.iter().map(|(id, _)| id).find(is_better);
         if let Some(better) = better {

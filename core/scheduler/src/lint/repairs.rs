@@ -1,7 +1,7 @@
 //! Whether repairs come first, get and keep the nodes that they have left, and take no more than
 //! they had; and whether attempts that run get only nodes that nobody waits for.
 
-use super::{Check, Rule};
+use super::{Linter, Rule};
 use crate::repair::turn_of;
 use std::collections::BTreeSet;
 use yard_common::id::{NodeId, TaskId};
@@ -9,7 +9,7 @@ use yard_core::command::{MoreNodes, Placement};
 use yard_core::fit::{self, Unfit};
 use yard_core::state::{Holding, Job, Phase, Repair, State};
 
-impl<'a> Check<'a> {
+impl<'a> Linter<'a> {
     /// The repair that a placement ends.
     pub(super) fn repair_of(&self, placement: &Placement) -> Option<(TaskId, &'a Repair)> {
         let task = TaskId { job: placement.job, index: placement.tasks.first()?.first };
@@ -17,7 +17,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks the placements of repairs, and the repairs that stay behind.
-    pub(super) fn repairs(&mut self, placements: &[Placement], is_complete: bool) {
+    pub(super) fn check_repairs(&mut self, placements: &[Placement], is_complete: bool) {
         let view = self.view;
         let mut order: Vec<_> = view.repairs.iter().collect();
         order.retain(|(task, _)| view.queues[view.jobs[task.job].queue].set.starts);
@@ -30,12 +30,12 @@ impl<'a> Check<'a> {
             let is_its = |one: &Placement| self.repair_of(one).is_some_and(|(of, _)| of == *task);
             match rest.split_first().filter(|(next, _)| is_its(next)) {
                 Some((placement, behind)) => {
-                    self.stays(job, repair, placement);
-                    self.placement(job, placement, nth, &mut BTreeSet::new());
+                    self.check_keeps_survivors(job, repair, placement);
+                    self.check_placement(job, placement, nth, &mut BTreeSet::new());
                     rest = behind;
                 }
                 None if is_complete && !self.is_throttled(job, nth) => {
-                    self.is_short(*task, job, repair);
+                    self.check_waiting_repair(*task, job, repair);
                 }
                 None => {}
             }
@@ -63,13 +63,13 @@ impl<'a> Check<'a> {
         }
         let demand = self.demand(self.shape(job), group.into(), node.pool);
         let mut domains = self.domains(self.shape(job));
-        domains.retain(|domain| self.could(job, &demand, domain, node));
-        let has_room = domains.iter().any(|domain| self.can(job, &demand, domain, id));
+        domains.retain(|domain| self.could_fit(job, &demand, domain, node));
+        let has_room = domains.iter().any(|domain| self.fits_now(job, &demand, domain, id));
         (!domains.is_empty()).then_some(has_room)
     }
 
     /// Checks that a gang of one group takes no new node in place of a like one that it has left.
-    fn stays(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
+    fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
         let (shape, view) = (self.shape(job), self.view);
         let (Some((task, _)), [_]) = (self.repair_of(placement), &shape.groups[..]) else { return };
         let left: Vec<_> = repair.nodes(0).collect();
@@ -97,7 +97,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that a repair which no limit bears on keeps what it has left, and lacks nodes.
-    fn is_short(&mut self, task: TaskId, job: &Job, repair: &Repair) {
+    fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
         let keys = State::payers(job).keys();
         if keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some()) {
             return;
@@ -117,8 +117,8 @@ impl<'a> Check<'a> {
         for domain in self.domains(shape) {
             let demand = self.demand(shape, 0, domain.pool);
             let free = view.nodes.iter().filter(|(id, node)| {
-                self.could(job, &demand, &domain, node)
-                    && self.can(job, &demand, &domain, *id)
+                self.could_fit(job, &demand, &domain, node)
+                    && self.fits_now(job, &demand, &domain, *id)
                     && self.suits(task, (*id, 0)).is_some()
             });
             if free.count() >= repair.size as usize {
@@ -128,7 +128,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks what an attempt that runs gets, when everything else is placed.
-    pub(super) fn more_nodes(&mut self, more: &MoreNodes) {
+    pub(super) fn check_more_nodes(&mut self, more: &MoreNodes) {
         let view = self.view;
         let allocation = &view.allocations[more.allocation];
         let (id, job) = (allocation.job, &view.jobs[allocation.job]);
@@ -144,8 +144,8 @@ impl<'a> Check<'a> {
             if share.group != group || !view.suits_gang(allocation, share.node, &share.gpus) {
                 self.report(id, Rule::Unfit(share.node, Unfit::Pool));
             }
-            self.share(id, job, share, true, &mut holding);
+            self.check_share(id, job, share, true, &mut holding);
         }
-        self.pay(id, job, &holding);
+        self.charge_quota(id, job, &holding);
     }
 }

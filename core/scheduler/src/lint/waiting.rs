@@ -3,8 +3,8 @@
 //! A gang of several groups is judged only where enough nodes suit every one of its groups, since
 //! to decide the general case means to search.
 
-use super::{Check, Rule};
-use crate::free_nodes::is_member;
+use super::{Claimant, Linter, Rule};
+use crate::free_nodes::is_schedulable_soon;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_common::id::{JobId, NodeId, PoolId};
@@ -20,10 +20,10 @@ pub(super) struct Domain<'a> {
     pub(super) value: Option<&'a str>,
 }
 
-impl<'a> Check<'a> {
+impl<'a> Linter<'a> {
     /// Checks that nothing that is left would do for a job, and that it keeps what so many of its
     /// tasks need.
-    pub(super) fn waiting(&mut self, id: JobId, job: &Job, tasks: usize) {
+    pub(super) fn check_waiting(&mut self, id: JobId, job: &Job, tasks: usize) {
         let shape = self.shape(job);
         let wanted: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
         let keys = State::payers(job).keys();
@@ -34,10 +34,10 @@ impl<'a> Check<'a> {
             // How much that leaves to those behind, the plan does not say.
             return;
         }
-        self.limited(id, job);
+        self.check_quota_claim(id, job);
         let kept = self.claims.nodes.iter().filter(|(_, by)| **by == id);
         let kept = kept.filter(|(node, _)| !self.claims.repairs.contains_key(node)).count();
-        let mut open_to = Vec::new();
+        let mut quota_needed = Vec::new();
         for domain in self.domains(shape) {
             let groups = 0..shape.groups.len();
             let demands: Vec<_> =
@@ -47,12 +47,14 @@ impl<'a> Check<'a> {
             if excess(&least).is_some() {
                 continue;
             }
-            open_to.push(least);
+            quota_needed.push(least);
             let suits = |id: &NodeId| {
-                demands.iter().all(|demand| self.could(job, demand, &domain, &self.view.nodes[*id]))
+                demands
+                    .iter()
+                    .all(|demand| self.could_fit(job, demand, &domain, &self.view.nodes[*id]))
             };
             let left = self.view.nodes.iter().map(|(node, _)| node);
-            let left = left.filter(|node| self.kept_before(id, *node).is_none());
+            let left = left.filter(|node| self.claimed_ahead_by(id, *node).is_none());
             // It waits for another machine than the one where its tasks fail.
             let bad_node = job.bad_node(self.now_ms);
             let left = left.filter(|node| Some(*node) != bad_node);
@@ -66,7 +68,7 @@ impl<'a> Check<'a> {
                 continue;
             }
             let can = |node: &&NodeId| {
-                demands.iter().all(|demand| self.can(job, demand, &domain, **node))
+                demands.iter().all(|demand| self.fits_now(job, demand, &domain, **node))
             };
             let free: Vec<NodeId> = left.iter().filter(can).copied().collect();
             if free.len() >= wanted && excess(&self.largest(shape, &demands, &free)).is_none() {
@@ -79,9 +81,9 @@ impl<'a> Check<'a> {
             }
         }
         if kept > 0 {
-            self.keepers.push((id, open_to));
+            self.claimants.push(Claimant { job: id, quota_needed });
         }
-        let tasks = tasks + super::tried(job) as usize;
+        let tasks = tasks + super::gang_tasks_in_backoff(job) as usize;
         let chosen = self.claims.nodes.len() < self.policy.claims_max as usize;
         if chosen && kept > wanted * tasks {
             self.report(id, Rule::Keeps(kept));
@@ -89,11 +91,11 @@ impl<'a> Check<'a> {
     }
 
     /// Checks, once everything is placed, that who keeps nodes may still start there.
-    pub(super) fn losses(&mut self) {
-        for (id, open_to) in std::mem::take(&mut self.keepers) {
+    pub(super) fn check_claimants(&mut self) {
+        for Claimant { job: id, quota_needed } in std::mem::take(&mut self.claimants) {
             let payers = State::payers(&self.view.jobs[id]);
             let excess = |least| self.holdings.excess(&payers, least);
-            let stops: Option<Vec<_>> = open_to.iter().map(excess).collect();
+            let stops: Option<Vec<_>> = quota_needed.iter().map(excess).collect();
             if let Some(stop) = stops.and_then(|stops| stops.first().copied()) {
                 self.report(id, Rule::LosesLimit(stop));
             }
@@ -101,14 +103,15 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that nothing behind a job takes tasks or GPUs of a limit that alone stops it.
-    fn limited(&mut self, id: JobId, job: &Job) {
+    fn check_quota_claim(&mut self, id: JobId, job: &Job) {
         let (shape, payers) = (self.shape(job), State::payers(job));
         let [group] = &shape.groups[..] else { return };
         let mut stops = Vec::new();
         for domain in self.domains(shape) {
             let demands = [self.demand(shape, 0, domain.pool)];
             let least = self.least(shape, &demands);
-            let could = |(_, node): &(NodeId, &Node)| self.could(job, &demands[0], &domain, node);
+            let could =
+                |(_, node): &(NodeId, &Node)| self.could_fit(job, &demands[0], &domain, node);
             let enough = self.view.nodes.iter().filter(could).count() >= group.nodes_min as usize;
             if enough && self.holdings.emptied().excess(&payers, &least).is_none() {
                 let key = self.holdings.to_keep(&payers, &least).last().copied();
@@ -169,7 +172,7 @@ impl<'a> Check<'a> {
     }
 
     /// Whether a node could take a share, if others ended.
-    pub(super) fn could(
+    pub(super) fn could_fit(
         &self,
         job: &Job,
         demand: &Demand<'_>,
@@ -194,13 +197,13 @@ impl<'a> Check<'a> {
             && here
             && whole
             && lasting
-            && is_member(node, self.now_ms)
+            && is_schedulable_soon(node, self.now_ms)
             && fit::allowed(shape, pools, node).is_ok()
             && fit::ever(demand, domain.model, node).is_ok()
     }
 
     /// Whether a node has room for a share now.
-    pub(super) fn can(
+    pub(super) fn fits_now(
         &self,
         job: &Job,
         demand: &Demand<'_>,
@@ -208,7 +211,7 @@ impl<'a> Check<'a> {
         id: NodeId,
     ) -> bool {
         let node = &self.view.nodes[id];
-        let (room, _) = self.room(id, node);
+        let room = self.room(id, node).free;
         let fitting = node.healthy().filter(|(_, device)| {
             demand.gpus.accepts(device) && domain.model.is_none_or(|model| model == device.model)
         });
