@@ -1,64 +1,25 @@
-//! The calls that a member serves: the public API, and what agents and other members ask.
+//! The gRPC services of a coordinator, one directory each. `agents` and `members` are the internal
+//! services; the others are the public API.
 //!
-//! Every call is authenticated first (`auth`). Reads see all that was answered before them, on any
-//! member; writes go to the leader, whoever was asked.
+//! `auth` authenticates and authorises every call before it reaches its service. `shared` holds
+//! what several services use. A read on any coordinator sees every write that was acknowledged
+//! before it; a write is forwarded to the leader.
 
 mod agents;
-mod attempt_location;
 mod auth;
-mod backup;
-mod certify;
-mod checkpoint;
 mod cluster;
-mod cluster_status;
 mod code;
-mod exec;
-mod explain;
-mod explanation;
-mod failure_report;
-mod feature_level;
-mod file_servers;
-mod file_targets;
-mod files;
 mod holders;
 mod images;
-mod input_binding;
-mod input_files;
+mod interactive;
 mod jobs;
-mod last_lines;
-mod leaving;
-mod log_replicas;
-mod logs;
-mod member_join;
 mod members;
-mod membership;
-mod merge;
-mod mounts_away;
-mod node_logs;
 mod nodes;
-mod output_list;
-mod outputs;
-mod pending_reasons;
-mod permissions;
-mod read;
-mod refusal;
-mod remove;
-mod request_buffer;
 mod samples;
 mod secrets;
-mod serve;
-mod setup;
-mod stream_auth;
-mod submit;
-mod submit_image;
-mod unauthenticated;
-mod unheard;
-mod unknown_names;
-mod uploads;
+mod shared;
 mod users;
 mod volumes;
-mod watch;
-mod write;
 
 pub(crate) use auth::AuthLayer;
 

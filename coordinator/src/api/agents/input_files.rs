@@ -3,11 +3,11 @@
 //! **Invariant.** An agent names a job that its node holds and one of that job's inputs, never the
 //! producer. It reads with the present rights of the job's owner, and only within that output.
 
-use super::Api;
-use super::attempt_location::name_of;
-use super::jobs::position;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::jobs::position;
+use crate::api::shared::attempt_location::name_of;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::Answers;
 use tonic::Code;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
@@ -20,7 +20,7 @@ use yard_runtime::download::join;
 
 impl Api {
     /// The tasks that an input comes from, or the nodes of one of them.
-    pub(super) fn input_sources(
+    pub(crate) fn input_sources(
         &self,
         node: NodeId,
         wanted: &InputPlace,
@@ -49,7 +49,7 @@ impl Api {
         Ok(InputSources { tasks: Vec::new(), nodes })
     }
 
-    pub(super) async fn list_input_files(
+    pub(crate) async fn list_input_files(
         &self,
         node: NodeId,
         request: ListInputRequest,
@@ -60,7 +60,7 @@ impl Api {
             .await
     }
 
-    pub(super) async fn read_input_file(
+    pub(crate) async fn read_input_file(
         &self,
         node: NodeId,
         request: ReadInputRequest,

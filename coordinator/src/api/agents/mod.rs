@@ -1,9 +1,11 @@
 //! The calls of agents: to join, to renew leases and certificates, and to hold their streams.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::certify::{Shown, request_of_key, shown};
-use super::refusal::Refusal;
+mod input_files;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::certificates::{Shown, request_of_key, shown};
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};

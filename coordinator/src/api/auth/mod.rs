@@ -5,16 +5,19 @@
 //! certificate's end, by revocations, and by whether the principal still exists and is enabled.
 //! A member that has just started and has not caught up does not judge: it is unavailable.
 
-use super::permissions::{Permission, permission, takes_a_turn};
-use super::refusal::Refusal;
-use super::request_buffer;
-use super::unauthenticated::{Bounded, CallPermit, UnauthenticatedLimits};
+mod permissions;
+mod request_buffer;
+mod streams;
+mod unauthenticated;
+
+use crate::api::shared::refusal::Refusal;
 use crate::data_dir::FIRST_INCARNATION;
 use crate::member::Member;
 use crate::member::user_limits::UserPermit;
 use crate::metrics;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use permissions::{Permission, permission, takes_a_turn};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -22,6 +25,7 @@ use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Request, Status};
 use tower::{Layer, Service};
+use unauthenticated::{Bounded, CallPermit, UnauthenticatedLimits};
 use yard_common::ErrorCode;
 use yard_common::id::{Incarnation, MemberId, NodeId, PrincipalId};
 use yard_common::limits::UNAUTHENTICATED_CALL_MS;

@@ -4,7 +4,7 @@
 //! of a connection share what may be on its way: those that wait would keep out the requests of
 //! those whose turn it is, and all calls of the user would wait for each other.
 
-use super::refusal::Refusal;
+use crate::api::shared::refusal::Refusal;
 use crate::member::user_limits::UserPermit;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -24,7 +24,7 @@ struct BufferedRequest {
 }
 
 /// Reads a request. Its bytes count in `room`; there may be none for more of them.
-pub(super) async fn read(mut body: Body, mut room: UserPermit) -> Result<Body, Refusal> {
+pub(crate) async fn read(mut body: Body, mut room: UserPermit) -> Result<Body, Refusal> {
     let mut read = BytesMut::new();
     // Of what is longer than any request may be the beginning is enough to refuse it.
     while read.len() <= PUBLIC_BYTES_MAX {
@@ -40,7 +40,7 @@ pub(super) async fn read(mut body: Body, mut room: UserPermit) -> Result<Body, R
 }
 
 /// Somebody sends more at once than is kept.
-pub(super) fn no_room() -> Refusal {
+pub(crate) fn no_room() -> Refusal {
     Refusal::unavailable("too much of what you asked for waits at this coordinator; try again")
 }
 

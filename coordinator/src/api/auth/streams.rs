@@ -1,8 +1,8 @@
 //! Authentication of long answers: they end when their reader would not be let in any more.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::Answers;
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const LOOK: Duration = Duration::from_secs(2);
 impl Api {
     /// An answer, until its reader would not be let in any more, or the reader may not know
     /// of this job any more.
-    pub(super) fn while_admitted<T: Send + 'static>(
+    pub(crate) fn while_admitted<T: Send + 'static>(
         &self,
         who: &ApiCaller,
         job: Option<JobId>,
@@ -26,7 +26,7 @@ impl Api {
     }
 
     /// An answer to whoever visits a job, until that would not be allowed any more.
-    pub(super) fn while_welcome<T: Send + 'static>(
+    pub(crate) fn while_welcome<T: Send + 'static>(
         &self,
         who: &ApiCaller,
         job: JobId,
@@ -36,7 +36,7 @@ impl Api {
     }
 
     /// Waits until somebody who visits a job would not be let in any more.
-    pub(super) async fn until_unwelcome(self, who: ApiCaller, job: JobId) {
+    pub(crate) async fn until_unwelcome(self, who: ApiCaller, job: JobId) {
         while self.is_welcome(&who, job).is_ok() {
             tokio::time::sleep(LOOK).await;
         }

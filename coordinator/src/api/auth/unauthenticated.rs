@@ -20,17 +20,17 @@ const HEAD_BYTES: usize = 5;
 
 /// Calls without a certificate in progress, by connection.
 #[derive(Clone, Default)]
-pub(super) struct UnauthenticatedLimits(Arc<Mutex<BTreeMap<SocketAddr, usize>>>);
+pub(crate) struct UnauthenticatedLimits(Arc<Mutex<BTreeMap<SocketAddr, usize>>>);
 
 /// One call without a certificate. It is over when this is dropped.
-pub(super) struct CallPermit {
+pub(crate) struct CallPermit {
     limits: UnauthenticatedLimits,
     address: SocketAddr,
 }
 
 impl UnauthenticatedLimits {
     /// A call begins; none: the connection has as many as it may.
-    pub(super) fn enter(&self, address: SocketAddr) -> Option<CallPermit> {
+    pub(crate) fn enter(&self, address: SocketAddr) -> Option<CallPermit> {
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = calls.entry(address).or_default();
         if *count >= UNAUTHENTICATED_CALLS_MAX {
@@ -53,7 +53,7 @@ impl Drop for CallPermit {
 }
 
 /// The body of a request whose sender is not known.
-pub(super) struct Bounded {
+pub(crate) struct Bounded {
     inner: Body,
     /// What may still come.
     left: usize,
@@ -65,7 +65,7 @@ pub(super) struct Bounded {
 }
 
 impl Bounded {
-    pub(super) fn new(inner: Body) -> Bounded {
+    pub(crate) fn new(inner: Body) -> Bounded {
         let left = UNAUTHENTICATED_BYTES_MAX;
         Bounded { inner, left, head: [0; HEAD_BYTES], head_len: 0, message: 0 }
     }

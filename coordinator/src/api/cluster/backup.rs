@@ -3,9 +3,9 @@
 //! Any member writes it: of the state as it is after everything that was answered before. It is
 //! encoded from a clone, one piece ahead of whoever reads it.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use crate::backup::{self, BackupHead, SealedKeys};
 use crate::env::run_blocking;
 use crate::secrets;
@@ -25,7 +25,7 @@ use yard_runtime::passphrase::Recipe;
 use yard_runtime::seal::SealingKey;
 
 impl Api {
-    pub(super) async fn save_snapshot(
+    pub(crate) async fn save_snapshot(
         &self,
         who: &ApiCaller,
         request: v1::SaveSnapshotRequest,

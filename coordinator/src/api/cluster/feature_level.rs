@@ -1,9 +1,9 @@
 //! The feature level: what every member understands, and so what may be written to the log.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::cluster_status::Told;
-use super::refusal::Refusal;
+use super::status::Told;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use std::collections::BTreeSet;
 use tonic::Code;
 use yard_common::ErrorCode;
@@ -16,7 +16,7 @@ const ASKED_MAX: u32 = 4;
 
 impl Api {
     /// Raises the level, if every member says now that it understands it.
-    pub(super) async fn raise_level(
+    pub(crate) async fn raise_level(
         &self,
         _: &ApiCaller,
         request: v1::RaiseFeatureLevelRequest,
@@ -61,7 +61,7 @@ impl Api {
 
     /// Refuses a member whose program would stop at what is in the log already, before anything is
     /// spent on it.
-    pub(super) fn check_version(&self, version: &str, max: FeatureLevel) -> Result<(), Refusal> {
+    pub(crate) fn check_version(&self, version: &str, max: FeatureLevel) -> Result<(), Refusal> {
         let (_, state) = self.raft.state();
         let level = state.feature_level;
         if max >= level {

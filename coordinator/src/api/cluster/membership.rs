@@ -1,9 +1,9 @@
 //! Changes of the membership, and of who leads. The leader alone makes them; any other member names
 //! it, and the client follows.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use crate::data_dir::FIRST_INCARNATION;
 use crate::proposer::Leadership;
 use crate::raft::{LeaderView, MembersError};
@@ -29,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(10);
 
 impl Api {
     /// Whoever was asked does not lead; who does, if it is known.
-    pub(super) fn not_leading(&self) -> Refusal {
+    pub(crate) fn not_leading(&self) -> Refusal {
         self.led_by(self.leader().filter(|leader| *leader != self.id))
     }
 
@@ -43,7 +43,7 @@ impl Api {
     }
 
     /// A token with which a machine joins as a member.
-    pub(super) async fn member_token(
+    pub(crate) async fn member_token(
         &self,
         who: &ApiCaller,
         request: v1::CreateMemberTokenRequest,
@@ -58,7 +58,7 @@ impl Api {
     }
 
     /// Lets a member vote.
-    pub(super) async fn add_member(
+    pub(crate) async fn add_member(
         &self,
         who: &ApiCaller,
         request: v1::AddMemberRequest,
@@ -86,7 +86,7 @@ impl Api {
     }
 
     /// Takes a member out.
-    pub(super) async fn remove_member(
+    pub(crate) async fn remove_member(
         &self,
         who: &ApiCaller,
         request: v1::RemoveMemberRequest,
@@ -132,7 +132,7 @@ impl Api {
     }
 
     /// Another member is to lead.
-    pub(super) async fn hand_over(
+    pub(crate) async fn hand_over(
         &self,
         _: &ApiCaller,
         request: v1::TransferLeaderRequest,

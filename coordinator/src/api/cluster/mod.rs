@@ -1,10 +1,15 @@
 //! The calls about the cluster itself.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::read::View;
-use super::refusal::Refusal;
-use super::serve::serve;
+mod backup;
+mod feature_level;
+mod membership;
+mod status;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use yard_common::id::{PrincipalId, QueueId};
 use yard_core::command::Role;
 use yard_core::state::UsageKey;
@@ -60,7 +65,7 @@ impl Api {
             let name = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
             (name, yard_convert::usage_row(&view.state, key, usage))
         });
-        let (rows, next_key) = super::read::page_of(told, request.page.as_ref());
+        let (rows, next_key) = crate::api::shared::read::page_of(told, request.page.as_ref());
         Ok(v1::UsageResponse { rows, page: Some(view.page_info(next_key)) })
     }
 }

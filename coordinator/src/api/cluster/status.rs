@@ -1,8 +1,8 @@
 //! The status of the cluster, and of each of its members.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use crate::proposer::{DiskReport, Leadership};
 use crate::storage::Peer;
 use futures_util::future::join_all;
@@ -16,11 +16,11 @@ use yard_proto::internal::{AboutResponse, LeaderView, Progress};
 use yard_proto::{convert, v1};
 
 /// What each member says of itself, or why it says nothing.
-pub(super) type Told = BTreeMap<MemberId, Result<AboutResponse, String>>;
+pub(crate) type Told = BTreeMap<MemberId, Result<AboutResponse, String>>;
 
 impl Api {
     /// As this member sees it, also while nobody leads.
-    pub(super) async fn cluster_status(
+    pub(crate) async fn cluster_status(
         &self,
         _: &ApiCaller,
         request: v1::StatusRequest,
@@ -78,7 +78,7 @@ impl Api {
     }
 
     /// Asks all members at once, each with a deadline; with `brief` only itself.
-    pub(super) async fn ask_members(&self, brief: bool) -> Told {
+    pub(crate) async fn ask_members(&self, brief: bool) -> Told {
         let mut peers = self.raft.peers();
         peers.remove(&self.id);
         if brief {
@@ -94,7 +94,7 @@ impl Api {
     }
 
     /// How this member is.
-    pub(super) fn about_itself(&self) -> AboutResponse {
+    pub(crate) fn about_itself(&self) -> AboutResponse {
         let leads = self.raft.view().filter(|_| self.leads()).map(|view| LeaderView {
             term: view.term,
             last_index: view.last.0,
@@ -114,7 +114,7 @@ impl Api {
         }
     }
 
-    pub(super) fn told_members(
+    pub(crate) fn told_members(
         &self,
         state: &State,
         peers: &BTreeMap<MemberId, Peer>,

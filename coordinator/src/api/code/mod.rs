@@ -5,9 +5,9 @@
 //! has something of, and names no files, but the job. Where many nodes want the same, most of them
 //! are sent to each other.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
 use crate::env::{Env, run_blocking};
 use crate::packs::{Asker, PacksError, Reader, Reading, Spread, TreeId, spread};
 use crate::sessions::Answers;
@@ -135,7 +135,7 @@ impl Api {
     }
 
     /// Reads a list. A long one takes a while, for which nobody else waits.
-    pub(super) async fn manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
+    pub(crate) async fn manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
         let read = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
         let manifest = run_blocking(&*self.env, read).await.map_err(PacksError::from)?;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
@@ -182,7 +182,7 @@ impl Api {
     }
 
     /// Makes sure that the files of a new job are on a majority of the members, and stay.
-    pub(super) async fn hold_code(
+    pub(crate) async fn hold_code(
         &self,
         owner: PrincipalId,
         code: &CodeRef,
@@ -195,7 +195,7 @@ impl Api {
     }
 
     /// Says another member what is missing here.
-    pub(super) async fn held_tree(
+    pub(crate) async fn held_tree(
         &self,
         request: internal::HoldTreeRequest,
     ) -> Result<internal::HoldTreeResponse, Refusal> {
@@ -214,7 +214,7 @@ impl Api {
     }
 
     /// Takes what another member brings.
-    pub(super) async fn take_pack(
+    pub(crate) async fn take_pack(
         &self,
         mut pieces: Streaming<internal::PutPackRequest>,
     ) -> Result<internal::PutPackResponse, Refusal> {
@@ -237,7 +237,7 @@ impl Api {
     }
 
     /// Sends an agent the files of a job, or to a node that has them.
-    pub(super) async fn fetch_job_code(
+    pub(crate) async fn fetch_job_code(
         &self,
         node: NodeId,
         request: internal::FetchTreeRequest,
@@ -370,7 +370,7 @@ fn tree_for(state: &State, node: NodeId, id: JobId) -> Option<TreeId> {
 }
 
 /// The reference that a request has, as it is kept.
-pub(super) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
+pub(crate) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
     let revision: String = code.revision.chars().filter(|c| !c.is_control()).take(64).collect();
     Ok(CodeRef {
         tree: hash(&code.tree)?,
@@ -381,7 +381,7 @@ pub(super) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
 }
 
 /// The same as people are told it.
-pub(super) fn told_code(code: &CodeRef) -> v1::CodeRef {
+pub(crate) fn told_code(code: &CodeRef) -> v1::CodeRef {
     v1::CodeRef {
         tree: code.tree.to_vec().into(),
         bytes: code.bytes,
@@ -396,7 +396,7 @@ fn hash(bytes: &[u8]) -> Result<Hash, Refusal> {
 }
 
 /// The next message of somebody who sends many.
-pub(super) async fn next<T>(messages: &mut Streaming<T>) -> Result<Option<T>, Refusal> {
+pub(crate) async fn next<T>(messages: &mut Streaming<T>) -> Result<Option<T>, Refusal> {
     let late = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stands still");
     let broken = |status: Status| Refusal::unavailable(format!("it broke: {}", status.message()));
     timeout(PATIENCE, messages.message()).await.map_err(late)?.map_err(broken)

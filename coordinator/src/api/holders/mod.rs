@@ -1,11 +1,13 @@
 //! The calls about what holds jobs and nodes: queues, pools, workspaces; limits, settings,
 //! experiments.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::read::{View, page_of};
-use super::refusal::Refusal;
-use super::serve::serve;
+mod pool_setup;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::{View, page_of};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use std::collections::BTreeMap;
 use yard_common::id::PoolId;
 use yard_convert::{FromProto, SetupCounts, ToProto};

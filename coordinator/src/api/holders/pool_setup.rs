@@ -1,9 +1,9 @@
 //! The setup of a pool: set by an admin, and what it wrote on a machine, from the machine's agent.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::files::{PART, parts};
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::files::{PART, parts};
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::{Answers, ask};
 use yard_convert::FromProto;
 use yard_core::command::{Command, Holder, Setup};
@@ -13,7 +13,7 @@ use yard_proto::v1;
 
 impl Api {
     /// Sets or removes what machines of a pool do before they take work.
-    pub(super) async fn set_pool_setup(
+    pub(crate) async fn set_pool_setup(
         &self,
         who: &ApiCaller,
         request: v1::SetPoolSetupRequest,
@@ -25,7 +25,7 @@ impl Api {
     }
 
     /// What the last run on a node wrote, or the one before it.
-    pub(super) async fn setup_log(
+    pub(crate) async fn setup_log(
         &self,
         who: &ApiCaller,
         request: v1::SetupLogRequest,

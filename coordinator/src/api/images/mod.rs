@@ -1,11 +1,11 @@
 //! The calls about images: the digest of an attempt, logins of registries, and what operators ask
 //! of the images of a node. No coordinator ever speaks to a registry (docs/adr/0050).
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::files::{PART, parts};
-use super::refusal::Refusal;
-use super::serve::serve;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::files::{PART, parts};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use crate::secrets;
 use crate::sessions::{Answers, ask};
 use futures_util::StreamExt;
@@ -37,7 +37,7 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 impl Api {
     /// What an attempt runs, for one of its nodes. That may tell what it has found; if it does not,
     /// and gets nothing, it is to find out.
-    pub(super) async fn pin_image_of(
+    pub(crate) async fn pin_image_of(
         &self,
         node: NodeId,
         request: &internal::PinImageRequest,
@@ -81,7 +81,7 @@ impl Api {
     }
 
     /// The cluster's login for a registry, for a node.
-    pub(super) async fn registry_login_of(
+    pub(crate) async fn registry_login_of(
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {

@@ -1,14 +1,10 @@
 //! Checkpoints on request, asked of all machines of a job that runs.
 
-mod notes;
-
-pub(super) use notes::warnings;
-
-use super::Api;
-use super::attempt_location::{name_of, strange, whichever_runs};
-use super::auth::ApiCaller;
-use super::jobs::positions;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::positions;
+use crate::api::shared::attempt_location::{name_of, strange, whichever_runs};
+use crate::api::shared::refusal::Refusal;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const AT_ONCE: usize = 32;
 
 impl Api {
-    pub(super) async fn ask_for_checkpoint(
+    pub(crate) async fn ask_for_checkpoint(
         &self,
         who: &ApiCaller,
         request: v1::CheckpointRequest,

@@ -4,13 +4,15 @@
 //! Each visit is a command first: it is judged by the state that everybody agrees on, and stays in
 //! the log. What the client sends then goes to the agent as it is, and back.
 
-use super::Api;
-use super::attempt_location::name_of;
-use super::auth::ApiCaller;
-use super::files::parts;
-use super::jobs::position;
-use super::read::View;
-use super::refusal::Refusal;
+mod checkpoint;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::files::parts;
+use crate::api::jobs::position;
+use crate::api::shared::attempt_location::name_of;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::{Answer, Answers, ask_on};
 use futures_util::{Stream, StreamExt};
 use std::future::ready;
@@ -186,7 +188,7 @@ impl Api {
     }
 
     /// Lets the log say who visited what, before anything happens.
-    pub(super) async fn write_down(
+    pub(crate) async fn write_down(
         &self,
         who: &ApiCaller,
         job: JobId,
@@ -204,7 +206,7 @@ impl Api {
 
 impl View {
     /// A job that the user may visit.
-    pub(super) fn may_visit(&self, id: JobId) -> Result<&Job, Refusal> {
+    pub(crate) fn may_visit(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
         if self.owns_or_is(job, Role::Admin) {
             return Ok(job);
@@ -216,7 +218,7 @@ impl View {
 }
 
 /// The first message of a client.
-pub(super) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
+pub(crate) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
     let late = |_| Refusal::plain(Code::DeadlineExceeded, "nothing was asked");
     let came = timeout(PATIENCE, inputs.message()).await.map_err(late)?;
     let broken = |status: Status| Refusal::plain(status.code(), status.message());

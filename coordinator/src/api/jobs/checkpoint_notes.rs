@@ -1,7 +1,7 @@
 //! Warnings about a job's checkpoints at submission, and notes about them in `yard why`.
 
 use crate::api::Api;
-use crate::api::log_replicas::is_away;
+use crate::api::shared::log_replicas::is_away;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
@@ -24,7 +24,7 @@ const SETUP: [&str; 11] =
 impl Api {
     /// What the first node noted about the checkpoints of the latest attempt, and what the state
     /// implies for the next one.
-    pub(in crate::api) async fn checkpoint_remarks(
+    pub(crate) async fn checkpoint_remarks(
         &self,
         state: &State,
         (id, job): (JobId, &Job),
@@ -79,7 +79,7 @@ fn unreported(job: &Job, status: &TaskStatus, explanation: &Explanation) -> Opti
 }
 
 /// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find.
-pub(in crate::api) fn warnings(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
+pub(crate) fn warnings(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
     let of_checkpoint = spec.checkpoint.iter().flat_map(|own| {
         let command = command_text(spec);
         [

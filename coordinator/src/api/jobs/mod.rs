@@ -1,15 +1,24 @@
 //! The calls about jobs.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::code::told_code;
-use super::explain::ended_attempts;
-use super::leaving;
-use super::pending_reasons::Waiting;
-use super::read::View;
-use super::refusal::Refusal;
-use super::serve::serve;
+mod checkpoint_notes;
+mod explain;
+pub(super) mod files;
+mod logs;
+mod pending_reasons;
+mod remove;
+mod submit;
+mod watch;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::code::told_code;
+use crate::api::shared::drains;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use crate::member::attempts::Kept;
+use explain::ended_attempts;
+use pending_reasons::Waiting;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::limits::{LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
@@ -68,7 +77,7 @@ impl Api {
             applied_index: view.applied_index(),
             now: view.now(),
             code: job.plan.code.as_deref().map(told_code),
-            leaving: leaving::of_allocations(&view, held(job)),
+            leaving: drains::of_allocations(&view, held(job)),
         })
     }
 
@@ -310,7 +319,7 @@ fn held(job: &Job) -> BTreeSet<AllocationId> {
 }
 
 /// The positions of tasks that people mean by a range.
-pub(super) fn positions(
+pub(crate) fn positions(
     job: &Job,
     range: Option<&v1::TaskRange>,
 ) -> Result<Option<TaskRange>, Refusal> {
@@ -321,7 +330,7 @@ pub(super) fn positions(
 
 /// The position of the one task that a request is about. Who named none says 0, which need not be
 /// an index of the array: the first task is meant then.
-pub(super) fn position(
+pub(crate) fn position(
     job: &Job,
     named: Option<u32>,
     task_index: u32,

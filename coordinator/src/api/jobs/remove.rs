@@ -2,11 +2,11 @@
 //!
 //! Copies on coordinators go wherever a job is forgotten: see `member::forgotten`.
 
-use super::Api;
-use super::attempt_location::{name_of, strange};
-use super::auth::ApiCaller;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::attempt_location::{name_of, strange};
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::member::attempts::Noted;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ const FORGOTTEN: &str = "where some of its attempts ran is not remembered: what 
                          stays until its time is over (logs.keep)";
 
 impl Api {
-    pub(super) async fn remove_job(
+    pub(crate) async fn remove_job(
         &self,
         who: &ApiCaller,
         request: v1::RemoveJobRequest,
@@ -84,7 +84,7 @@ impl Api {
         let question = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
         match self.ask_once(node, question, PATIENCE).await? {
             What::OutputRemoved(_) => Ok(()),
-            What::Error(error) => Err(super::attempt_location::failed(&error)),
+            What::Error(error) => Err(crate::api::shared::attempt_location::failed(&error)),
             _ => Err(strange()),
         }
     }

@@ -1,10 +1,10 @@
 //! Watches: events from an index on, until the watcher goes.
 
-use super::Api;
-use super::attempt_location::name_of;
-use super::auth::ApiCaller;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::attempt_location::name_of;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::member::recent_events::{Happened, Page};
 use crate::member::user_limits::UserPermit;
 use crate::sessions::Answers;
@@ -57,7 +57,7 @@ struct Watch {
 
 impl Api {
     /// Events of jobs.
-    pub(super) async fn watch_jobs(
+    pub(crate) async fn watch_jobs(
         &self,
         who: &ApiCaller,
         request: v1::WatchJobsRequest,
@@ -92,7 +92,7 @@ impl Api {
     }
 
     /// Everything that happens.
-    pub(super) async fn watch_all(
+    pub(crate) async fn watch_all(
         &self,
         who: &ApiCaller,
         request: v1::EventsRequest,

@@ -5,9 +5,9 @@
 //! over a connection on which this member has proved itself. A token that was used gives them to
 //! the same key again, and to nobody else.
 
-use super::Api;
-use super::certify::{Shown, bad, shown};
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::shared::certificates::{Shown, bad, shown};
+use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
 use yard_core::command::{Access, Actor, Command, Reply};
@@ -17,7 +17,7 @@ use yard_runtime::identity::{Issued, Principal, key_sha256};
 use yard_runtime::tls::endpoint;
 
 impl Api {
-    pub(super) async fn join_member(
+    pub(crate) async fn join_member(
         &self,
         request: internal::JoinMemberRequest,
     ) -> Result<internal::JoinMemberResponse, Refusal> {
@@ -81,7 +81,7 @@ impl Api {
         self.check_token(shown, request_id).await
     }
 
-    pub(super) fn renew_member(
+    pub(crate) fn renew_member(
         &self,
         member: MemberId,
         csr: &[u8],

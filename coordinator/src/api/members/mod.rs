@@ -1,9 +1,11 @@
 //! The calls between members.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::refusal::Refusal;
-use super::write::disk_full;
+mod join;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::write::disk_full;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{AnswerError, Question};
 use tonic::{Code, Request, Response, Status, Streaming};

@@ -1,12 +1,12 @@
 //! The calls about nodes.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::file_servers::check_serves_nothing;
-use super::leaving;
-use super::read::{View, page_of};
-use super::refusal::Refusal;
-use super::serve::serve;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::drains;
+use crate::api::shared::read::{View, page_of};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
+use crate::api::volumes::file_servers::check_serves_nothing;
 use crate::sessions::Answers;
 use std::collections::BTreeSet;
 use tonic::Code;
@@ -117,7 +117,7 @@ impl Api {
         }
         let (applied_index, now) = (view.applied_index(), view.now());
         let kept_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
-        let leaving = leaving::of_nodes(&view, [id]);
+        let leaving = drains::of_nodes(&view, [id]);
         Ok(v1::GetNodeResponse { node, applied_index, now, facts, kept_bytes, leaving })
     }
 

@@ -1,11 +1,11 @@
 //! Resource usage of running jobs, asked of all their machines at once.
 
-use super::Api;
-use super::attempt_location::{name_of, strange, whichever_runs};
-use super::auth::ApiCaller;
-use super::read::View;
-use super::refusal::Refusal;
-use super::serve::serve;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::attempt_location::{name_of, strange, whichever_runs};
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl Api {
     }
 
     /// For how long each rank of an attempt has been silent, as far as its machines say so soon.
-    pub(super) async fn silent_ranks(
+    pub(crate) async fn silent_ranks(
         &self,
         state: &State,
         id: AllocationId,

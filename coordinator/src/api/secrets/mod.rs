@@ -1,11 +1,11 @@
 //! The calls about secrets: set by admins of a workspace, given to nodes that run a job which names
 //! them, and to nobody else.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::read::{View, page_of};
-use super::refusal::Refusal;
-use super::serve::serve;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::{View, page_of};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use crate::env::run_blocking;
 use crate::secrets::{self, SecretError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +50,7 @@ impl Api {
     }
 
     /// Seals the next value of a secret, and stores it by the command that `put` makes.
-    pub(super) async fn put_sealed(
+    pub(crate) async fn put_sealed(
         &self,
         who: &ApiCaller,
         view: &View,
@@ -115,7 +115,7 @@ impl Api {
 
     /// The secrets of a job, for a node that has an assignment of it. Which ones follows from the
     /// job, and never from the question.
-    pub(super) async fn secrets_of(
+    pub(crate) async fn secrets_of(
         &self,
         node: NodeId,
         request: &internal::SecretsRequest,
@@ -158,7 +158,7 @@ impl Api {
 
     /// Masks the values of a job's secrets in an excerpt of its output. If a value cannot be
     /// decrypted, the excerpt is withheld.
-    pub(super) async fn mask_secrets(&self, state: &State, job: &Job, excerpt: &[u8]) -> Vec<u8> {
+    pub(crate) async fn mask_secrets(&self, state: &State, job: &Job, excerpt: &[u8]) -> Vec<u8> {
         if excerpt.is_empty() {
             return Vec::new();
         }
@@ -177,7 +177,7 @@ impl Api {
     }
 
     /// Another member asks for a key, or has this one keep it.
-    pub(super) async fn sealing_key_of_another(
+    pub(crate) async fn sealing_key_of_another(
         &self,
         request: internal::SealingKeyRequest,
     ) -> Result<internal::SealingKeyResponse, Refusal> {
@@ -201,7 +201,7 @@ fn names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<Stri
 }
 
 /// Refuses a job whose secrets are not there: it would fail when it starts.
-pub(super) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
+pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
     let names = names(state, workspace, spec).into_iter();
     let mut keys = names.map(|name| SecretName { workspace, name: name.into() });
     let lacking = keys.find(|key| state.secrets.get(key).is_none());

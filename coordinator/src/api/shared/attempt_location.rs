@@ -1,9 +1,9 @@
 //! Locations of attempts: which node has what of one, and questions to nodes that one message
 //! answers.
 
-use super::Api;
 use super::read::View;
 use super::refusal::Refusal;
+use crate::api::Api;
 use crate::sessions::ask;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -14,35 +14,35 @@ use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
 use yard_proto::{internal, v1};
 
 /// One attempt of one task, and where its shares are.
-pub(super) struct AttemptLocation {
+pub(crate) struct AttemptLocation {
     /// The attempt.
-    pub(super) attempt: AttemptNumber,
+    pub(crate) attempt: AttemptNumber,
     /// Its shares in the order of the gang.
-    pub(super) shares: Vec<ShareLocation>,
+    pub(crate) shares: Vec<ShareLocation>,
 }
 
 /// One share of an attempt.
-pub(super) struct ShareLocation {
+pub(crate) struct ShareLocation {
     /// The node.
-    pub(super) node: NodeId,
+    pub(crate) node: NodeId,
     /// What its agent knows it by.
-    pub(super) assignment: AssignmentRef,
+    pub(crate) assignment: AssignmentRef,
     /// Its ranks.
-    pub(super) ranks: u32,
+    pub(crate) ranks: u32,
     /// The first of them within the attempt.
-    pub(super) first_rank: u32,
+    pub(crate) first_rank: u32,
 }
 
 impl AttemptLocation {
     /// Ranks of the attempt in all.
-    pub(super) fn ranks(&self) -> u32 {
+    pub(crate) fn ranks(&self) -> u32 {
         self.shares.iter().fold(0, |sum, share| sum.saturating_add(share.ranks))
     }
 }
 
 impl Api {
     /// Asks a node what it answers with one message. That is soon over, and nobody's share.
-    pub(super) async fn ask_once(
+    pub(crate) async fn ask_once(
         &self,
         node: NodeId,
         question: member_data::What,
@@ -59,7 +59,7 @@ impl Api {
     }
 
     /// Where an attempt of a task is, or was; 0: the latest.
-    pub(super) fn location(
+    pub(crate) fn location(
         &self,
         view: &View,
         id: JobId,
@@ -100,7 +100,7 @@ impl Api {
 }
 
 /// The shares of an attempt in the order of the gang.
-pub(super) fn share_out(
+pub(crate) fn share_out(
     job: &Job,
     allocation: AllocationId,
     shares: &[(NodeId, u8)],
@@ -129,7 +129,7 @@ pub(super) fn share_out(
 }
 
 /// What an agent could not do.
-pub(super) fn failed(error: &internal::DataError) -> Refusal {
+pub(crate) fn failed(error: &internal::DataError) -> Refusal {
     let message = error.message.chars().take(1_000).collect::<String>();
     match error.kind() {
         DataErrorKind::NotFound => Refusal::plain(tonic::Code::NotFound, message),
@@ -144,7 +144,7 @@ pub(super) fn failed(error: &internal::DataError) -> Refusal {
 }
 
 /// The node of a share by its name; the first one without a name.
-pub(super) fn share_on<'a>(
+pub(crate) fn share_on<'a>(
     view: &View,
     location: &'a AttemptLocation,
     node: &str,
@@ -156,7 +156,7 @@ pub(super) fn share_on<'a>(
 }
 
 /// What an agent knows a share by, whatever task of it runs.
-pub(super) fn whichever_runs(id: AllocationId, job: JobId, share: &Share) -> AssignmentRef {
+pub(crate) fn whichever_runs(id: AllocationId, job: JobId, share: &Share) -> AssignmentRef {
     AssignmentRef {
         allocation_id: id.0,
         group: u32::from(share.group),
@@ -167,17 +167,17 @@ pub(super) fn whichever_runs(id: AllocationId, job: JobId, share: &Share) -> Ass
 }
 
 /// A node as people know it.
-pub(super) fn name_of(state: &State, node: NodeId) -> String {
+pub(crate) fn name_of(state: &State, node: NodeId) -> String {
     state.nodes.get(node).map_or(node.to_string(), |node| node.name.to_string())
 }
 
 /// An answer of an agent that has nothing to do with the question.
-pub(super) fn strange() -> Refusal {
+pub(crate) fn strange() -> Refusal {
     Refusal::plain(tonic::Code::Internal, "the agent answered something else than was asked")
 }
 
 /// A log stream by its number, both for none.
-pub(super) fn streams(stream: v1::LogStream) -> &'static [v1::LogStream] {
+pub(crate) fn streams(stream: v1::LogStream) -> &'static [v1::LogStream] {
     match stream {
         v1::LogStream::Unspecified => &[v1::LogStream::Stdout, v1::LogStream::Stderr],
         v1::LogStream::Stdout => &[v1::LogStream::Stdout],

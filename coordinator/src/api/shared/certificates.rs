@@ -3,9 +3,9 @@
 //! **Invariants.** Names come from the state, never from a request. A request is looked at before
 //! a token is used up, so that a bad one costs nobody a token.
 
-use super::Api;
-use super::auth::ApiCaller;
 use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, LogIndex, RequestId, TokenId};
@@ -20,27 +20,27 @@ use yard_runtime::identity::{
 };
 
 /// A token that was shown: its public part, and the hash of its secret.
-pub(super) struct Shown {
-    pub(super) token: TokenId,
-    pub(super) secret_sha256: [u8; 32],
+pub(crate) struct Shown {
+    pub(crate) token: TokenId,
+    pub(crate) secret_sha256: [u8; 32],
 }
 
 /// A token that was made.
-pub(super) struct Minted {
-    pub(super) text: Secret,
-    pub(super) id: TokenId,
-    pub(super) expires_wall_ms: u64,
+pub(crate) struct Minted {
+    pub(crate) text: Secret,
+    pub(crate) id: TokenId,
+    pub(crate) expires_wall_ms: u64,
 }
 
 impl Api {
-    pub(super) fn authority(&self) -> Result<&Authority, Refusal> {
+    pub(crate) fn authority(&self) -> Result<&Authority, Refusal> {
         self.authority.as_ref().ok_or_else(|| {
             Refusal::unavailable("this member has no keys of the authority; ask another member")
         })
     }
 
     /// Issues a certificate. `names`: the names and addresses of the holder's server.
-    pub(super) fn issue(
+    pub(crate) fn issue(
         &self,
         csr: &[u8],
         principal: Principal,
@@ -50,7 +50,7 @@ impl Api {
     }
 
     /// The same as if it was this time, in milliseconds UTC since 1970.
-    pub(super) fn issue_at(
+    pub(crate) fn issue_at(
         &self,
         csr: &[u8],
         principal: Principal,
@@ -68,7 +68,7 @@ impl Api {
     }
 
     /// A certificate for an agent.
-    pub(super) fn agent_certificate(
+    pub(crate) fn agent_certificate(
         &self,
         issued: Issued,
     ) -> Result<internal::AgentCertificate, Refusal> {
@@ -80,7 +80,7 @@ impl Api {
     }
 
     /// A certificate for a user.
-    pub(super) fn user_certificate(
+    pub(crate) fn user_certificate(
         &self,
         issued: Issued,
         name: String,
@@ -96,7 +96,7 @@ impl Api {
     }
 
     /// Makes a token, and stores its hash.
-    pub(super) async fn mint(
+    pub(crate) async fn mint(
         &self,
         who: &ApiCaller,
         request_id: &[u8],
@@ -130,7 +130,7 @@ impl Api {
 impl Api {
     /// Looks whether a token can be good, before anything is signed or written to the log for
     /// somebody whom nobody knows. A request that was answered before finds its answer.
-    pub(super) async fn check_token(
+    pub(crate) async fn check_token(
         &self,
         shown: &Shown,
         request_id: &[u8],
@@ -147,7 +147,7 @@ impl Api {
 /// repeats a request gets the answer once more, and with it a certificate: with another key it is
 /// another request, for which the token is used up. Agents of before feature level 3 make a new key
 /// for each try.
-pub(super) fn request_of_key(
+pub(crate) fn request_of_key(
     state: &State,
     request_id: &bytes::Bytes,
     csr: &[u8],
@@ -165,13 +165,13 @@ pub(super) fn request_of_key(
 }
 
 /// Whatever is wrong with a token, the answer is the same.
-pub(super) fn bad() -> Refusal {
+pub(crate) fn bad() -> Refusal {
     let message = "the token is not valid";
     Refusal::new(Code::Unauthenticated, ErrorCode::BadToken, message)
 }
 
 /// Reads a token that was shown.
-pub(super) fn shown(token_id: &[u8], secret: Option<&Secret>) -> Result<Shown, Refusal> {
+pub(crate) fn shown(token_id: &[u8], secret: Option<&Secret>) -> Result<Shown, Refusal> {
     let token = convert::token_id(token_id).map_err(|_| bad())?;
     let secret = secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(bad)?;
     Ok(Shown { token, secret_sha256: secret.sha256() })

@@ -1,7 +1,7 @@
 //! Nodes that are drained or have a notice, in words: for `node show`, `show` and `why`.
 
-use super::Api;
 use super::read::View;
+use crate::api::Api;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
@@ -14,7 +14,7 @@ use yard_proto::v1;
 
 impl Api {
     /// Those that concern a task: where it runs, what it had to leave, and what it waits for.
-    pub(super) fn leaving(
+    pub(crate) fn leaving(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
@@ -43,7 +43,7 @@ impl Api {
 }
 
 /// Those that hold these allocations.
-pub(super) fn of_allocations(
+pub(crate) fn of_allocations(
     view: &View,
     held: impl IntoIterator<Item = AllocationId>,
 ) -> Vec<String> {
@@ -59,7 +59,7 @@ fn nodes_of(
 }
 
 /// Those among these nodes, in their order.
-pub(super) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+pub(crate) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
     let (mut seen, now_ms) = (BTreeSet::new(), view.now_ms());
     let nodes = nodes.into_iter().filter(|id| seen.insert(*id));
     let nodes = nodes.filter_map(|id| view.state.nodes.get(id));

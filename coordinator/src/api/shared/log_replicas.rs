@@ -3,9 +3,9 @@
 //!
 //! **Invariant.** An agent brings output of ranks that ran on its own node, and of no others.
 
-use super::Api;
 use super::attempt_location::share_out;
 use super::refusal::Refusal;
+use crate::api::Api;
 use crate::log_replicas::{Piece, StreamId};
 use crate::member::Member;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ const COPY_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) 
 
 impl Api {
     /// Takes what an agent brings.
-    pub(super) async fn take_copies(
+    pub(crate) async fn take_copies(
         &self,
         node: NodeId,
         request: internal::CopyLogsRequest,
@@ -64,7 +64,7 @@ impl Api {
     }
 
     /// A piece of the copy that this member has.
-    pub(super) async fn own_copy(
+    pub(crate) async fn own_copy(
         &self,
         request: ReadLogCopyRequest,
     ) -> internal::ReadLogCopyResponse {
@@ -87,7 +87,7 @@ fn stream_id(
 }
 
 /// The ranks of an attempt that are, or were, on a node, as far as this member knows.
-pub(super) fn ranks_on(
+pub(crate) fn ranks_on(
     member: &Member,
     node: NodeId,
     (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
@@ -114,7 +114,7 @@ pub(super) fn ranks_on(
 }
 
 /// Whether a node is gone, so that nothing is to be had of it but copies.
-pub(super) fn is_away(member: &Member, node: NodeId) -> bool {
+pub(crate) fn is_away(member: &Member, node: NodeId) -> bool {
     let (_, state) = member.raft.state();
     let found = state.nodes.get(node).map(|node| node.state);
     match found {
@@ -124,7 +124,7 @@ pub(super) fn is_away(member: &Member, node: NodeId) -> bool {
 }
 
 /// Where the last lines of a text begin.
-pub(super) fn last_lines_at(text: &[u8], lines: u32) -> usize {
+pub(crate) fn last_lines_at(text: &[u8], lines: u32) -> usize {
     let breaks = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
     // The end of the last line does not begin another one.
     let begins = breaks.map(|(at, _)| at + 1).filter(|at| *at < text.len());
@@ -133,20 +133,20 @@ pub(super) fn last_lines_at(text: &[u8], lines: u32) -> usize {
 }
 
 /// Reads copies of the streams of one attempt, from whichever members have them.
-pub(super) struct ReplicaReader {
+pub(crate) struct ReplicaReader {
     of: (JobId, TaskIndex, AttemptNumber),
     /// Members that did not answer; they are not asked again.
     silent: BTreeSet<MemberId>,
 }
 
 impl ReplicaReader {
-    pub(super) fn new(job: JobId, task: TaskIndex, attempt: AttemptNumber) -> ReplicaReader {
+    pub(crate) fn new(job: JobId, task: TaskIndex, attempt: AttemptNumber) -> ReplicaReader {
         ReplicaReader { of: (job, task, attempt), silent: BTreeSet::new() }
     }
 
     /// The first piece of a stream from an offset on, and where it begins; empty: no member has
     /// more. None: no member has a copy.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
         member: &Member,
         rank: u32,
@@ -189,7 +189,7 @@ impl ReplicaReader {
 
     /// The end of a stream as far as it is there without a gap, and where it begins. None: no
     /// member has a copy.
-    pub(super) async fn read_end(
+    pub(crate) async fn read_end(
         &mut self,
         member: &Member,
         rank: u32,

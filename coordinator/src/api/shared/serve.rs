@@ -21,4 +21,4 @@ macro_rules! serve {
         }
     };
 }
-pub(super) use serve;
+pub(crate) use serve;

@@ -4,11 +4,11 @@
 //! **Invariant.** An agent brings outputs of attempts that ran on its own node, and of no others:
 //! an earlier attempt changes nothing of a later one.
 
-use super::Api;
 use super::attempt_location::name_of;
 use super::log_replicas::ranks_on;
 use super::read::View;
 use super::refusal::Refusal;
+use crate::api::Api;
 use crate::packs::Label;
 use crate::sessions::Answers;
 use bytes::{Bytes, BytesMut};
@@ -32,7 +32,7 @@ use yard_runtime::archive::{Content, Kind, Manifest, list_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a tree that coordinators store.
-pub(super) struct Stored {
+pub(crate) struct Stored {
     request: ReadOutputRequest,
     /// Relative to the tree.
     path: String,
@@ -42,14 +42,14 @@ pub(super) struct Stored {
 
 impl Stored {
     /// A path among the outputs that an attempt wrote on a node.
-    pub(super) fn output(view: &View, node: NodeId, at: &AssignmentRef, path: &str) -> Stored {
+    pub(crate) fn output(view: &View, node: NodeId, at: &AssignmentRef, path: &str) -> Stored {
         let ((name, below), node_name) = (split(path), name_of(&view.state, node));
         let gone = format!("node {node_name} is lost, and no coordinator has a copy of its {name}");
         Stored { request: request(node, at, name), path: below.into(), gone }
     }
 
     /// A path in the uploaded code of a job.
-    pub(super) fn code(view: &View, place: &v1::FilePlace) -> Result<Stored, Refusal> {
+    pub(crate) fn code(view: &View, place: &v1::FilePlace) -> Result<Stored, Refusal> {
         let (id, job) = view.job(place.job_id)?;
         if job.owner != view.user {
             let message = format!("only the owner of job {id} may read its code");
@@ -70,7 +70,7 @@ impl Stored {
 
 impl Api {
     /// Takes what an agent brings.
-    pub(super) async fn take_output(
+    pub(crate) async fn take_output(
         &self,
         node: NodeId,
         mut pieces: Streaming<PutOutputRequest>,
@@ -100,7 +100,7 @@ impl Api {
     }
 
     /// A piece of the copy that this member has.
-    pub(super) async fn own_output(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
+    pub(crate) async fn own_output(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
         let at = AssignmentRef {
             job_id: request.job_id,
             task_index: request.task_index,
@@ -135,7 +135,7 @@ impl Api {
     }
 
     /// Asks all members at the same time. Those that have nothing are left out.
-    pub(super) async fn copies_everywhere(
+    pub(crate) async fn copies_everywhere(
         &self,
         request: &ReadOutputRequest,
     ) -> Vec<ReadOutputResponse> {
@@ -145,7 +145,7 @@ impl Api {
     }
 
     /// Lists a directory, sorted by name.
-    pub(super) async fn list_stored(&self, stored: &Stored) -> Result<Vec<FileEntry>, Refusal> {
+    pub(crate) async fn list_stored(&self, stored: &Stored) -> Result<Vec<FileEntry>, Refusal> {
         let mut reader = CopyReader::new(self, stored.request.clone());
         if stored.request.name.is_empty() && stored.request.code_tree.is_empty() {
             let directory = |name| FileEntry { name, kind: FileKind::Directory.into(), ..empty() };
@@ -156,7 +156,7 @@ impl Api {
     }
 
     /// Reads `len` bytes of a file; 0: to its end.
-    pub(super) async fn read_stored(
+    pub(crate) async fn read_stored(
         &self,
         stored: &Stored,
         offset: u64,
@@ -252,7 +252,7 @@ fn label(node: NodeId, at: &AssignmentRef, name: &str) -> Label {
     Label { job, task, attempt, node, name: name.into() }
 }
 
-pub(super) fn request(node: NodeId, at: &AssignmentRef, name: &str) -> ReadOutputRequest {
+pub(crate) fn request(node: NodeId, at: &AssignmentRef, name: &str) -> ReadOutputRequest {
     ReadOutputRequest {
         job_id: at.job_id,
         task_index: at.task_index,
@@ -341,7 +341,7 @@ async fn next_data(pieces: &mut Streaming<PutOutputRequest>) -> Result<Option<By
 }
 
 async fn next(pieces: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
-    let piece: Option<internal::PutOutputRequest> = super::code::next(pieces).await?;
+    let piece: Option<internal::PutOutputRequest> = crate::api::code::next(pieces).await?;
     let none = || Refusal::plain(Code::InvalidArgument, "a piece of this version is expected");
     piece.map(|piece| piece.what.ok_or_else(none)).transpose()
 }

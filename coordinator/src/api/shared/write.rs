@@ -1,8 +1,8 @@
 //! Writes: a command goes to the leader, whoever was asked, until it is known what came of it.
 
-use super::Api;
-use super::auth::ApiCaller;
 use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
 use crate::peers::{Asked, PeerError};
 use crate::proposer::{Leadership, ProposeError};
 use std::time::Duration;
@@ -24,11 +24,11 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const DISK_FULL_MS: u64 = 5_000;
 
 /// What came of a command, and where it stands in the log.
-pub(super) struct Written {
+pub(crate) struct Written {
     /// Everybody who has applied this sees it.
-    pub(super) index: LogIndex,
+    pub(crate) index: LogIndex,
     /// The answer.
-    pub(super) reply: Reply,
+    pub(crate) reply: Reply,
 }
 
 /// What came of one try.
@@ -43,7 +43,7 @@ enum Try {
 
 impl Api {
     /// Asks for a change as a user. The request id makes a retry harmless.
-    pub(super) async fn change(
+    pub(crate) async fn change(
         &self,
         who: &ApiCaller,
         request_id: &[u8],
@@ -54,13 +54,13 @@ impl Api {
     }
 
     /// The id of a request that the client gave none, since it may be asked again.
-    pub(super) fn any_request_id(&self) -> bytes::Bytes {
+    pub(crate) fn any_request_id(&self) -> bytes::Bytes {
         let bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         convert::request_id_bytes(RequestId::from_u128(bits))
     }
 
     /// Asks for a change that answers nothing.
-    pub(super) async fn changed(
+    pub(crate) async fn changed(
         &self,
         who: &ApiCaller,
         request_id: &[u8],
@@ -71,7 +71,7 @@ impl Api {
     }
 
     /// Asks for a change. It is applied here, too, when this returns.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &self,
         actor: Actor,
         request_id: &[u8],
@@ -204,7 +204,7 @@ fn too_large(error: &ProposeError) -> Refusal {
 }
 
 /// The disks have no room. It passes by itself once somebody has made some.
-pub(super) fn disk_full(error: &ProposeError) -> Refusal {
+pub(crate) fn disk_full(error: &ProposeError) -> Refusal {
     let message = format!("{error}; `yard cluster status` says on which coordinator");
     let refused = Refused::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
     refused.retry_after(DISK_FULL_MS).into()

@@ -1,11 +1,11 @@
 //! The calls about users.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::certify::{Shown, request_of_key, shown};
-use super::read::page_of;
-use super::refusal::Refusal;
-use super::serve::serve;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::certificates::{Shown, request_of_key, shown};
+use crate::api::shared::read::page_of;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, PrincipalId};

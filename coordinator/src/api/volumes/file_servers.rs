@@ -1,11 +1,11 @@
 //! Volumes that nodes of the cluster serve: made ready before they are described, listed with how
 //! they are, and kept while jobs have them.
 
-use super::Api;
-use super::attempt_location::{name_of, strange};
-use super::auth::ApiCaller;
-use super::read::{View, page_of};
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::attempt_location::{name_of, strange};
+use crate::api::shared::read::{View, page_of};
+use crate::api::shared::refusal::Refusal;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +31,7 @@ const AT_ONCE: usize = 32;
 impl Api {
     /// Has the node of a file server make its directory, or says why it cannot serve it. A
     /// directory that is missing later is not made again: nobody would see that its files are gone.
-    pub(super) async fn make_ready(&self, view: &View, volume: &Volume) -> Result<(), Refusal> {
+    pub(crate) async fn make_ready(&self, view: &View, volume: &Volume) -> Result<(), Refusal> {
         let Some((name, directory)) = volume.server() else { return Ok(()) };
         let node = yard_convert::node_id(&view.state, name)?;
         can_serve(&view.state, node)?;
@@ -40,7 +40,7 @@ impl Api {
 
     /// Refuses to take away what nodes say that jobs have mounted, as those of a pool that had it
     /// until a moment ago. Only the leader hears of that.
-    pub(super) fn check_unmounted(
+    pub(crate) fn check_unmounted(
         &self,
         view: &View,
         workspace: WorkspaceId,
@@ -79,7 +79,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn list_file_servers(
+    pub(crate) async fn list_file_servers(
         &self,
         who: &ApiCaller,
         request: v1::ListFileServersRequest,
@@ -239,7 +239,7 @@ fn users(state: &State, volumes: &[Served]) -> Vec<Vec<JobId>> {
 }
 
 /// Refuses to take a volume away that a node serves to jobs: they would wait for it for ever.
-pub(super) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> Result<(), Refusal> {
     let found = volume(&view.state, workspace, name).filter(|volume| server_of(volume).is_some());
     let Some(volume) = found else { return Ok(()) };
     let served = Served { workspace, name: name.into(), volume };
@@ -258,7 +258,7 @@ pub(super) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
 }
 
 /// Refuses to remove a node that serves volumes. One that is lost serves nothing any more.
-pub(super) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
+pub(crate) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
     let is_there = state.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
     let name = name_of(state, id);
     let is_its = |one: &Served| server_of(&one.volume).is_some_and(|(node, _)| node == name);

@@ -1,12 +1,14 @@
 //! The calls about volumes of workspaces. What one is, is checked here; who may change it, by
 //! apply.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::file_servers::check_unused;
-use super::read::{View, page_of};
-use super::refusal::Refusal;
-use super::serve::serve;
+pub(super) mod file_servers;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::{View, page_of};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
+use file_servers::check_unused;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{MountId, WorkspaceId};
@@ -129,7 +131,7 @@ fn read(text: &str) -> Result<Volume, Refusal> {
 
 /// Refuses a job that names volumes which its workspace does not have, or that would write to one
 /// what it cannot keep.
-pub(super) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
+pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
     let names = || spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
     let served = names().filter_map(|name| volume(state, workspace, name.as_str()));
     let mut gone = served.filter_map(|volume| {
@@ -205,7 +207,7 @@ fn kept<'a>(state: &State, workspace: WorkspaceId, spec: &'a JobSpec) -> Vec<Kep
 }
 
 /// What is told of volumes that can keep what a job writes, but not as a disk does.
-pub(super) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Vec<v1::Warning> {
+pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Vec<v1::Warning> {
     let kept = kept(state, workspace, spec).into_iter();
     let copies = kept.filter(|kept| {
         let abilities = kept.kind.and_then(|kind| kind.rules().abilities);

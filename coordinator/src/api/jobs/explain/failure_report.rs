@@ -1,6 +1,6 @@
 //! Failure reports: why a task ended without success, with numbers, and what to try.
 
-use super::read::View;
+use crate::api::shared::read::View;
 use crate::member::attempts::Fault as Blame;
 use yard_common::cause::{Fault, PrepareStep, start_words};
 use yard_common::id::{JobId, TaskIndex};
@@ -15,30 +15,30 @@ use yard_core::launch::launcher;
 use yard_core::state::{Job, TaskStatus};
 
 /// The end of a task, or of its last attempt.
-pub(super) struct FailedAttempt<'a> {
+pub(crate) struct FailedAttempt<'a> {
     /// Who asks, and the state.
-    pub(super) view: &'a View,
+    pub(crate) view: &'a View,
     /// The job.
-    pub(super) id: JobId,
+    pub(crate) id: JobId,
     /// It.
-    pub(super) job: &'a Job,
+    pub(crate) job: &'a Job,
     /// The task.
-    pub(super) task: TaskIndex,
+    pub(crate) task: TaskIndex,
     /// Its status.
-    pub(super) status: &'a TaskStatus,
+    pub(crate) status: &'a TaskStatus,
     /// Why it ended.
-    pub(super) cause: ExitCause,
+    pub(crate) cause: ExitCause,
     /// The attempt that ended; 0: there was none.
-    pub(super) attempt: u32,
+    pub(crate) attempt: u32,
     /// Whether it is tried again.
-    pub(super) goes_on: bool,
+    pub(crate) goes_on: bool,
     /// Who is to blame, if somebody is.
-    pub(super) blame: Option<Blame>,
+    pub(crate) blame: Option<Blame>,
 }
 
 impl FailedAttempt<'_> {
     /// What happened, as lines.
-    pub(super) fn facts(&self) -> Vec<String> {
+    pub(crate) fn facts(&self) -> Vec<String> {
         let fact = match self.cause {
             ExitCause::DependencyFailed => self.culprit().map(|(text, _)| text),
             ExitCause::Cancelled => self.who_cancelled(),
@@ -71,14 +71,14 @@ impl FailedAttempt<'_> {
     }
 
     /// Whether it did not find something on a node that others have, or may have.
-    pub(super) fn went_elsewhere(&self) -> bool {
+    pub(crate) fn went_elsewhere(&self) -> bool {
         let needs = self.job.plan.needs.as_ref();
         let missed = needs.is_some_and(|needs| needs.missed(self.cause).is_some());
         self.goes_on && missed && self.status.tries.elsewhere.is_some()
     }
 
     /// What to try.
-    pub(super) fn hint(&self) -> String {
+    pub(crate) fn hint(&self) -> String {
         let hint = match (self.cause, self.cause.fault()) {
             _ if self.went_elsewhere() => {
                 "nothing: the node lacks what the job needs, and it goes to one that has it"

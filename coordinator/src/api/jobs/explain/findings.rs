@@ -13,7 +13,7 @@ use yard_core::state::{Job, Phase, TaskStatus};
 impl Api {
     /// The warnings of a task's last attempt, as remarks. Nodes are asked only if the job can have
     /// any.
-    pub(in crate::api) async fn warnings(
+    pub(crate) async fn warnings(
         &self,
         (id, job): (JobId, &Job),
         task: TaskIndex,

@@ -15,7 +15,7 @@ use yard_scheduler::{
 /// how far the present one is. `now_ms`: the cluster's time, from which times are told. `sees`:
 /// whether the one who asks may know of a job; others are counted.
 #[must_use]
-pub(super) fn explanation(
+pub(crate) fn explanation(
     state: &State,
     explanation: &Explanation,
     now_ms: u64,

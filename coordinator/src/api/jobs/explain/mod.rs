@@ -1,16 +1,23 @@
 //! Explanations of jobs in every state: what the scheduler says, how the last attempt failed, and
 //! how far the present one is.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::failure_report::FailedAttempt;
-use super::jobs::positions;
-use super::read::View;
-use super::refusal::Refusal;
-use super::unheard::unheard;
+mod failure_report;
+mod findings;
+mod message;
+mod stderr_tail;
+mod unavailable_mounts;
+mod unreachable_nodes;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::positions;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::env::run_blocking;
 use crate::member::attempts::{Fault as Blame, Kept};
+use failure_report::FailedAttempt;
 use std::io;
+use unreachable_nodes::unheard;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_common::limits::{LATE_TOLD_MAX, STALL_ODD_MAX, STUCK_TOLD_MAX};
@@ -26,7 +33,7 @@ use yard_scheduler::{Explanation, Policy, explain};
 
 impl Api {
     /// Explains one task of a job.
-    pub(super) async fn explain_job(
+    pub(crate) async fn explain_job(
         &self,
         who: &ApiCaller,
         request: v1::ExplainRequest,
@@ -62,9 +69,7 @@ impl Api {
             Refusal::plain(tonic::Code::Internal, "the scheduler could not explain it; see the log")
         })?;
         let mut explanation =
-            super::explanation::explanation(&view.state, &explained, view.now_ms(), &|job| {
-                view.sees_job(job)
-            });
+            message::explanation(&view.state, &explained, view.now_ms(), &|job| view.sees_job(job));
         self.add_reserves(&view.state, &mut explanation);
         explanation.failure = self.failure(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
@@ -241,7 +246,7 @@ impl Kept {
     }
 
     /// The first rank of a share within its attempt, as far as the job is still known.
-    pub(super) fn first_rank(
+    pub(crate) fn first_rank(
         &self,
         state: &State,
         node: yard_common::id::NodeId,
@@ -355,7 +360,7 @@ fn progress(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport 
 }
 
 /// The attempts of an allocation that have ended, as this member remembers them.
-pub(super) fn ended_attempts(
+pub(crate) fn ended_attempts(
     state: &State,
     job: &Job,
     id: AllocationId,

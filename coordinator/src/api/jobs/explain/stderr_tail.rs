@@ -1,10 +1,8 @@
 //! The last lines that a failed rank wrote, from the machine that has them.
 
-mod findings;
-
-use super::Api;
-use super::attempt_location::share_out;
-use super::log_replicas::{ReplicaReader, is_away, last_lines_at};
+use crate::api::Api;
+use crate::api::shared::attempt_location::share_out;
+use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
 use crate::sessions::ask;
 use bytes::Bytes;
 use std::time::Duration;
@@ -23,7 +21,7 @@ impl Api {
     /// The last lines of stderr of the rank that failed first in an attempt, or of what its machine
     /// wrote before the ranks if that failed; empty if nobody is to blame, or the machine does not
     /// answer in time.
-    pub(super) async fn last_lines(&self, job: JobId, task: TaskIndex, attempt: u32) -> Bytes {
+    pub(crate) async fn last_lines(&self, job: JobId, task: TaskIndex, attempt: u32) -> Bytes {
         let attempt = AttemptNumber(attempt);
         let found = self.attempts.find(job, task, attempt);
         let fault = found.and_then(|(id, kept)| Some((id, *kept.telling_of(task)?)));
@@ -39,7 +37,7 @@ impl Api {
 
     /// What we have said at the end of the output of an attempt that succeeded: that something of
     /// it was ended, say.
-    pub(super) async fn last_remarks(
+    pub(crate) async fn last_remarks(
         &self,
         job: JobId,
         task: TaskIndex,
@@ -58,7 +56,7 @@ impl Api {
     }
 
     /// The last lines of stderr of a rank, or of what its machine wrote before the ranks.
-    pub(super) async fn lines_of(
+    pub(crate) async fn lines_of(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,

@@ -1,13 +1,13 @@
 //! Volumes of attempts that cannot be used now, as nodes tell of them.
 
-use super::Api;
+use crate::api::Api;
 use yard_common::limits::STUCK_TOLD_MAX;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
 
 impl Api {
     /// Those of the present attempt of a task, as its nodes have told a member that leads.
-    pub(super) fn mounts_away(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
+    pub(crate) fn mounts_away(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
         let shares = state.allocations.get(id).map(|allocation| &allocation.shares);
         let told = shares.into_iter().flatten().filter_map(|share| self.sessions.facts(share.node));

@@ -9,7 +9,7 @@ use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
 /// Those of the present attempt of a task; none: all are heard.
-pub(super) fn unheard(state: &State, status: &TaskStatus, now_ms: u64) -> Option<v1::UnheardNodes> {
+pub(crate) fn unheard(state: &State, status: &TaskStatus, now_ms: u64) -> Option<v1::UnheardNodes> {
     let allocation = state.allocations.get(status.phase.allocation()?)?;
     let awaited = allocation.shares.iter().filter(|share| !share.is_over());
     let nodes: BTreeSet<NodeId> = awaited.map(|share| share.node).collect();

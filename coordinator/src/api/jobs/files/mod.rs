@@ -1,16 +1,20 @@
 //! Files of attempts and on volumes: from the agent of a node, else from the coordinators' copies.
 
-use super::Api;
-use super::attempt_location::{failed, strange};
-use super::auth::ApiCaller;
-use super::file_targets::Target;
-use super::log_replicas::is_away;
-use super::outputs::Stored;
-use super::read::View;
-use super::refusal::Refusal;
+mod output_list;
+mod targets;
+mod uploads;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::attempt_location::{failed, strange};
+use crate::api::shared::log_replicas::is_away;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::stored_files::Stored;
 use crate::sessions::{Answer, Answers};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
+use targets::Target;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use yard_common::id::JobId;
@@ -21,13 +25,13 @@ use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
 use yard_proto::v1;
 
 /// How long the next part of an answer may take, where all of it is there already.
-pub(super) const PART: Duration = Duration::from_secs(30);
+pub(crate) const PART: Duration = Duration::from_secs(30);
 /// The same where a volume may have to be mounted first.
 const FIRST: Duration = Duration::from_secs(90);
 
 impl Api {
     /// Lists a directory.
-    pub(super) async fn list_job_files(
+    pub(crate) async fn list_job_files(
         &self,
         who: &ApiCaller,
         request: v1::ListFilesRequest,
@@ -37,7 +41,7 @@ impl Api {
     }
 
     /// Reads a file.
-    pub(super) async fn read_job_file(
+    pub(crate) async fn read_job_file(
         &self,
         who: &ApiCaller,
         request: v1::ReadFileRequest,
@@ -49,7 +53,7 @@ impl Api {
     }
 
     /// Lists a directory for the user of a view.
-    pub(super) async fn list_place(
+    pub(crate) async fn list_place(
         &self,
         view: &View,
         place: v1::FilePlace,
@@ -102,7 +106,7 @@ impl Api {
     }
 
     /// Reads a file for the user of a view.
-    pub(super) async fn read_place(
+    pub(crate) async fn read_place(
         &self,
         view: &View,
         request: v1::ReadFileRequest,
@@ -188,7 +192,7 @@ async fn part_of(answer: &mut Answer, patience: Option<Duration>) -> Result<Opti
 
 /// The parts of an answer as clients are told them, until the first that is none of it. Without
 /// patience for each of them they may take as long as they like.
-pub(super) fn parts<T: Send + 'static>(
+pub(crate) fn parts<T: Send + 'static>(
     answer: Answer,
     patience: Option<Duration>,
     told: impl Fn(What) -> Option<T> + Send + 'static,

@@ -1,13 +1,13 @@
 //! Lists the outputs and undeclared files of a job: on its nodes, and in the coordinators' copies.
 
-use super::Api;
-use super::attempt_location::{AttemptLocation, failed, name_of, strange};
-use super::auth::ApiCaller;
-use super::jobs::position;
-use super::log_replicas::is_away;
-use super::outputs::request;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::position;
+use crate::api::shared::attempt_location::{AttemptLocation, failed, name_of, strange};
+use crate::api::shared::log_replicas::is_away;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::stored_files::request;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const AT_ONCE: usize = 32;
 
 impl Api {
-    pub(super) async fn list_job_outputs(
+    pub(crate) async fn list_job_outputs(
         &self,
         who: &ApiCaller,
         request: v1::ListOutputsRequest,

@@ -1,11 +1,11 @@
 //! Whom to ask for files: the node of an attempt, or one that can mount a volume.
 
-use super::Api;
-use super::attempt_location::share_on;
-use super::auth::ApiCaller;
-use super::jobs::position;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::position;
+use crate::api::shared::attempt_location::share_on;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::secrets;
 use crate::sessions::{Answer, Answers, ask_on};
 use futures_util::stream;
@@ -25,13 +25,13 @@ use yard_proto::v1;
 const TRIES: usize = 3;
 
 /// Where files are.
-pub(super) struct Target {
+pub(crate) struct Target {
     /// Those that can be asked, the best first.
     nodes: Vec<NodeId>,
-    pub(super) of: TargetOf,
+    pub(crate) of: TargetOf,
 }
 
-pub(super) enum TargetOf {
+pub(crate) enum TargetOf {
     /// An attempt, on its one node.
     Attempt(JobId, AssignmentRef),
     Volume(VolumeVisit),
@@ -39,7 +39,7 @@ pub(super) enum TargetOf {
 
 impl Target {
     /// The attempt and its node.
-    pub(super) fn attempt(&self) -> Option<(NodeId, &AssignmentRef)> {
+    pub(crate) fn attempt(&self) -> Option<(NodeId, &AssignmentRef)> {
         match &self.of {
             TargetOf::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
             TargetOf::Volume(_) => None,
@@ -47,7 +47,7 @@ impl Target {
     }
 
     /// Refuses what an agent of the version before would take for another question.
-    pub(super) fn check_agent(&self, state: &State) -> Result<(), Refusal> {
+    pub(crate) fn check_agent(&self, state: &State) -> Result<(), Refusal> {
         let node = self.nodes.first().and_then(|node| state.nodes.get(*node));
         let Some(node) = node.filter(|node| !node.facts.can(capability::FILES)) else {
             return Ok(());
@@ -61,7 +61,7 @@ impl Target {
     }
 
     /// The job, if they are of one.
-    pub(super) fn job(&self) -> Option<JobId> {
+    pub(crate) fn job(&self) -> Option<JobId> {
         match self.of {
             TargetOf::Attempt(job, _) => Some(job),
             TargetOf::Volume(_) => None,
@@ -69,7 +69,7 @@ impl Target {
     }
 
     /// The two fields by which a node knows it.
-    pub(super) fn fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
+    pub(crate) fn fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
         match &self.of {
             TargetOf::Attempt(_, assignment) => (Some(*assignment), None),
             TargetOf::Volume(visit) => (None, Some(visit.clone())),
@@ -80,7 +80,7 @@ impl Target {
 impl Api {
     /// Whom to ask for a place. Files are more than logs: those of a job are for who may change it,
     /// those of a volume for who may use it in jobs.
-    pub(super) async fn file_target(
+    pub(crate) async fn file_target(
         &self,
         view: &View,
         place: &v1::FilePlace,
@@ -135,7 +135,7 @@ impl Api {
     }
 
     /// Asks for files. A volume is on many nodes: of those that are not in touch, the next.
-    pub(super) async fn ask_target(
+    pub(crate) async fn ask_target(
         &self,
         view: &View,
         target: &Target,
@@ -153,7 +153,7 @@ impl Api {
     }
 
     /// Asks the first one, and lets more follow.
-    pub(super) async fn ask_target_on(
+    pub(crate) async fn ask_target_on(
         &self,
         who: &ApiCaller,
         target: &Target,

@@ -1,11 +1,11 @@
 //! Files from a user for an attempt that runs, or for a volume. What the client sends goes to the
 //! agent as it is, and its answers back.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::exec::first;
-use super::files::parts;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::interactive::first;
+use crate::api::jobs::files::parts;
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::Answers;
 use futures_util::StreamExt;
 use std::future::ready;
@@ -19,7 +19,7 @@ use yard_proto::v1::write_files_request::What as Input;
 
 impl Api {
     /// Whoever writes files for a job acts as its owner: it is written down as any other visit.
-    pub(super) async fn write_job_files(
+    pub(crate) async fn write_job_files(
         &self,
         who: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,

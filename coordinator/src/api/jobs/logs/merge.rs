@@ -29,7 +29,7 @@ struct Part {
 }
 
 /// All parts as one.
-pub(super) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answers<LogsResponse> {
+pub(crate) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answers<LogsResponse> {
     let patience = if follow { PATIENCE_FOLLOWING } else { PATIENCE };
     let part = |answers| Part { answers, head: None, wall_ms: 0, quiet: false, over: false };
     let parts: Vec<Part> = parts.into_iter().map(part).collect();

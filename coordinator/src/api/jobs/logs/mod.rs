@@ -1,15 +1,18 @@
 //! Logs of an attempt: the streams of all ranks as one, from the agents that have them.
 
-use super::Api;
-use super::attempt_location::{AttemptLocation, ShareLocation, streams};
-use super::auth::ApiCaller;
-use super::jobs::position;
-use super::merge::in_order;
-use super::node_logs::{NodeLogs, first_answer};
-use super::refusal::Refusal;
+mod merge;
+mod node_logs;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::position;
+use crate::api::shared::attempt_location::{AttemptLocation, ShareLocation, streams};
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::Answers;
 use futures_util::StreamExt;
 use futures_util::stream;
+use merge::in_order;
+use node_logs::{NodeLogs, first_answer};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AttemptNumber;
 use yard_common::limits::LOG_RANKS_MAX;
@@ -18,7 +21,7 @@ use yard_proto::v1::{self, LogsResponse, logs_response};
 
 impl Api {
     /// Reads logs, and goes on until the attempt has ended if that is asked for.
-    pub(super) async fn read_logs(
+    pub(crate) async fn read_logs(
         &self,
         who: &ApiCaller,
         request: v1::LogsRequest,

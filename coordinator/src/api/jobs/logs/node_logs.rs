@@ -5,10 +5,10 @@
 //! machine is back, from where they broke. Of a machine that is gone, the copies are told that
 //! members keep.
 
-use super::Api;
-use super::attempt_location::{failed, strange};
-use super::log_replicas::{ReplicaReader, is_away, last_lines_at};
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::shared::attempt_location::{failed, strange};
+use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
+use crate::api::shared::refusal::Refusal;
 use crate::sessions::{Answer, Answers, AskError, ask};
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done, poll_fn};
 use futures_util::{FutureExt, stream};
@@ -37,7 +37,7 @@ const LOOK: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// The output of one machine's ranks.
-pub(super) struct NodeLogs {
+pub(crate) struct NodeLogs {
     api: Api,
     /// Who reads it.
     user: Option<PrincipalId>,
@@ -58,7 +58,7 @@ pub(super) struct NodeLogs {
 }
 
 impl NodeLogs {
-    pub(super) fn new(
+    pub(crate) fn new(
         api: &Api,
         user: Option<PrincipalId>,
         (node, first_rank): (NodeId, u32),
@@ -82,7 +82,7 @@ impl NodeLogs {
     }
 
     /// Its part of the logs, until the end.
-    pub(super) fn stream(self) -> Answers<LogsResponse> {
+    pub(crate) fn stream(self) -> Answers<LogsResponse> {
         Box::pin(stream::unfold(Some(self), |share| async move {
             let mut share = share?;
             match share.next().await {
@@ -160,7 +160,7 @@ impl NodeLogs {
     }
 
     /// Turns to the copies, if the machine is gone and there are some.
-    pub(super) async fn look_for_copies(&mut self) {
+    pub(crate) async fn look_for_copies(&mut self) {
         // What was written before the ranks is not copied.
         if self.want.prepare || !is_away(&self.api, self.node) {
             return;
@@ -179,7 +179,7 @@ impl NodeLogs {
     }
 
     /// Whether it tells of copies.
-    pub(super) fn has_copies(&self) -> bool {
+    pub(crate) fn has_copies(&self) -> bool {
         self.copies.is_some()
     }
 
@@ -374,7 +374,7 @@ fn gone() -> Status {
 ///
 /// # Errors
 /// If none of them does: what the first one said.
-pub(super) async fn first_answer(shares: &mut [NodeLogs]) -> Result<(), Refusal> {
+pub(crate) async fn first_answer(shares: &mut [NodeLogs]) -> Result<(), Refusal> {
     let all_failed = poll_fn(|cx| {
         let mut waits = false;
         for share in shares.iter_mut() {

@@ -1,7 +1,7 @@
 //! The image of a job that is submitted: what is left to the cluster is written into its text, so
 //! that it stays what it was whatever becomes of its pool.
 
-use super::refusal::Refusal;
+use crate::api::shared::refusal::Refusal;
 use yard_common::image::Reference;
 use yard_common::spec::run::Image;
 use yard_common::spec::{JobFields, JobSpec};
@@ -9,7 +9,7 @@ use yard_common::spec::{JobFields, JobSpec};
 /// The job with the image of its pool, if it names none, and with the place where its ranks start;
 /// none: it stays as it is. `names_workdir`: it has said where they start.
 /// `of_machine`: variables that its client has added, for it did not know of an image.
-pub(super) fn completed(
+pub(crate) fn completed(
     spec: &JobSpec,
     of_pool: Option<&str>,
     names_workdir: bool,
@@ -31,7 +31,7 @@ pub(super) fn completed(
 }
 
 /// Whether a text that the state keeps can have been made of this job.
-pub(super) fn is_made_of(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
+pub(crate) fn is_made_of(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
     let Ok(kept) = JobSpec::from_json(text) else { return false };
     let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
     let made = |names| completed(spec, of_pool, names, of_machine).ok().flatten();

@@ -1,11 +1,11 @@
 //! Binds inputs such as `train:model` at submission: the job name becomes an id, the new job
 //! waits for that job, and everything that could not work is rejected.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::jobs::position;
-use super::read::View;
-use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::position;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, WorkspaceId};
@@ -23,7 +23,7 @@ use yard_proto::convert;
 
 /// The request that brings a job file.
 #[derive(Clone, Copy)]
-pub(super) enum Submission<'a> {
+pub(crate) enum Submission<'a> {
     /// A new job, with the id of the request.
     New(&'a [u8]),
     /// A replacement for this job.
@@ -32,7 +32,7 @@ pub(super) enum Submission<'a> {
 
 impl Api {
     /// The spec with its inputs bound; `None`: no input names a job.
-    pub(super) async fn bind_inputs(
+    pub(crate) async fn bind_inputs(
         &self,
         who: &ApiCaller,
         (spec, code): (&JobSpec, Option<&CodeRef>),

@@ -1,19 +1,22 @@
 //! Submission of jobs: from the text of a job file to a command, with every problem told at once.
 
-use super::Api;
-use super::auth::ApiCaller;
-use super::code::code_ref;
-use super::input_binding::Submission;
-use super::read::View;
-use super::refusal::Refusal;
-use super::secrets;
-use super::submit_image;
-use super::unknown_names::Found;
+mod image_defaults;
+mod input_binding;
+mod unknown_names;
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::code::code_ref;
+use crate::api::secrets;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
 use crate::env::run_blocking;
 use crate::member::user_limits::UserPermit;
 use crate::volumes;
+use input_binding::Submission;
 use std::io;
 use std::sync::Arc;
+use unknown_names::Found;
 use yard_common::PendingReason;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{FeatureLevel, JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
@@ -109,7 +112,7 @@ impl Read {
 
 impl Api {
     /// Takes a job, or only checks it.
-    pub(super) async fn submit_job(
+    pub(crate) async fn submit_job(
         &self,
         who: &ApiCaller,
         request: SubmitRequest,
@@ -187,7 +190,7 @@ impl Api {
     }
 
     /// Replaces a job of which nothing has started.
-    pub(super) async fn replace_job(
+    pub(crate) async fn replace_job(
         &self,
         who: &ApiCaller,
         request: v1::ReplaceRequest,
@@ -249,7 +252,7 @@ impl Api {
         };
         let is_it = |text: &str| {
             *text == *read.canonical
-                || submit_image::is_made_of(text, &read.spec, &read.env_of_machine)
+                || image_defaults::is_made_of(text, &read.spec, &read.env_of_machine)
         };
         let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
         let Some(canonical_spec) = job.map(|job| job.spec.to_string()) else { return Err(refusal) };
@@ -365,9 +368,9 @@ impl Api {
         };
         let of_pool = state.default_image(pool, queue);
         let completed =
-            submit_image::completed(spec, of_pool, read.names_workdir, &read.env_of_machine)?;
+            image_defaults::completed(spec, of_pool, read.names_workdir, &read.env_of_machine)?;
         let spec = completed.as_ref().unwrap_or(spec);
-        super::volumes::check(state, workspace, spec)?;
+        crate::api::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;
         let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
         let volume = |name: &str| launch::volume(state, workspace, name);
@@ -537,9 +540,9 @@ fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
         let field = "workdir".into();
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
     }
-    warnings.extend(super::volumes::notes(state, submit.workspace, spec));
+    warnings.extend(crate::api::volumes::notes(state, submit.workspace, spec));
     warnings.extend(in_env(spec));
-    warnings.extend(super::checkpoint::warnings(spec, &submit.plan));
+    warnings.extend(super::checkpoint_notes::warnings(spec, &submit.plan));
     let shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
     if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {
@@ -577,7 +580,7 @@ fn never_fits(state: &State, submit: &Submit) -> Option<Warning> {
 }
 
 /// What the machines lack for a shape; none: nothing.
-pub(super) fn lacking(state: &State, queue: &Queue, shape: &Shape) -> Option<Warning> {
+pub(crate) fn lacking(state: &State, queue: &Queue, shape: &Shape) -> Option<Warning> {
     shape.groups.iter().find_map(|group| {
         let wanted = usize::try_from(group.nodes_min).unwrap_or(usize::MAX);
         let fits = |node: &yard_core::state::Node| -> Result<(), Unfit> {

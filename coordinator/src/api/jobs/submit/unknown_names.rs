@@ -1,6 +1,6 @@
 //! Names in a job file that the cluster does not have.
 
-use super::refusal::Refusal;
+use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::spec::nearest;
@@ -13,11 +13,11 @@ const NEAREST_NAMES_MAX: usize = 1_000;
 
 /// Problems that come together: a job file gets all of them at once.
 #[derive(Default)]
-pub(super) struct Found(Vec<v1::Problem>);
+pub(crate) struct Found(Vec<v1::Problem>);
 
 impl Found {
     /// What a name stands for; else the problem is kept.
-    pub(super) fn name<'a, T>(
+    pub(crate) fn name<'a, T>(
         &mut self,
         field: &str,
         name: &str,
@@ -40,7 +40,7 @@ impl Found {
     }
 
     /// Refuses if there is anything.
-    pub(super) fn check(self) -> Result<(), Refusal> {
+    pub(crate) fn check(self) -> Result<(), Refusal> {
         let Some(first) = self.0.first() else { return Ok(()) };
         let message = format!("{}: {}", first.field, first.message);
         let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);

@@ -1,0 +1,11 @@
+//! Code that several services use: reads, writes, errors, certificates, and requests to agents.
+
+pub(super) mod attempt_location;
+pub(super) mod certificates;
+pub(super) mod drains;
+pub(super) mod log_replicas;
+pub(super) mod read;
+pub(super) mod refusal;
+pub(super) mod serve;
+pub(super) mod stored_files;
+pub(super) mod write;
