@@ -34,89 +34,89 @@ macro_rules! codes {
 
 codes! {
     /// YAML or JSON that cannot be read.
-    Syntax = 1001, "The file is not valid YAML or JSON";
+    Syntax = 1001, "Invalid YAML or JSON";
     /// A key that the format does not have.
-    UnknownField = 1002, "There is no such field";
+    UnknownField = 1002, "Unknown field";
     /// A value of the wrong kind.
-    WrongType = 1003, "The value is of the wrong kind";
+    WrongType = 1003, "Wrong value type";
     /// A word outside a closed list.
-    UnknownValue = 1004, "The value is not one of the known words";
+    UnknownValue = 1004, "Unknown value";
     /// A number, length or count outside its range.
-    OutOfRange = 1005, "The value is outside its range";
+    OutOfRange = 1005, "Value out of range";
     /// A quantity without its unit, or with an unknown one.
-    BadUnit = 1006, "The unit is missing or unknown";
+    BadUnit = 1006, "Missing or unknown unit";
     /// A required field is not there.
-    FieldMissing = 1007, "A required field is missing";
+    FieldMissing = 1007, "Missing required field";
     /// Fields that exclude each other.
-    Conflict = 1008, "These fields exclude each other";
+    Conflict = 1008, "Conflicting fields";
     /// The same key twice.
-    DuplicateKey = 1009, "The same key stands twice";
+    DuplicateKey = 1009, "Duplicate key";
     /// A plain scalar that YAML readers take for something else.
-    AmbiguousScalar = 1010, "The value must be quoted";
+    AmbiguousScalar = 1010, "Ambiguous unquoted value";
     /// A name with illegal characters.
-    BadName = 1011, "The name is not legal";
+    BadName = 1011, "Invalid name";
     /// A variable name that belongs to Trainyard.
-    ReservedName = 1012, "The name is reserved";
+    ReservedName = 1012, "Reserved name";
     /// Too many bytes, levels or nodes.
-    FileTooLarge = 1013, "The file is too large or too deep";
+    FileTooLarge = 1013, "Job file too large or too deeply nested";
     /// A field whose feature is not built yet.
-    NotInThisVersion = 1014, "The feature is not in this version";
+    NotInThisVersion = 1014, "Feature not supported in this version";
     /// A path that is not absolute, or leaves its root.
-    BadPath = 1015, "The path is not legal";
+    BadPath = 1015, "Invalid path";
     /// A placeholder outside the closed list.
-    BadPlaceholder = 1016, "There is no such placeholder";
+    BadPlaceholder = 1016, "Unknown placeholder";
 
     /// The object does not exist, or not for this principal.
-    NotFound = 2001, "There is no such object";
+    NotFound = 2001, "Object not found";
     /// The name is taken, or the request id was used with another body.
-    AlreadyExists = 2002, "It exists already";
+    AlreadyExists = 2002, "Object already exists";
     /// The principal may not do this.
-    NotAllowed = 2003, "This is not allowed";
+    NotAllowed = 2003, "Permission denied";
     /// The object is in a state in which this cannot be done.
-    WrongState = 2004, "The state does not allow it";
+    WrongState = 2004, "Operation not valid in the current state";
     /// A limit would be passed.
-    LimitReached = 2005, "A limit is reached";
+    LimitReached = 2005, "Limit or quota exceeded";
     /// An argument is outside what the state machine accepts.
-    InvalidArgument = 2006, "An argument is not valid";
+    InvalidArgument = 2006, "Invalid argument";
     /// The object changed since it was read.
-    Changed = 2007, "It changed in the meantime";
+    Changed = 2007, "Concurrent modification";
     /// The command comes from a leader that was replaced.
-    StaleLeader = 2008, "The leader was replaced";
+    StaleLeader = 2008, "Leader changed";
     /// The report is of an attempt, lease or generation that was replaced.
-    Stale = 2009, "It was replaced by a newer one";
+    Stale = 2009, "Superseded by a newer version";
     /// The placement does not fit the state as it is now.
-    DoesNotFit = 2010, "The placement does not fit any more";
+    DoesNotFit = 2010, "Placement no longer fits";
     /// The object is still in use.
-    InUse = 2011, "It is still in use";
+    InUse = 2011, "Object still in use";
     /// The token is unknown, used, expired, or for something else.
-    BadToken = 2012, "The token is not valid";
+    BadToken = 2012, "Invalid or expired token";
     /// The feature level of the cluster does not allow it yet.
-    FeatureLevelTooLow = 2013, "The cluster's feature level is too low";
+    FeatureLevelTooLow = 2013, "Cluster feature level too low";
     /// The queue takes no jobs at present.
-    QueueClosed = 2014, "The queue is closed";
+    QueueClosed = 2014, "Queue closed";
     /// The principal is disabled or revoked.
-    Revoked = 2015, "The identity is disabled or revoked";
+    Revoked = 2015, "Identity disabled or revoked";
     /// Files of a job that were not uploaded, or are gone since.
-    CodeMissing = 2016, "The cluster does not have the files of the job";
+    CodeMissing = 2016, "Job code not uploaded or expired";
 
     /// The disks of too many coordinators have no room for new work.
-    DiskFull = 3001, "The coordinator's disk is full";
+    DiskFull = 3001, "Coordinator disk full";
     /// What the disk of a coordinator holds is not what was written.
-    FolderDamaged = 3002, "The data folder is damaged";
+    FolderDamaged = 3002, "Data directory corrupt";
     /// The folder is of another member, cluster, life or version.
-    FolderForeign = 3003, "The data folder belongs to another member or version";
+    FolderForeign = 3003, "Data directory belongs to another coordinator or version";
     /// The folder lacks what its member is known to have had.
-    FolderOutdated = 3004, "The data folder is an older copy";
+    FolderOutdated = 3004, "Data directory out of date";
     /// A member has come to another state than the others.
-    MembersDiffer = 3005, "The coordinator differs from the others";
+    MembersDiffer = 3005, "Coordinator state diverged";
     /// A backup is damaged, not whole, or of a version that is not understood.
-    BadBackup = 3006, "The backup cannot be used";
+    BadBackup = 3006, "Invalid backup";
     /// A member's program does not understand what the cluster may write, or is to write.
-    VersionTooOld = 3007, "The coordinator's version is too old";
+    VersionTooOld = 3007, "Coordinator version too old";
     /// A member was removed, or is of a life of the cluster that ended with a restore.
-    NotAMember = 3008, "The coordinator is not part of the cluster any more";
+    NotAMember = 3008, "Coordinator no longer in the cluster";
     /// To apply an entry of the log would break a rule of the state.
-    RuleBroken = 3009, "A fault of the program: the request was refused";
+    RuleBroken = 3009, "Internal error: request rejected";
 }
 
 impl fmt::Display for ErrorCode {
