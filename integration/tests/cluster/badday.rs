@@ -154,7 +154,7 @@ fn the_commands_of_the_bad_day_work() {
     for id in [2, 3] {
         fs::remove_dir_all(cluster.dev(&part(id))).expect("it was there");
     }
-    page.types(&page.blocks("Most coordinators are lost")[0]);
+    page.types(&page.blocks("Quorum is permanently lost")[0]);
     gate.starts(0, 2);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);

@@ -249,7 +249,7 @@ fn the_drill_of_the_documentation_works() {
     let page = fs::read_to_string(root.join("docs/operating/backup.md")).expect("there is a page");
     let home = Home::new();
     let drill = home.path("drill").display().to_string();
-    let script = commands(&page, "## A drill in five minutes").replace("/tmp/drill", &drill);
+    let script = commands(&page, "## Practice a restore").replace("/tmp/drill", &drill);
     let typed = script.replace("yard coordinator restore", "yard coordinator restore --yes");
     assert_ne!(typed, script, "the drill restores");
     let folder = home.path("");

@@ -25,13 +25,13 @@ const YARD: &str = env!("CARGO_BIN_EXE_yard-under-test");
 /// What is done in the machine has these in common.
 const COMMON: &str = include_str!("scenes/lib.sh");
 /// The section of the page with which there is a cluster.
-const COORDINATOR: &str = "The coordinator";
+const COORDINATOR: &str = "Install the coordinator";
 /// The section of the page with which machines come into play that must be heard in time.
-const NODES: &str = "The nodes";
+const NODES: &str = "Add nodes";
 /// The section with which there is a second user.
-const USERS: &str = "The first job";
+const USERS: &str = "Add a user and run a job";
 /// The section that undoes what stands before it.
-const UNDO: &str = "Uninstalling";
+const UNDO: &str = "Uninstall";
 
 /// The root of the repository.
 fn root() -> &'static Path {

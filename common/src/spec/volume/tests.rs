@@ -87,14 +87,14 @@ fn the_manual_says_what_each_kind_can_do() {
     let manual = include_str!("../../../../docs/volumes.md");
     for kind in VolumeKind::ALL {
         let row = kind.rules().abilities.map_or_else(
-            || format!("| `{kind}` | as what lies behind it |"),
+            || format!("| `{kind}` | depends on the underlying file system |"),
             |Abilities { renames, locks, seen_after_s, appends, overwrites }| {
                 assert!(appends && overwrites, "the manual says so of all kinds");
-                let rename = if renames { "one step" } else { "copies" };
+                let rename = if renames { "atomic" } else { "copies" };
                 let locks = if locks { "all nodes" } else { "one node" };
                 let seen = match seen_after_s {
                     None => "never: each node has its own".to_string(),
-                    Some(0) => "at once".to_string(),
+                    Some(0) => "immediately".to_string(),
                     Some(seconds) => format!("within {seconds} s"),
                 };
                 format!("| `{kind}` | {rename} | {locks} | {seen} |")
