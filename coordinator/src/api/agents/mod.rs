@@ -4,7 +4,7 @@ mod input_files;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{Shown, request_of_key, shown};
+use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
 use std::sync::Arc;
@@ -98,7 +98,7 @@ impl AgentService for Api {
         request: Request<internal::CopyLogsRequest>,
     ) -> Result<Response<internal::CopyLogsResponse>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.take_copies(node, request.into_inner()).await?))
+        Ok(Response::new(self.receive_log_copies(node, request.into_inner()).await?))
     }
 
     async fn fetch_tree(
@@ -138,7 +138,7 @@ impl AgentService for Api {
         request: Request<Streaming<internal::PutOutputRequest>>,
     ) -> Result<Response<internal::PutOutputResponse>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.take_output(node, request.into_inner()).await?))
+        Ok(Response::new(self.receive_output(node, request.into_inner()).await?))
     }
 
     async fn relay(
@@ -193,11 +193,11 @@ impl Api {
         &self,
         request: internal::JoinRequest,
     ) -> Result<internal::JoinResponse, Refusal> {
-        let shown = shown(&request.token_id, request.token_secret.as_ref())?;
+        let shown = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
         self.check_token(&shown, &request_id).await?;
-        let Shown { token, secret_sha256 } = shown;
+        let PresentedToken { token, secret_sha256 } = shown;
         // What it can do is told again by the agent that starts there. Here it would depend on the
         // feature level, and a retry after a raise would be another request.
         let inventory = Inventory::from_payload(&request.inventory)?.at_level(FeatureLevel(0));

@@ -54,7 +54,9 @@ impl ApiCaller {
     pub(crate) fn user(&self) -> Result<PrincipalId, Refusal> {
         match self.principal() {
             Some(Principal::User(id)) => Ok(id),
-            Some(Principal::Member(_) | Principal::Node(_)) | None => Err(not("a user")),
+            Some(Principal::Member(_) | Principal::Node(_)) | None => {
+                Err(wrong_caller_kind("a user"))
+            }
         }
     }
 
@@ -62,7 +64,9 @@ impl ApiCaller {
     pub(crate) fn node(&self) -> Result<NodeId, Refusal> {
         match self.principal() {
             Some(Principal::Node(id)) => Ok(id),
-            Some(Principal::Member(_) | Principal::User(_)) | None => Err(not("an agent")),
+            Some(Principal::Member(_) | Principal::User(_)) | None => {
+                Err(wrong_caller_kind("an agent"))
+            }
         }
     }
 
@@ -70,18 +74,20 @@ impl ApiCaller {
     pub(crate) fn member(&self) -> Result<MemberId, Refusal> {
         match self.principal() {
             Some(Principal::Member(id)) => Ok(id),
-            Some(Principal::Node(_) | Principal::User(_)) | None => Err(not("a member")),
+            Some(Principal::Node(_) | Principal::User(_)) | None => {
+                Err(wrong_caller_kind("a member"))
+            }
         }
     }
 
     /// Judges anew whether the call may be made, for one that goes on for long.
     pub(crate) fn admitted(&self, member: &Member) -> Result<(), Refusal> {
-        judge(member, self.need, self.peer.as_deref())
+        check_permission(member, self.need, self.peer.as_deref())
     }
 
     /// Its certificate.
     pub(crate) fn peer(&self) -> Result<Arc<Peer>, Refusal> {
-        self.peer.clone().ok_or_else(|| not("a certificate"))
+        self.peer.clone().ok_or_else(|| wrong_caller_kind("a certificate"))
     }
 
     fn principal(&self) -> Option<Principal> {
@@ -89,7 +95,7 @@ impl ApiCaller {
     }
 }
 
-fn not(what: &str) -> Refusal {
+fn wrong_caller_kind(what: &str) -> Refusal {
     Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, format!("this needs {what}"))
 }
 
@@ -143,7 +149,7 @@ where
         let caller = request.extensions().get::<Caller>().cloned();
         let peer = caller.as_ref().and_then(|caller| caller.peer.clone());
         if request.method() == http::Method::GET {
-            let response = plain(member, request.uri().path(), peer.as_deref());
+            let response = serve_plain_http(member, request.uri().path(), peer.as_deref());
             return std::future::ready(Ok(response)).boxed();
         }
         let admitted = admit(member, request.uri().path(), peer.as_deref())
@@ -173,7 +179,7 @@ where
         let counted = async move {
             let _permit = permit;
             let _turn = match user {
-                Some(user) => match turn(&member, &who, user, &mut request).await {
+                Some(user) => match wait_for_turn(&member, &who, user, &mut request).await {
                     Ok(turn) => Some(turn),
                     Err(refusal) => return Ok(refused(&member, refusal)),
                 },
@@ -190,7 +196,7 @@ where
             let status = Status::from_header_map(response.headers());
             // Without a status in the head the call has begun, and may fail later.
             member.metrics.call(status.map_or(Code::Ok, |status| status.code()));
-            tell_members(&member, &mut response);
+            add_membership_headers(&member, &mut response);
             Ok(response)
         };
         counted.boxed()
@@ -214,7 +220,7 @@ impl<S> AuthService<S> {
 }
 
 /// Reads the request of a user, and waits for its turn.
-async fn turn(
+async fn wait_for_turn(
     member: &Member,
     who: &ApiCaller,
     user: PrincipalId,
@@ -233,14 +239,14 @@ fn refused(member: &Member, refusal: Refusal) -> http::Response<Body> {
     let status = Status::from(refusal);
     member.metrics.call(status.code());
     let mut response = status.into_http();
-    tell_members(member, &mut response);
+    add_membership_headers(member, &mut response);
     response
 }
 
 /// Says as of which position of the log the members are, so that whoever knows an older list asks
 /// for it, and of which incarnation of the cluster this one is, so that whoever knows a later one
 /// does not believe it.
-fn tell_members(member: &Member, response: &mut http::Response<Body>) {
+fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
     headers.insert(MEMBERS_INDEX, member.raft.roster_index().0.into());
     headers.insert(INCARNATION, member.incarnation.0.into());
@@ -270,10 +276,10 @@ fn admit(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission,
     let Some(need) = permission(path) else {
         return Err(Refusal::plain(Code::Unimplemented, "there is no such call"));
     };
-    judge(member, need, peer).map(|()| need)
+    check_permission(member, need, peer).map(|()| need)
 }
 
-fn judge(member: &Member, need: Permission, peer: Option<&Peer>) -> Result<(), Refusal> {
+fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> Result<(), Refusal> {
     if need == Permission::Token {
         return Ok(());
     }
@@ -282,14 +288,16 @@ fn judge(member: &Member, need: Permission, peer: Option<&Peer>) -> Result<(), R
         return Err(Refusal::plain(Code::Unauthenticated, message));
     };
     let (_, state) = member.raft.state();
-    is_good(member, &state, peer)?;
+    is_certificate_valid(member, &state, peer)?;
     let allowed = match (need, peer.principal) {
         (Permission::Token | Permission::Known, _) => true,
         (Permission::Agent, Principal::Node(_)) | (Permission::Member, Principal::Member(_)) => {
             true
         }
         (Permission::User, Principal::User(_)) => true,
-        (Permission::Somewhere(role), Principal::User(id)) => has_somewhere(&state, id, role),
+        (Permission::Somewhere(role), Principal::User(id)) => {
+            has_role_in_any_workspace(&state, id, role)
+        }
         // Which node is judged where the request is read.
         (Permission::AgentOrCluster(_), Principal::Node(_)) => true,
         (Permission::Cluster(role) | Permission::AgentOrCluster(role), Principal::User(id)) => {
@@ -297,7 +305,7 @@ fn judge(member: &Member, need: Permission, peer: Option<&Peer>) -> Result<(), R
         }
         _ => false,
     };
-    if allowed { Ok(()) } else { Err(not(&needed(need))) }
+    if allowed { Ok(()) } else { Err(wrong_caller_kind(&needed(need))) }
 }
 
 fn needed(need: Permission) -> String {
@@ -314,13 +322,13 @@ fn needed(need: Permission) -> String {
     }
 }
 
-fn has_somewhere(state: &State, id: PrincipalId, role: Role) -> bool {
+fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool {
     let user = state.principals.get(id).filter(|user| !user.disabled);
     user.is_some_and(|user| user.grants.iter().any(|grant| grant.role >= role))
 }
 
 /// Whether a certificate still counts, and its principal still is one.
-fn is_good(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
+fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
     let revoked = |what: &str| {
         let message = format!("{what} is disabled or revoked");
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
@@ -379,7 +387,7 @@ fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal
 }
 
 /// What is asked without gRPC: whether the member lives, whether it is of use, and its counters.
-fn plain(member: &Member, path: &str, peer: Option<&Peer>) -> http::Response<Body> {
+fn serve_plain_http(member: &Member, path: &str, peer: Option<&Peer>) -> http::Response<Body> {
     let (status, kind, text) = match path {
         "/healthz" => (200, "text/plain", "ok\n".to_string()),
         "/readyz" if member.is_ready() => (200, "text/plain", "ready\n".to_string()),
@@ -391,7 +399,7 @@ fn plain(member: &Member, path: &str, peer: Option<&Peer>) -> http::Response<Bod
         }
         "/metrics" => {
             let (_, state) = member.raft.state();
-            match peer.map(|peer| is_good(member, &state, peer)) {
+            match peer.map(|peer| is_certificate_valid(member, &state, peer)) {
                 Some(Ok(())) => {
                     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
                     (200, kind, metrics::text(member))

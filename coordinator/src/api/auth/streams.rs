@@ -22,33 +22,35 @@ impl Api {
         job: Option<JobId>,
         answers: Answers<T>,
     ) -> Answers<T> {
-        self.while_it_holds(who, answers, move |api, who| api.still_admitted(who, job))
+        self.stream_while_authorised(who, answers, move |api, who| api.still_admitted(who, job))
     }
 
     /// An answer to whoever visits a job, until that would not be allowed any more.
-    pub(crate) fn while_welcome<T: Send + 'static>(
+    pub(crate) fn while_session_allowed<T: Send + 'static>(
         &self,
         who: &ApiCaller,
         job: JobId,
         answers: Answers<T>,
     ) -> Answers<T> {
-        self.while_it_holds(who, answers, move |api, who| api.is_welcome(who, job))
+        self.stream_while_authorised(who, answers, move |api, who| {
+            api.check_session_allowed(who, job)
+        })
     }
 
     /// Waits until somebody who visits a job would not be let in any more.
-    pub(crate) async fn until_unwelcome(self, who: ApiCaller, job: JobId) {
-        while self.is_welcome(&who, job).is_ok() {
+    pub(crate) async fn until_session_revoked(self, who: ApiCaller, job: JobId) {
+        while self.check_session_allowed(&who, job).is_ok() {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    fn is_welcome(&self, who: &ApiCaller, job: JobId) -> Result<(), Refusal> {
+    fn check_session_allowed(&self, who: &ApiCaller, job: JobId) -> Result<(), Refusal> {
         who.admitted(self)?;
         let (_, state) = self.raft.state();
-        self.view_of(state, who.user()?).may_visit(job).map(drop)
+        self.view_of(state, who.user()?).authorise_session(job).map(drop)
     }
 
-    fn while_it_holds<T: Send + 'static>(
+    fn stream_while_authorised<T: Send + 'static>(
         &self,
         who: &ApiCaller,
         answers: Answers<T>,

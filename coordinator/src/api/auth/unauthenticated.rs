@@ -71,7 +71,7 @@ impl Bounded {
     }
 
     /// Looks at what came, before anybody keeps it.
-    fn hear(&mut self, mut data: &[u8]) -> Result<(), Status> {
+    fn check_size(&mut self, mut data: &[u8]) -> Result<(), Status> {
         self.left = self.left.checked_sub(data.len()).ok_or_else(too_long)?;
         while data.has_remaining() {
             if self.message > 0 {
@@ -113,7 +113,7 @@ impl HttpBody for Bounded {
         };
         let frame = frame?;
         if let Some(data) = frame.data_ref() {
-            self.hear(data)?;
+            self.check_size(data)?;
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -152,14 +152,14 @@ mod tests {
     fn a_message_is_refused_by_its_head_alone() {
         let mut body = Bounded::new(Body::empty());
         // Two messages, in pieces that end within a head and within a message.
-        body.hear(&[0, 0, 0]).unwrap();
-        body.hear(&[0, 3, 7]).unwrap();
-        body.hear(&[7, 7, 0, 0xff, 0xff]).unwrap();
-        assert_eq!(body.hear(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
+        body.check_size(&[0, 0, 0]).unwrap();
+        body.check_size(&[0, 3, 7]).unwrap();
+        body.check_size(&[7, 7, 0, 0xff, 0xff]).unwrap();
+        assert_eq!(body.check_size(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
         let mut body = Bounded::new(Body::empty());
         let len = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
-        body.hear(&[0, len[0], len[1], len[2], len[3]]).unwrap();
-        body.hear(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEAD_BYTES]).unwrap();
-        assert_eq!(body.hear(&[0]).unwrap_err().code(), Code::OutOfRange, "too many in all");
+        body.check_size(&[0, len[0], len[1], len[2], len[3]]).unwrap();
+        body.check_size(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEAD_BYTES]).unwrap();
+        assert_eq!(body.check_size(&[0]).unwrap_err().code(), Code::OutOfRange, "too many in all");
     }
 }

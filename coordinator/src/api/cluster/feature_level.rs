@@ -1,6 +1,6 @@
 //! The feature level: what every member understands, and so what may be written to the log.
 
-use super::status::Told;
+use super::status::MemberStatuses;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
@@ -42,7 +42,7 @@ impl Api {
         let leaves = |id: &MemberId| state.members.get(id).is_some_and(|member| member.leaves);
         let wanted: BTreeSet<MemberId> = known.filter(|id| !leaves(id)).collect();
         let missing: Vec<String> =
-            wanted.iter().filter_map(|id| why_not(level, *id, &told)).collect();
+            wanted.iter().filter_map(|id| upgrade_blocker(level, *id, &told)).collect();
         if !missing.is_empty() {
             let message = format!("the level cannot rise to {level} yet: {}", missing.join("; "));
             return Err(too_old(message));
@@ -80,7 +80,7 @@ fn too_old(message: String) -> Refusal {
 }
 
 /// Why a member holds a level up, if it does.
-fn why_not(level: FeatureLevel, id: MemberId, told: &Told) -> Option<String> {
+fn upgrade_blocker(level: FeatureLevel, id: MemberId, told: &MemberStatuses) -> Option<String> {
     match told.get(&id) {
         Some(Ok(about)) if about.feature_level_max >= level.0 => None,
         Some(Ok(about)) => {

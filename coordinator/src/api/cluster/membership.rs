@@ -67,11 +67,11 @@ impl Api {
             return Err(self.not_leading());
         }
         let id = MemberId(request.member_id);
-        self.ask_for(who, Cluster::AddMember(id)).await?;
+        self.propose_member_change(who, Cluster::AddMember(id)).await?;
         let votes = |state: &State| {
             state.membership.joint.is_none() && state.membership.voters.contains(&id)
         };
-        if self.becomes(votes).await {
+        if self.wait_for_members(votes).await {
             return Ok(self.members_now());
         }
         let lag = self.raft.view().and_then(|view| {
@@ -97,14 +97,14 @@ impl Api {
         // Members of a life that began with a restore have numbers from its own on.
         let first =
             if state.incarnation > FIRST_INCARNATION { u64::from(state.incarnation.0) } else { 1 };
-        if (first..=state.member_last).contains(&id.0) && !self.is_there(id, &state) {
+        if (first..=state.member_last).contains(&id.0) && !self.is_known_member(id, &state) {
             return Ok(self.members_now());
         }
         let works = |view: &LeaderView| {
             let rest = view.standing.without(id, &state.members);
             rest.is_empty() || view.standing.works(&rest)
         };
-        let Some(view) = self.view_once(works).await.filter(|_| self.leads()) else {
+        let Some(view) = self.wait_for_leader_view(works).await.filter(|_| self.leads()) else {
             return Err(self.not_leading());
         };
         let rest = view.standing.without(id, &state.members);
@@ -124,8 +124,8 @@ impl Api {
             self.hand_over_to(next).await?;
             return Err(self.led_by(next));
         }
-        self.ask_for(who, Cluster::RemoveMember(id)).await?;
-        if self.becomes(|state| !self.is_there(id, state)).await {
+        self.propose_member_change(who, Cluster::RemoveMember(id)).await?;
+        if self.wait_for_members(|state| !self.is_known_member(id, state)).await {
             return Ok(self.members_now());
         }
         Err(Refusal::unavailable(format!("member {id} is to leave, and is not gone yet")))
@@ -144,7 +144,7 @@ impl Api {
         let to = match request.member_id {
             0 => {
                 let others = |view: &LeaderView| view.standing.answers.len() > 1;
-                self.view_once(others).await;
+                self.wait_for_leader_view(others).await;
                 self.successor().await
             }
             id => Some(MemberId(id)).filter(|id| state.membership.is_voter(*id)),
@@ -156,7 +156,7 @@ impl Api {
             answers(view) && to.is_none_or(|to| view.standing.caught_up.contains(&to))
         };
         if let Some(to) = to
-            && !self.view_once(fit).await.as_ref().is_some_and(answers)
+            && !self.wait_for_leader_view(fit).await.as_ref().is_some_and(answers)
         {
             let message = format!("member {to} does not answer");
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
@@ -168,14 +168,17 @@ impl Api {
     }
 
     /// Whether a member is part of the cluster in any way.
-    fn is_there(&self, id: MemberId, state: &State) -> bool {
+    fn is_known_member(&self, id: MemberId, state: &State) -> bool {
         let known = state.membership.is_voter(id) || state.members.contains(&id);
         known || self.raft.peers().contains_key(&id)
     }
 
     /// What this leader knows of the others, once it is as wanted: one that has just taken the lead
     /// has not heard of anybody yet. After a while it is as it is.
-    async fn view_once(&self, wanted: impl Fn(&LeaderView) -> bool) -> Option<LeaderView> {
+    async fn wait_for_leader_view(
+        &self,
+        wanted: impl Fn(&LeaderView) -> bool,
+    ) -> Option<LeaderView> {
         let until = Instant::now() + HEAR;
         loop {
             let view = self.raft.view()?;
@@ -207,7 +210,9 @@ impl Api {
         };
         // Its first entry is applied here: it works by now.
         let works = |state: &State| state.leader.is_some_and(|leader| leader.member == to);
-        let taken = async { leadership.wait_for(leads).await.is_ok() && self.becomes(works).await };
+        let taken = async {
+            leadership.wait_for(leads).await.is_ok() && self.wait_for_members(works).await
+        };
         match timeout(HAND_OVER, taken).await {
             Ok(true) => Ok(to),
             Ok(false) | Err(_) => {
@@ -217,13 +222,13 @@ impl Api {
     }
 
     /// Has a change written down. Done twice it is as done once, so that any request id will do.
-    async fn ask_for(&self, who: &ApiCaller, change: Cluster) -> Result<(), Refusal> {
+    async fn propose_member_change(&self, who: &ApiCaller, change: Cluster) -> Result<(), Refusal> {
         let request = self.any_request_id();
         self.change(who, &request, Command::Cluster(change)).await.map(drop)
     }
 
     /// Waits until the members are as wanted. False: they are not yet.
-    async fn becomes(&self, wanted: impl Fn(&State) -> bool) -> bool {
+    async fn wait_for_members(&self, wanted: impl Fn(&State) -> bool) -> bool {
         let until = Instant::now() + CHANGE;
         loop {
             if wanted(&self.raft.state().1) {
@@ -238,7 +243,7 @@ impl Api {
 
     fn members_now(&self) -> v1::MembersResponse {
         let (index, state) = self.raft.state();
-        let members = self.told_members(
+        let members = self.member_rows(
             &state,
             &self.raft.peers(),
             self.leader(),

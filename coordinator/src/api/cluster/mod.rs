@@ -59,7 +59,7 @@ impl Api {
                 && (request.first_day..=last_day).contains(&key.day)
                 && owner.is_none_or(|owner| owner == Some(key.owner))
                 && queue.is_none_or(|queue| queue == key.queue)
-                && sees_use(&view, key)
+                && may_see_usage(&view, key)
         });
         let told = rows.map(|(key, usage)| {
             let name = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
@@ -71,7 +71,7 @@ impl Api {
 }
 
 /// One's own, and everybody's for those who see the whole cluster.
-fn sees_use(view: &View, key: &UsageKey) -> bool {
+fn may_see_usage(view: &View, key: &UsageKey) -> bool {
     key.owner == view.user || view.has_everywhere(Role::Viewer)
 }
 

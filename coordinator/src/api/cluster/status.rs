@@ -16,7 +16,7 @@ use yard_proto::internal::{AboutResponse, LeaderView, Progress};
 use yard_proto::{convert, v1};
 
 /// What each member says of itself, or why it says nothing.
-pub(crate) type Told = BTreeMap<MemberId, Result<AboutResponse, String>>;
+pub(crate) type MemberStatuses = BTreeMap<MemberId, Result<AboutResponse, String>>;
 
 impl Api {
     /// As this member sees it, also while nobody leads.
@@ -42,7 +42,7 @@ impl Api {
             feature_level: state.feature_level.0,
             feature_level_max: self.build.feature_level_max.0,
             leader: leader.map(|(term, member)| v1::Leader { term, member_id: member.0 }),
-            members: self.told_members(&state, &peers, leader.map(|(_, member)| member), &told),
+            members: self.member_rows(&state, &peers, leader.map(|(_, member)| member), &told),
             applied_index: index.0,
             committed_index: index.0,
             now: Some(self.now(&state).to_proto()),
@@ -78,7 +78,7 @@ impl Api {
     }
 
     /// Asks all members at once, each with a deadline; with `brief` only itself.
-    pub(crate) async fn ask_members(&self, brief: bool) -> Told {
+    pub(crate) async fn ask_members(&self, brief: bool) -> MemberStatuses {
         let mut peers = self.raft.peers();
         peers.remove(&self.id);
         if brief {
@@ -88,13 +88,13 @@ impl Api {
             let answer = self.peers.about(*id, &peer.address).await;
             (*id, answer.map_err(|error| error.to_string()))
         });
-        let mut told: Told = join_all(asked).await.into_iter().collect();
-        told.insert(self.id, Ok(self.about_itself()));
+        let mut told: MemberStatuses = join_all(asked).await.into_iter().collect();
+        told.insert(self.id, Ok(self.own_status()));
         told
     }
 
     /// How this member is.
-    pub(crate) fn about_itself(&self) -> AboutResponse {
+    pub(crate) fn own_status(&self) -> AboutResponse {
         let leads = self.raft.view().filter(|_| self.leads()).map(|view| LeaderView {
             term: view.term,
             last_index: view.last.0,
@@ -114,12 +114,12 @@ impl Api {
         }
     }
 
-    pub(crate) fn told_members(
+    pub(crate) fn member_rows(
         &self,
         state: &State,
         peers: &BTreeMap<MemberId, Peer>,
         leader: Option<MemberId>,
-        told: &Told,
+        told: &MemberStatuses,
     ) -> Vec<v1::Member> {
         let mut addresses: BTreeMap<MemberId, String> =
             state.members.iter().map(|(id, record)| (*id, record.address.to_string())).collect();

@@ -45,56 +45,56 @@ impl CodeService for Api {
         request: Request<Streaming<v1::UploadRequest>>,
     ) -> Result<Response<Self::UploadStream>, Status> {
         let user = ApiCaller::of(&request).user()?;
-        Ok(Response::new(self.take_upload(user, request.into_inner())))
+        Ok(Response::new(self.receive_upload(user, request.into_inner())))
     }
 }
 
 /// How far an upload is.
-enum Uploading {
+enum UploadState {
     /// Its list comes.
     List(Streaming<v1::UploadRequest>),
     /// What is missing comes.
-    Data(Streaming<v1::UploadRequest>, Listed),
+    Data(Streaming<v1::UploadRequest>, UploadManifest),
 }
 
 /// A list of files, and what is missing of them.
-struct Listed {
+struct UploadManifest {
     bytes: Bytes,
     manifest: Manifest,
     contents: Vec<Content>,
     missing: Vec<u32>,
 }
 
-impl Listed {
+impl UploadManifest {
     fn wanted(&self) -> Vec<Content> {
-        picked(&self.contents, &self.missing)
+        contents_at(&self.contents, &self.missing)
     }
 }
 
-fn picked(contents: &[Content], positions: &[u32]) -> Vec<Content> {
+fn contents_at(contents: &[Content], positions: &[u32]) -> Vec<Content> {
     positions.iter().filter_map(|at| contents.get(*at as usize).copied()).collect()
 }
 
 impl Api {
     /// Takes an upload: says what is missing of it, and that it is stored.
-    fn take_upload(
+    fn receive_upload(
         &self,
         user: PrincipalId,
         inputs: Streaming<v1::UploadRequest>,
     ) -> Answers<v1::UploadResponse> {
-        let begin = Some((self.clone(), Uploading::List(inputs)));
+        let begin = Some((self.clone(), UploadState::List(inputs)));
         Box::pin(stream::unfold(begin, move |uploading| async move {
             let (api, uploading) = uploading?;
             let next = match uploading {
-                Uploading::List(mut inputs) => {
+                UploadState::List(mut inputs) => {
                     api.read_list(user, &mut inputs).await.map(|listed| {
                         let positions = listed.missing.clone();
                         let missing = v1::MissingFiles { positions };
-                        let next = Some((api, Uploading::Data(inputs, listed)));
+                        let next = Some((api, UploadState::Data(inputs, listed)));
                         (upload_response::What::Missing(missing), next)
                     })
                 }
-                Uploading::Data(inputs, listed) => {
+                UploadState::Data(inputs, listed) => {
                     let stored = api.store(user, inputs, &listed).await;
                     stored.map(|stored| (upload_response::What::Stored(stored), None))
                 }
@@ -110,7 +110,7 @@ impl Api {
         &self,
         user: PrincipalId,
         inputs: &mut Streaming<v1::UploadRequest>,
-    ) -> Result<Listed, Refusal> {
+    ) -> Result<UploadManifest, Refusal> {
         let mut bytes = BytesMut::new();
         loop {
             match next(inputs).await?.and_then(|input| input.what) {
@@ -131,7 +131,7 @@ impl Api {
         let manifest = self.manifest(bytes.clone()).await?;
         let contents = manifest.contents();
         let missing = self.packs.missing(user, contents.clone()).await?;
-        Ok(Listed { bytes, manifest, contents, missing })
+        Ok(UploadManifest { bytes, manifest, contents, missing })
     }
 
     /// Reads a list. A long one takes a while, for which nobody else waits.
@@ -154,7 +154,7 @@ impl Api {
         &self,
         user: PrincipalId,
         mut inputs: Streaming<v1::UploadRequest>,
-        listed: &Listed,
+        listed: &UploadManifest,
     ) -> Result<v1::CodeRef, Refusal> {
         let tree = (user, Manifest::hash_of(&listed.bytes));
         if self.packs.list(tree).await?.is_none() {
@@ -214,7 +214,7 @@ impl Api {
     }
 
     /// Takes what another member brings.
-    pub(crate) async fn take_pack(
+    pub(crate) async fn receive_pack(
         &self,
         mut pieces: Streaming<internal::PutPackRequest>,
     ) -> Result<internal::PutPackResponse, Refusal> {
@@ -223,7 +223,7 @@ impl Api {
             return Err(Refusal::invalid("head", "it comes first"));
         };
         let contents = self.manifest(head.list.clone()).await?.contents();
-        let contents = picked(&contents, &head.positions);
+        let contents = contents_at(&contents, &head.positions);
         let mut upload =
             self.packs.begin(PrincipalId(head.owner_id), head.list, contents, None).await?;
         while let Some(piece) = next(&mut pieces).await? {
@@ -246,7 +246,7 @@ impl Api {
         let job = JobId(request.job_id);
         // This member may not have heard of the assignment yet, and another one may have the files.
         let elsewhere = |what: &str| Refusal::unavailable(format!("{what}; ask another member"));
-        let found = tree_for(&state, node, job).zip(asker(&state, node, &request));
+        let found = tree_for(&state, node, job).zip(requesting_node(&state, node, &request));
         let (tree, asker) =
             found.ok_or_else(|| elsewhere("the node has nothing of this job here"))?;
         // A member without the files sends nobody anywhere.
@@ -258,7 +258,7 @@ impl Api {
             return Ok(self.send_to(source, reading));
         }
         self.metrics.code_read("coordinator");
-        let sending = Sending {
+        let sending = CodeTransfer {
             env: Arc::clone(&self.env),
             turns: self.packs.readers(),
             turn: None,
@@ -276,7 +276,7 @@ impl Api {
     fn send_to(&self, source: TreeSource, reading: Reading) -> Answers<TreePiece> {
         let first = TreePiece { source: Some(source), ..TreePiece::default() };
         let (turns, stop) = (self.packs.readers(), self.stop.clone());
-        let sent = Sent { turns, turn: None, stop, reading };
+        let sent = PeerTransfer { turns, turn: None, stop, reading };
         let later = stream::unfold(sent, |mut sent| async move {
             let piece = sent.next().await?;
             Some((Ok(piece), sent))
@@ -286,7 +286,7 @@ impl Api {
 }
 
 /// A node that reads from another one.
-struct Sent {
+struct PeerTransfer {
     turns: Arc<Semaphore>,
     /// Kept for the node once it was told to come back.
     turn: Option<OwnedSemaphorePermit>,
@@ -294,7 +294,7 @@ struct Sent {
     reading: Reading,
 }
 
-impl Sent {
+impl PeerTransfer {
     /// Says once that this member has time.
     async fn next(&mut self) -> Option<TreePiece> {
         while self.turn.is_none() {
@@ -315,7 +315,7 @@ impl Sent {
 }
 
 /// Files of a job on their way to a node.
-struct Sending {
+struct CodeTransfer {
     env: Arc<dyn Env>,
     turns: Arc<Semaphore>,
     turn: Option<OwnedSemaphorePermit>,
@@ -324,7 +324,7 @@ struct Sending {
     _reading: Reading,
 }
 
-impl Sending {
+impl CodeTransfer {
     async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         if self.turn.is_none() {
             // Few at a time, each as fast as it can be: the first ones can begin earlier.
@@ -346,7 +346,11 @@ impl Sending {
 }
 
 /// A node that asks for files, and where it gives them to others.
-fn asker(state: &State, node: NodeId, request: &internal::FetchTreeRequest) -> Option<Asker> {
+fn requesting_node(
+    state: &State,
+    node: NodeId,
+    request: &internal::FetchTreeRequest,
+) -> Option<Asker> {
     let known = state.nodes.get(node)?;
     // An agent of the version before has no name for them, and gives nothing.
     let gives = request.name.len() == size_of::<Hash>();
@@ -381,7 +385,7 @@ pub(crate) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
 }
 
 /// The same as people are told it.
-pub(crate) fn told_code(code: &CodeRef) -> v1::CodeRef {
+pub(crate) fn code_message(code: &CodeRef) -> v1::CodeRef {
     v1::CodeRef {
         tree: code.tree.to_vec().into(),
         bytes: code.bytes,

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::files::{PART, parts};
+use crate::api::jobs::files::{PART, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{Answers, ask};
 use yard_convert::FromProto;
@@ -34,7 +34,7 @@ impl Api {
         let node = yard_convert::node_id(&view.state, &request.node)?;
         let want = SetupLogWant { back: u32::from(request.previous) };
         let answer = ask(self, node, who.user().ok(), member_data::What::SetupLog(want)).await?;
-        let parts = parts(answer, Some(PART), |what| match what {
+        let parts = response_stream(answer, Some(PART), |what| match what {
             What::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
             _ => None,
         });

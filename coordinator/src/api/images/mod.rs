@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::files::{PART, parts};
+use crate::api::jobs::files::{PART, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::secrets;
@@ -133,7 +133,7 @@ impl Api {
     ) -> Result<v1::ListImagesResponse, Refusal> {
         let want = image_want::What::List(request.clone());
         let told = |what| if let What::Images(list) = what { Some(list) } else { None };
-        only(self.ask_of_images(who, &request.node, want, told).await?).await
+        single_response(self.ask_of_images(who, &request.node, want, told).await?).await
     }
 
     async fn pull_image(
@@ -160,7 +160,7 @@ impl Api {
     ) -> Result<v1::RemoveImageResponse, Refusal> {
         let want = image_want::What::Remove(request.clone());
         let told = |what| if let What::ImageRemoved(freed) = what { Some(freed) } else { None };
-        only(self.ask_of_images(who, &request.node, want, told).await?).await
+        single_response(self.ask_of_images(who, &request.node, want, told).await?).await
     }
 
     /// Asks the agent of a node, unless it knows of no images.
@@ -179,7 +179,7 @@ impl Api {
             return Err(Refusal::plain(Code::FailedPrecondition, problem));
         }
         let want = member_data::What::Image(ImageWant { what: Some(want) });
-        Ok(parts(ask(self, node, who.user().ok(), want).await?, Some(PART), told))
+        Ok(response_stream(ask(self, node, who.user().ok(), want).await?, Some(PART), told))
     }
 }
 
@@ -188,7 +188,7 @@ fn is_on(state: &State, id: AllocationId, node: NodeId) -> bool {
 }
 
 /// The answer to a question that has one.
-async fn only<T>(mut answers: Answers<T>) -> Result<T, Refusal> {
+async fn single_response<T>(mut answers: Answers<T>) -> Result<T, Refusal> {
     match answers.next().await {
         Some(answer) => answer.map_err(|status| Refusal::plain(status.code(), status.message())),
         None => Err(Refusal::unavailable("the node has said nothing")),

@@ -3,7 +3,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::positions;
-use crate::api::shared::attempt_location::{name_of, strange, whichever_runs};
+use crate::api::shared::attempt_location::{assignment_ref, name_of, unexpected_reply};
 use crate::api::shared::refusal::Refusal;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
@@ -28,15 +28,15 @@ impl Api {
     ) -> Result<v1::CheckpointResponse, Refusal> {
         let view = self.view(who, None).await?;
         let (id, _) = view.job(request.job_id)?;
-        let job = view.may_visit(id)?;
+        let job = view.authorise_session(id)?;
         let tasks = positions(job, request.tasks.as_ref())?;
         let first = tasks.unwrap_or(job.tasks.range()).first;
-        self.write_down(who, id, first, Interaction::Checkpoint).await?;
+        self.audit_session(who, id, first, Interaction::Checkpoint).await?;
         let mut wanted: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
         let its = view.state.allocations.iter().filter(|(_, one)| one.job == id);
         for (allocation, record) in its {
             for share in record.shares.iter().filter(|share| !share.is_over()) {
-                let assignment = whichever_runs(allocation, id, share);
+                let assignment = assignment_ref(allocation, id, share);
                 wanted.entry(share.node).or_default().push(assignment);
             }
         }
@@ -76,7 +76,7 @@ impl Api {
         let question = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
         match self.ask_once(node, question, PATIENCE).await? {
             What::Checkpoint(asked) => Ok(asked),
-            _ => Err(strange()),
+            _ => Err(unexpected_reply()),
         }
     }
 }

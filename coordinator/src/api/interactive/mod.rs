@@ -8,7 +8,7 @@ mod checkpoint;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::files::parts;
+use crate::api::jobs::files::response_stream;
 use crate::api::jobs::position;
 use crate::api::shared::attempt_location::name_of;
 use crate::api::shared::read::View;
@@ -36,7 +36,7 @@ use yard_proto::v1::interactive_service_server::InteractiveService;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Where a visit goes.
-struct Target {
+struct SessionTarget {
     job: JobId,
     task: TaskIndex,
     node: NodeId,
@@ -55,7 +55,7 @@ impl InteractiveService for Api {
         request: Request<Streaming<v1::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
         let who = ApiCaller::of(&request);
-        Ok(Response::new(self.run_beside(&who, request.into_inner()).await?))
+        Ok(Response::new(self.start_exec(&who, request.into_inner()).await?))
     }
 
     async fn forward(
@@ -63,7 +63,7 @@ impl InteractiveService for Api {
         request: Request<Streaming<v1::ForwardInput>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let who = ApiCaller::of(&request);
-        Ok(Response::new(self.reach_port(&who, request.into_inner()).await?))
+        Ok(Response::new(self.start_forward(&who, request.into_inner()).await?))
     }
 
     async fn checkpoint(
@@ -76,18 +76,18 @@ impl InteractiveService for Api {
 }
 
 impl Api {
-    async fn run_beside(
+    async fn start_exec(
         &self,
         who: &ApiCaller,
         mut inputs: Streaming<v1::ExecInput>,
     ) -> Result<Answers<v1::ExecOutput>, Refusal> {
-        let first = first(&mut inputs).await?.what;
+        let first = first_message(&mut inputs).await?.what;
         let Some(v1::exec_input::What::Start(start)) = first else {
             return Err(Refusal::invalid("start", "it comes first"));
         };
         check(&start)?;
         let target = self.target(who, start.place.as_ref()).await?;
-        self.write_down(who, target.job, target.task, Interaction::Exec).await?;
+        self.audit_session(who, target.job, target.task, Interaction::Exec).await?;
         let want = ExecWant {
             assignment: Some(target.assignment),
             local_rank: target.local_rank,
@@ -97,7 +97,7 @@ impl Api {
         let question = member_data::What::Exec(want);
         let answer = self.open_session(who, &target, question, more).await?;
         let (name, job) = (target.node_name, target.job);
-        let parts = parts(answer, None, move |what| match what {
+        let parts = response_stream(answer, None, move |what| match what {
             What::Exec(mut output) => {
                 if let Some(v1::exec_output::What::Started(started)) = &mut output.what {
                     started.node.clone_from(&name);
@@ -106,22 +106,22 @@ impl Api {
             }
             _ => None,
         });
-        Ok(self.while_welcome(who, job, parts))
+        Ok(self.while_session_allowed(who, job, parts))
     }
 
-    async fn reach_port(
+    async fn start_forward(
         &self,
         who: &ApiCaller,
         mut inputs: Streaming<v1::ForwardInput>,
     ) -> Result<Answers<v1::ForwardOutput>, Refusal> {
-        let first = first(&mut inputs).await?.what;
+        let first = first_message(&mut inputs).await?.what;
         let Some(v1::forward_input::What::Start(start)) = first else {
             return Err(Refusal::invalid("start", "it comes first"));
         };
         let port = u16::try_from(start.port).ok().filter(|port| *port > 0);
         let port = port.ok_or_else(|| Refusal::invalid("start.port", "it is 1 to 65535"))?;
         let target = self.target(who, start.place.as_ref()).await?;
-        self.write_down(who, target.job, target.task, Interaction::Forward(port)).await?;
+        self.audit_session(who, target.job, target.task, Interaction::Forward(port)).await?;
         let want = ForwardWant {
             assignment: Some(target.assignment),
             port: u32::from(port),
@@ -132,7 +132,7 @@ impl Api {
         let question = member_data::What::Forward(want);
         let answer = self.open_session(who, &target, question, more).await?;
         let (name, job) = (target.node_name, target.job);
-        let parts = parts(answer, None, move |what| match what {
+        let parts = response_stream(answer, None, move |what| match what {
             What::Forward(mut output) => {
                 if let Some(v1::forward_output::What::Opened(opened)) = &mut output.what {
                     opened.node.clone_from(&name);
@@ -141,14 +141,14 @@ impl Api {
             }
             _ => None,
         });
-        Ok(self.while_welcome(who, job, parts))
+        Ok(self.while_session_allowed(who, job, parts))
     }
 
     /// Asks the agent, and lets what the client sends follow, as long as it may.
     async fn open_session<S>(
         &self,
         who: &ApiCaller,
-        target: &Target,
+        target: &SessionTarget,
         question: member_data::What,
         more: S,
     ) -> Result<Answer, Refusal>
@@ -156,7 +156,7 @@ impl Api {
         S: Stream<Item = Result<MemberData, Status>> + Send + 'static,
     {
         // Whoever does not read what comes is not seen by the look at the answer.
-        let unwelcome = self.clone().until_unwelcome(who.clone(), target.job);
+        let unwelcome = self.clone().until_session_revoked(who.clone(), target.job);
         let more = more.take_until(Box::pin(unwelcome));
         Ok(ask_on(self, target.node, who.user().ok(), question, Box::pin(more)).await?)
     }
@@ -166,18 +166,18 @@ impl Api {
         &self,
         who: &ApiCaller,
         place: Option<&v1::RankPlace>,
-    ) -> Result<Target, Refusal> {
+    ) -> Result<SessionTarget, Refusal> {
         let place = place.ok_or_else(|| Refusal::invalid("start.place", "it is missing"))?;
         let view = self.view(who, None).await?;
         let (id, _) = view.job(place.job_id)?;
-        let job = view.may_visit(id)?;
+        let job = view.authorise_session(id)?;
         let task = position(job, place.task, place.task_index)?;
         let location = self.location(&view, id, job, task, AttemptNumber(place.attempt))?;
         let has =
             |first: u32, ranks: u32| (first..first.saturating_add(ranks)).contains(&place.rank);
         let share = location.shares.iter().find(|share| has(share.first_rank, share.ranks));
         let share = share.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
-        Ok(Target {
+        Ok(SessionTarget {
             job: id,
             task,
             node: share.node,
@@ -188,7 +188,7 @@ impl Api {
     }
 
     /// Lets the log say who visited what, before anything happens.
-    pub(crate) async fn write_down(
+    pub(crate) async fn audit_session(
         &self,
         who: &ApiCaller,
         job: JobId,
@@ -206,7 +206,7 @@ impl Api {
 
 impl View {
     /// A job that the user may visit.
-    pub(crate) fn may_visit(&self, id: JobId) -> Result<&Job, Refusal> {
+    pub(crate) fn authorise_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
         if self.owns_or_is(job, Role::Admin) {
             return Ok(job);
@@ -218,7 +218,7 @@ impl View {
 }
 
 /// The first message of a client.
-pub(crate) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
+pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
     let late = |_| Refusal::plain(Code::DeadlineExceeded, "nothing was asked");
     let came = timeout(PATIENCE, inputs.message()).await.map_err(late)?;
     let broken = |status: Status| Refusal::plain(status.code(), status.message());

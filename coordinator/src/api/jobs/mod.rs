@@ -11,14 +11,14 @@ mod watch;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::code::told_code;
+use crate::api::code::code_message;
 use crate::api::shared::drains;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::member::attempts::Kept;
 use explain::ended_attempts;
-use pending_reasons::Waiting;
+use pending_reasons::PendingReasons;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::limits::{LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
@@ -70,14 +70,14 @@ impl Api {
         let view = self.view(who, None).await?;
         let (id, job) = view.job(request.job_id)?;
         let mut told = yard_convert::job(&view.state, id, job);
-        Waiting::of(&view.state).tell(job, &mut told);
+        PendingReasons::of(&view.state).add_reason(job, &mut told);
         Ok(v1::GetJobResponse {
             job: Some(told),
-            spec: told_spec(&view, job),
+            spec: visible_spec(&view, job),
             applied_index: view.applied_index(),
             now: view.now(),
-            code: job.plan.code.as_deref().map(told_code),
-            leaving: drains::of_allocations(&view, held(job)),
+            code: job.plan.code.as_deref().map(code_message),
+            leaving: drains::of_allocations(&view, allocations_of(job)),
         })
     }
 
@@ -100,7 +100,7 @@ impl Api {
         };
         let rows_max = page::rows_max(request.page.as_ref());
         let mut jobs = Vec::new();
-        let mut waiting = Waiting::of(state);
+        let mut waiting = PendingReasons::of(state);
         let mut next_key = None;
         for (looked_at, (id, job)) in found.enumerate() {
             if jobs.len() >= rows_max || looked_at >= LIST_SCAN_MAX {
@@ -112,7 +112,7 @@ impl Api {
                 continue;
             }
             let mut told = yard_convert::job(state, id, job);
-            waiting.tell(job, &mut told);
+            waiting.add_reason(job, &mut told);
             jobs.push(told);
         }
         Ok(v1::ListJobsResponse { jobs, page: Some(view.page_info(next_key)) })
@@ -159,7 +159,7 @@ impl Api {
             found.insert(*allocation, ended_attempts(&view.state, job, *allocation, kept));
         }
         let indices = TaskIndices::of(&job.plan);
-        for allocation in held(job) {
+        for allocation in allocations_of(job) {
             let Some(record) = view.state.allocations.get(allocation) else { continue };
             let mut present = yard_convert::attempts(&view.state, allocation, record);
             if let Some(kept) = known.get(&allocation) {
@@ -290,7 +290,7 @@ impl Api {
 }
 
 /// The file of a job, with what looks like a secret for its owner alone.
-fn told_spec(view: &View, job: &Job) -> String {
+fn visible_spec(view: &View, job: &Job) -> String {
     if job.owner == view.user {
         return job.spec.to_string();
     }
@@ -313,7 +313,7 @@ fn started(attempt: &v1::Attempt, kept: &Kept, indices: &TaskIndices) -> Option<
 }
 
 /// The allocations that tasks of a job hold, as far as its first runs of tasks tell.
-fn held(job: &Job) -> BTreeSet<AllocationId> {
+fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(SUMMARY_RUNS_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }

@@ -4,7 +4,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{name_of, strange};
+use crate::api::shared::attempt_location::{name_of, unexpected_reply};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::member::attempts::Noted;
@@ -84,8 +84,8 @@ impl Api {
         let question = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
         match self.ask_once(node, question, PATIENCE).await? {
             What::OutputRemoved(_) => Ok(()),
-            What::Error(error) => Err(crate::api::shared::attempt_location::failed(&error)),
-            _ => Err(strange()),
+            What::Error(error) => Err(crate::api::shared::attempt_location::agent_error(&error)),
+            _ => Err(unexpected_reply()),
         }
     }
 }

@@ -29,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(1);
 const TELL: Duration = Duration::from_micros(50);
 
 /// What a watcher wants to know.
-enum Wanted {
+enum WatchFilter {
     /// Jobs that it may see: these, or those of a workspace.
     Jobs { ids: BTreeSet<JobId>, workspace: Option<WorkspaceId> },
     /// Everything of these kinds.
@@ -43,7 +43,7 @@ struct Watch {
     turn: UserPermit,
     /// What it has told since it last left time for others.
     told: u32,
-    wanted: Wanted,
+    wanted: WatchFilter,
     /// The position that comes next.
     next: u64,
     seen: watch::Receiver<LogIndex>,
@@ -74,7 +74,7 @@ impl Api {
         };
         let ids: Result<BTreeSet<JobId>, Refusal> =
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
-        let wanted = Wanted::Jobs { ids: ids?, workspace };
+        let wanted = WatchFilter::Jobs { ids: ids?, workspace };
         let answers = self.watch_from(turn, &view, request.from_index, wanted);
         Ok(self.while_admitted(who, None, answers))
     }
@@ -101,7 +101,7 @@ impl Api {
         let view = self.view(who, None).await?;
         // A kind of a newer version matches nothing here.
         let kinds = request.kinds().collect();
-        let answers = self.watch_from(turn, &view, request.from_index, Wanted::All(kinds));
+        let answers = self.watch_from(turn, &view, request.from_index, WatchFilter::All(kinds));
         Ok(self.while_admitted(who, None, answers))
     }
 
@@ -110,7 +110,7 @@ impl Api {
         turn: UserPermit,
         view: &View,
         from_index: u64,
-        wanted: Wanted,
+        wanted: WatchFilter,
     ) -> Answers<v1::WatchResponse> {
         let next = if from_index == 0 { view.applied_index() + 1 } else { from_index };
         let watch = Watch {
@@ -142,17 +142,17 @@ impl Watch {
             if self.over {
                 return None;
             }
-            self.leave_time().await;
+            self.yield_to_other_watches().await;
             self.seen.borrow_and_update();
             let before = self.next;
             match self.api.recent.from(self.next, WATCH_EVENTS_MAX) {
                 Page::Some(happened, next) => {
                     self.next = next;
-                    self.tell(&happened);
+                    self.push_entries(&happened);
                 }
                 Page::Compacted(first_index) => {
                     self.over = true;
-                    self.say(What::Compacted(v1::Compacted { first_index }));
+                    self.push_event(What::Compacted(v1::Compacted { first_index }));
                 }
             }
             if !self.out.is_empty() {
@@ -161,14 +161,13 @@ impl Watch {
             // Also while much happens that is nothing to this watch.
             if Instant::now() >= self.due {
                 let applied_index = self.next - 1;
-                self.say(What::Progress(v1::Progress { applied_index }));
+                self.push_event(What::Progress(v1::Progress { applied_index }));
             } else if self.next == before {
                 match std::mem::replace(&mut self.is_level, true) {
                     true => self.wait().await,
                     // Who wants what has happened so far need not wait to know that this is all.
-                    false => {
-                        self.say(What::Progress(v1::Progress { applied_index: self.next - 1 }))
-                    }
+                    false => self
+                        .push_event(What::Progress(v1::Progress { applied_index: self.next - 1 })),
                 }
             }
         }
@@ -187,7 +186,7 @@ impl Watch {
     /// Lets others have their turn after what this has looked at and told. All watches of a user
     /// wake at once when something happens: they look one after the other. The only one waits for
     /// nobody.
-    async fn leave_time(&mut self) {
+    async fn yield_to_other_watches(&mut self) {
         let told = std::mem::take(&mut self.told);
         if self.turn.others() > 0 {
             let takes = LOOK.saturating_add(TELL.saturating_mul(told));
@@ -197,13 +196,13 @@ impl Watch {
         }
     }
 
-    fn say(&mut self, what: What) {
+    fn push_event(&mut self, what: What) {
         self.told += 1;
         self.due = Instant::now() + QUIET;
         self.out.push_back(v1::WatchResponse { what: Some(what) });
     }
 
-    fn tell(&mut self, happened: &[Happened]) {
+    fn push_entries(&mut self, happened: &[Happened]) {
         if happened.is_empty() {
             return;
         }
@@ -218,7 +217,7 @@ impl Watch {
                     if told {
                         self.place(&view, &mut what);
                         let event = yard_convert::event_at(one.index, position, one.at, what);
-                        self.say(What::Event(event));
+                        self.push_event(What::Event(event));
                     }
                     position += 1;
                 }
@@ -256,8 +255,8 @@ impl Watch {
 
     fn wants(&self, view: &View, event: &Event) -> bool {
         match &self.wanted {
-            Wanted::All(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
-            Wanted::Jobs { ids, workspace } => {
+            WatchFilter::All(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
+            WatchFilter::Jobs { ids, workspace } => {
                 let Some(id) = self.job_of(event) else { return false };
                 let asked = ids.is_empty() || ids.contains(&id);
                 let job = view.state.jobs.get(id);

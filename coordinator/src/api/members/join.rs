@@ -6,7 +6,7 @@
 //! the same key again, and to nobody else.
 
 use crate::api::Api;
-use crate::api::shared::certificates::{Shown, bad, shown};
+use crate::api::shared::certificates::{PresentedToken, invalid_token, parse_token};
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
@@ -21,7 +21,7 @@ impl Api {
         &self,
         request: internal::JoinMemberRequest,
     ) -> Result<internal::JoinMemberResponse, Refusal> {
-        let shown = shown(&request.token_id, request.token_secret.as_ref())?;
+        let shown = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let key_sha256 = key_sha256(&request.csr_der)?;
         self.check_member_token(&shown, &request.request_id, &key_sha256).await?;
         let address = request.address.clone();
@@ -39,7 +39,7 @@ impl Api {
         // A request that cannot be signed must not cost the token.
         let names: Vec<String> = crate::data_dir::host_of(&address).into_iter().collect();
         self.issue(&request.csr_der, Principal::Member(MemberId(u64::MAX)), &names)?;
-        let Shown { token, secret_sha256 } = shown;
+        let PresentedToken { token, secret_sha256 } = shown;
         let level_max = FeatureLevel(request.feature_level_max);
         let join = Access::JoinMember { token, secret_sha256, key_sha256, address, level_max };
         let join = Command::Access(join);
@@ -51,7 +51,7 @@ impl Api {
         let (_, state) = self.raft.state();
         // An answer that was remembered may be older than the end of the member, or of the token.
         if state.member_of(token, &secret_sha256, &key_sha256) != Some(member) {
-            return Err(bad());
+            return Err(invalid_token());
         }
         let issued = self.issue(&request.csr_der, Principal::Member(member), &names)?;
         tracing::info!(%member, "a machine joined as a member");
@@ -70,7 +70,7 @@ impl Api {
     /// Looks whether a token can be good, or was used by the holder of this very key.
     async fn check_member_token(
         &self,
-        shown: &Shown,
+        shown: &PresentedToken,
         request_id: &[u8],
         key_sha256: &[u8; 32],
     ) -> Result<(), Refusal> {

@@ -77,7 +77,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ForwardRequest>,
     ) -> Result<Response<internal::ForwardResponse>, Status> {
-        Ok(Response::new(self.take_over(&request.into_inner()).await?))
+        Ok(Response::new(self.propose_forwarded(&request.into_inner()).await?))
     }
 
     async fn sweep(
@@ -125,7 +125,7 @@ impl MemberService for Api {
         request: Request<internal::AboutRequest>,
     ) -> Result<Response<internal::AboutResponse>, Status> {
         self.peers.moves().hear(self.id, &request.get_ref().moves, &self.raft.peers());
-        Ok(Response::new(self.about_itself()))
+        Ok(Response::new(self.own_status()))
     }
 
     async fn read_log_copy(
@@ -153,7 +153,7 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<internal::PutPackRequest>>,
     ) -> Result<Response<internal::PutPackResponse>, Status> {
-        Ok(Response::new(self.take_pack(request.into_inner()).await?))
+        Ok(Response::new(self.receive_pack(request.into_inner()).await?))
     }
 
     async fn read_output(
@@ -198,7 +198,7 @@ impl Api {
     }
 
     /// Proposes what another member was asked.
-    async fn take_over(
+    async fn propose_forwarded(
         &self,
         request: &internal::ForwardRequest,
     ) -> Result<internal::ForwardResponse, Refusal> {

@@ -41,7 +41,7 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
 });
 
 /// Leaves out what belongs to jobs that the user may not know of.
-fn hide(view: &View, mut node: v1::Node) -> v1::Node {
+fn hide_invisible_jobs(view: &View, mut node: v1::Node) -> v1::Node {
     let numbers = node.job_ids.iter().chain(&node.reserved_for_job_ids).copied();
     let numbers = numbers.chain(node.leftovers.iter().map(|left| left.job_id));
     let seen: BTreeSet<u64> =
@@ -88,7 +88,13 @@ impl Api {
         });
         let rows = nodes.map(|(id, node)| {
             let silent_ms = Some(self.leases.silent_ms(id));
-            (id, self.told(hide(&view, yard_convert::node_row(state, id, node, silent_ms))))
+            (
+                id,
+                self.with_session_status(hide_invisible_jobs(
+                    &view,
+                    yard_convert::node_row(state, id, node, silent_ms),
+                )),
+            )
         });
         let (nodes, next_key) = page_of(rows, request.page.as_ref());
         Ok(v1::ListNodesResponse { nodes, page: Some(view.page_info(next_key)) })
@@ -103,7 +109,10 @@ impl Api {
         let id = yard_convert::node_id(&view.state, &request.node)?;
         let node = view.state.nodes.get(id).map(|node| {
             let silent_ms = Some(self.leases.silent_ms(id));
-            self.told(hide(&view, yard_convert::node(&view.state, id, node, silent_ms)))
+            self.with_session_status(hide_invisible_jobs(
+                &view,
+                yard_convert::node(&view.state, id, node, silent_ms),
+            ))
         });
         let mut facts = node.as_ref().and_then(|_| self.sessions.facts(id));
         if let Some(facts) = &mut facts {
@@ -122,7 +131,7 @@ impl Api {
     }
 
     /// Adds what its stream tells: how the leader reaches it, and what else is wrong with it.
-    fn told(&self, node: v1::Node) -> v1::Node {
+    fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.through(id).map(|member| member.0);
         let mut health = node.health;

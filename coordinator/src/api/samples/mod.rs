@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{name_of, strange, whichever_runs};
+use crate::api::shared::attempt_location::{assignment_ref, name_of, unexpected_reply};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
@@ -31,7 +31,7 @@ serve!(SampleService [] {
 
 /// What each machine is asked.
 #[derive(Default)]
-struct Wanted {
+struct NodeRequests {
     nodes: BTreeMap<NodeId, Vec<AssignmentRef>>,
     count: usize,
     /// Whether something was left out.
@@ -56,7 +56,7 @@ impl Api {
             true => view.sees_job(id) && (request.all_users || job.owner == view.user),
             false => named.contains(&id),
         };
-        let mut wanted = Wanted::default();
+        let mut wanted = NodeRequests::default();
         for (id, allocation) in view.state.allocations.iter() {
             let job = view.state.jobs.get(allocation.job);
             if job.is_some_and(|job| is_meant(allocation.job, job)) {
@@ -72,7 +72,9 @@ impl Api {
         let (mut samples, mut missing_nodes) = (Vec::new(), Vec::new());
         for (node, answer) in answers {
             match answer {
-                Ok(found) => samples.extend(found.iter().filter_map(|s| told(&view, node, s))),
+                Ok(found) => {
+                    samples.extend(found.iter().filter_map(|s| sample_message(&view, node, s)))
+                }
                 Err(_) => missing_nodes.push(name_of(&view.state, node)),
             }
         }
@@ -90,7 +92,7 @@ impl Api {
         id: AllocationId,
         allocation: &Allocation,
     ) -> Vec<v1::SilentRank> {
-        let mut wanted = Wanted::default();
+        let mut wanted = NodeRequests::default();
         wanted.add(id, allocation);
         let name = |node| name_of(state, node);
         let answers = stream::iter(wanted.nodes).map(|(node, assignments)| async move {
@@ -119,12 +121,12 @@ impl Api {
     ) -> Result<Vec<AssignmentSample>, Refusal> {
         match self.ask_once(node, member_data::What::Samples(want), patience).await? {
             What::Samples(list) => Ok(list.samples),
-            _ => Err(strange()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
 
-impl Wanted {
+impl NodeRequests {
     fn add(&mut self, id: AllocationId, allocation: &Allocation) {
         for share in allocation.shares.iter().filter(|share| !share.is_over()) {
             let is_known = self.nodes.contains_key(&share.node);
@@ -133,14 +135,14 @@ impl Wanted {
                 continue;
             }
             self.count += 1;
-            let assignment = whichever_runs(id, allocation.job, share);
+            let assignment = assignment_ref(id, allocation.job, share);
             self.nodes.entry(share.node).or_default().push(assignment);
         }
     }
 }
 
 /// A sample as people see it; none if its allocation is gone by now, or another one's.
-fn told(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
+fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
     let of = sample.assignment?;
     let allocation = view.state.allocations.get(AllocationId(of.allocation_id))?;
     let has = |share: &&Share| share.node == node && u32::from(share.group) == of.group;

@@ -50,7 +50,7 @@ impl Api {
     ) -> Result<What, Refusal> {
         let asked = async {
             match ask(self, node, None, question).await?.next().await {
-                Ok(what) => what.ok_or_else(strange),
+                Ok(what) => what.ok_or_else(unexpected_reply),
                 Err(status) => Err(Refusal::unavailable(status.message())),
             }
         };
@@ -94,13 +94,13 @@ impl Api {
         };
         Ok(AttemptLocation {
             attempt: wanted,
-            shares: share_out(job, allocation, &shares, (id, task, wanted)),
+            shares: share_locations(job, allocation, &shares, (id, task, wanted)),
         })
     }
 }
 
 /// The shares of an attempt in the order of the gang.
-pub(crate) fn share_out(
+pub(crate) fn share_locations(
     job: &Job,
     allocation: AllocationId,
     shares: &[(NodeId, u8)],
@@ -129,7 +129,7 @@ pub(crate) fn share_out(
 }
 
 /// What an agent could not do.
-pub(crate) fn failed(error: &internal::DataError) -> Refusal {
+pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
     let message = error.message.chars().take(1_000).collect::<String>();
     match error.kind() {
         DataErrorKind::NotFound => Refusal::plain(tonic::Code::NotFound, message),
@@ -156,7 +156,7 @@ pub(crate) fn share_on<'a>(
 }
 
 /// What an agent knows a share by, whatever task of it runs.
-pub(crate) fn whichever_runs(id: AllocationId, job: JobId, share: &Share) -> AssignmentRef {
+pub(crate) fn assignment_ref(id: AllocationId, job: JobId, share: &Share) -> AssignmentRef {
     AssignmentRef {
         allocation_id: id.0,
         group: u32::from(share.group),
@@ -172,7 +172,7 @@ pub(crate) fn name_of(state: &State, node: NodeId) -> String {
 }
 
 /// An answer of an agent that has nothing to do with the question.
-pub(crate) fn strange() -> Refusal {
+pub(crate) fn unexpected_reply() -> Refusal {
     Refusal::plain(tonic::Code::Internal, "the agent answered something else than was asked")
 }
 

@@ -20,13 +20,13 @@ use yard_runtime::identity::{
 };
 
 /// A token that was shown: its public part, and the hash of its secret.
-pub(crate) struct Shown {
+pub(crate) struct PresentedToken {
     pub(crate) token: TokenId,
     pub(crate) secret_sha256: [u8; 32],
 }
 
 /// A token that was made.
-pub(crate) struct Minted {
+pub(crate) struct NewToken {
     pub(crate) text: Secret,
     pub(crate) id: TokenId,
     pub(crate) expires_wall_ms: u64,
@@ -102,7 +102,7 @@ impl Api {
         request_id: &[u8],
         (kind, scope): (TokenKind, Scope),
         life_ms: u64,
-    ) -> Result<Minted, Refusal> {
+    ) -> Result<NewToken, Refusal> {
         let life_ms = if life_ms == 0 { TOKEN_LIFE_MS_MAX } else { life_ms };
         // Asked again, the same request gets the same token: apply would refuse another one.
         let (user, request) = (who.user()?, convert::request_id(request_id)?);
@@ -123,7 +123,7 @@ impl Api {
         let ends_ms = state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.ends_ms);
         let left_ms = ends_ms.saturating_sub(state.now_ms());
         let expires_wall_ms = self.env.wall_ms().saturating_add(left_ms);
-        Ok(Minted { text, id: token.id, expires_wall_ms })
+        Ok(NewToken { text, id: token.id, expires_wall_ms })
     }
 }
 
@@ -132,14 +132,18 @@ impl Api {
     /// somebody whom nobody knows. A request that was answered before finds its answer.
     pub(crate) async fn check_token(
         &self,
-        shown: &Shown,
+        shown: &PresentedToken,
         request_id: &[u8],
     ) -> Result<(), Refusal> {
         let request = convert::request_id(request_id)?;
         let state = self.fresh(LogIndex(0)).await?;
         let known = state.tokens.get(&shown.token);
         let good = known.is_some_and(|token| token.matches(&shown.secret_sha256));
-        if good || state.dedup.get(Actor::Bearer, request).is_some() { Ok(()) } else { Err(bad()) }
+        if good || state.dedup.get(Actor::Bearer, request).is_some() {
+            Ok(())
+        } else {
+            Err(invalid_token())
+        }
     }
 }
 
@@ -165,14 +169,18 @@ pub(crate) fn request_of_key(
 }
 
 /// Whatever is wrong with a token, the answer is the same.
-pub(crate) fn bad() -> Refusal {
+pub(crate) fn invalid_token() -> Refusal {
     let message = "the token is not valid";
     Refusal::new(Code::Unauthenticated, ErrorCode::BadToken, message)
 }
 
 /// Reads a token that was shown.
-pub(crate) fn shown(token_id: &[u8], secret: Option<&Secret>) -> Result<Shown, Refusal> {
-    let token = convert::token_id(token_id).map_err(|_| bad())?;
-    let secret = secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(bad)?;
-    Ok(Shown { token, secret_sha256: secret.sha256() })
+pub(crate) fn parse_token(
+    token_id: &[u8],
+    secret: Option<&Secret>,
+) -> Result<PresentedToken, Refusal> {
+    let token = convert::token_id(token_id).map_err(|_| invalid_token())?;
+    let secret =
+        secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(invalid_token)?;
+    Ok(PresentedToken { token, secret_sha256: secret.sha256() })
 }

@@ -3,7 +3,7 @@
 //!
 //! **Invariant.** An agent brings output of ranks that ran on its own node, and of no others.
 
-use super::attempt_location::share_out;
+use super::attempt_location::share_locations;
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::log_replicas::{Piece, StreamId};
@@ -25,7 +25,7 @@ const COPY_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) 
 
 impl Api {
     /// Takes what an agent brings.
-    pub(crate) async fn take_copies(
+    pub(crate) async fn receive_log_copies(
         &self,
         node: NodeId,
         request: internal::CopyLogsRequest,
@@ -108,7 +108,7 @@ pub(crate) fn ranks_on(
             Some(_) | None => return BTreeSet::new(),
         },
     };
-    let shares = share_out(job, allocation, &shares, (id, task, attempt));
+    let shares = share_locations(job, allocation, &shares, (id, task, attempt));
     let on_it = shares.iter().filter(|share| share.node == node);
     on_it.flat_map(|share| share.first_rank..share.first_rank.saturating_add(share.ranks)).collect()
 }

@@ -28,7 +28,7 @@ pub(crate) struct View {
 
 impl Api {
     /// The state for a user, as it is here: for what apply checks again.
-    pub(crate) fn glance(&self, who: &ApiCaller) -> Result<View, Refusal> {
+    pub(crate) fn local_view(&self, who: &ApiCaller) -> Result<View, Refusal> {
         let user = who.user()?;
         let (_, state) = self.raft.state();
         Ok(self.view_of(state, user))

@@ -48,7 +48,7 @@ impl Refusal {
     }
 
     /// What came of a command, in the names that people know.
-    pub(crate) fn told(rejection: &Rejection, state: &State) -> Refusal {
+    pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
         Refused { message: rejection.told(state), ..rejection.to_proto() }.into()
     }
 

@@ -32,7 +32,7 @@ use yard_runtime::archive::{Content, Kind, Manifest, list_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a tree that coordinators store.
-pub(crate) struct Stored {
+pub(crate) struct StoredPath {
     request: ReadOutputRequest,
     /// Relative to the tree.
     path: String,
@@ -40,16 +40,16 @@ pub(crate) struct Stored {
     gone: String,
 }
 
-impl Stored {
+impl StoredPath {
     /// A path among the outputs that an attempt wrote on a node.
-    pub(crate) fn output(view: &View, node: NodeId, at: &AssignmentRef, path: &str) -> Stored {
+    pub(crate) fn output(view: &View, node: NodeId, at: &AssignmentRef, path: &str) -> StoredPath {
         let ((name, below), node_name) = (split(path), name_of(&view.state, node));
         let gone = format!("node {node_name} is lost, and no coordinator has a copy of its {name}");
-        Stored { request: request(node, at, name), path: below.into(), gone }
+        StoredPath { request: request(node, at, name), path: below.into(), gone }
     }
 
     /// A path in the uploaded code of a job.
-    pub(crate) fn code(view: &View, place: &v1::FilePlace) -> Result<Stored, Refusal> {
+    pub(crate) fn code(view: &View, place: &v1::FilePlace) -> Result<StoredPath, Refusal> {
         let (id, job) = view.job(place.job_id)?;
         if job.owner != view.user {
             let message = format!("only the owner of job {id} may read its code");
@@ -60,7 +60,7 @@ impl Stored {
         let request =
             ReadOutputRequest { code_tree, code_owner_id: job.owner.0, ..Default::default() };
         let gone = format!("the code of job {id} has expired: no coordinator has it");
-        Ok(Stored { request, path: place.path.trim_matches('/').into(), gone })
+        Ok(StoredPath { request, path: place.path.trim_matches('/').into(), gone })
     }
 
     fn gone(&self) -> Refusal {
@@ -70,7 +70,7 @@ impl Stored {
 
 impl Api {
     /// Takes what an agent brings.
-    pub(crate) async fn take_output(
+    pub(crate) async fn receive_output(
         &self,
         node: NodeId,
         mut pieces: Streaming<PutOutputRequest>,
@@ -145,7 +145,7 @@ impl Api {
     }
 
     /// Lists a directory, sorted by name.
-    pub(crate) async fn list_stored(&self, stored: &Stored) -> Result<Vec<FileEntry>, Refusal> {
+    pub(crate) async fn list_stored(&self, stored: &StoredPath) -> Result<Vec<FileEntry>, Refusal> {
         let mut reader = CopyReader::new(self, stored.request.clone());
         if stored.request.name.is_empty() && stored.request.code_tree.is_empty() {
             let directory = |name| FileEntry { name, kind: FileKind::Directory.into(), ..empty() };
@@ -158,7 +158,7 @@ impl Api {
     /// Reads `len` bytes of a file; 0: to its end.
     pub(crate) async fn read_stored(
         &self,
-        stored: &Stored,
+        stored: &StoredPath,
         offset: u64,
         len: u64,
     ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {

@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const DISK_FULL_MS: u64 = 5_000;
 
 /// What came of a command, and where it stands in the log.
-pub(crate) struct Written {
+pub(crate) struct WriteOutcome {
     /// Everybody who has applied this sees it.
     pub(crate) index: LogIndex,
     /// The answer.
@@ -32,7 +32,7 @@ pub(crate) struct Written {
 }
 
 /// What came of one try.
-enum Try {
+enum TryOutcome {
     Answered(LogIndex, Result<Reply, Rejection>),
     /// It had no effect; somebody else leads, or nobody.
     Elsewhere,
@@ -48,7 +48,7 @@ impl Api {
         who: &ApiCaller,
         request_id: &[u8],
         command: Command,
-    ) -> Result<Written, Refusal> {
+    ) -> Result<WriteOutcome, Refusal> {
         let user = who.user()?;
         self.write(Actor::User(user), request_id, command).await
     }
@@ -76,7 +76,7 @@ impl Api {
         actor: Actor,
         request_id: &[u8],
         command: Command,
-    ) -> Result<Written, Refusal> {
+    ) -> Result<WriteOutcome, Refusal> {
         let request = convert::request_id(request_id)?;
         tokio::select! {
             // Nothing that is decided elsewhere from here on is heard of any more.
@@ -90,14 +90,15 @@ impl Api {
         actor: Actor,
         request: RequestId,
         command: Command,
-    ) -> Result<Written, Refusal> {
+    ) -> Result<WriteOutcome, Refusal> {
         let deadline = Instant::now() + PATIENCE;
         let answered = timeout_at(deadline, self.try_until_known(actor, request, command)).await;
         let (index, outcome) = answered.unwrap_or_else(|_| Err(unknown()))?;
-        let reply = outcome.map_err(|rejection| Refusal::told(&rejection, &self.raft.state().1))?;
+        let reply = outcome
+            .map_err(|rejection| Refusal::from_rejection(&rejection, &self.raft.state().1))?;
         // A state that is behind what was just answered would contradict it.
         match timeout_at(deadline, self.applied(index)).await {
-            Ok(true) => Ok(Written { index, reply }),
+            Ok(true) => Ok(WriteOutcome { index, reply }),
             Ok(false) | Err(_) => Err(unknown()),
         }
     }
@@ -120,17 +121,17 @@ impl Api {
                 // A leader that is gone holds up nobody once there is another one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
                     tried = timeout_at(until, self.try_at(leader, &forward)) => {
-                        tried.unwrap_or(Try::Unknown)
+                        tried.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = later.wait_for(|now| now.is_past(leader)) => Try::Unknown,
+                    _ = later.wait_for(|now| now.is_past(leader)) => TryOutcome::Unknown,
                 },
-                Leadership::Follower { leader: None } => Try::Elsewhere,
+                Leadership::Follower { leader: None } => TryOutcome::Elsewhere,
             };
             match tried {
-                Try::Answered(index, outcome) => return Ok((index, outcome)),
-                Try::Refused(refusal) => return Err(refusal),
+                TryOutcome::Answered(index, outcome) => return Ok((index, outcome)),
+                TryOutcome::Refused(refusal) => return Err(refusal),
                 // The same request takes effect once, so that it can be asked again either way.
-                Try::Elsewhere | Try::Unknown => {}
+                TryOutcome::Elsewhere | TryOutcome::Unknown => {}
             }
             if Instant::now() >= until {
                 break;
@@ -141,50 +142,52 @@ impl Api {
         Err(unknown())
     }
 
-    async fn try_here(&self, forward: &Forward) -> Try {
+    async fn try_here(&self, forward: &Forward) -> TryOutcome {
         let Forward { actor, request, command } = forward;
         match self.raft.propose(*actor, *request, command).await {
-            Ok(outcome) => Try::Answered(self.raft.state().0, outcome),
-            Err(ProposeError::NotLeader { .. }) => Try::Elsewhere,
-            Err(ProposeError::Unknown) => Try::Unknown,
-            Err(error @ ProposeError::TooLarge { .. }) => Try::Refused(too_large(&error)),
-            Err(error @ ProposeError::Overloaded) => Try::Refused(busy(error.to_string(), 50)),
-            Err(error @ ProposeError::DiskFull) => Try::Refused(disk_full(&error)),
+            Ok(outcome) => TryOutcome::Answered(self.raft.state().0, outcome),
+            Err(ProposeError::NotLeader { .. }) => TryOutcome::Elsewhere,
+            Err(ProposeError::Unknown) => TryOutcome::Unknown,
+            Err(error @ ProposeError::TooLarge { .. }) => TryOutcome::Refused(too_large(&error)),
+            Err(error @ ProposeError::Overloaded) => {
+                TryOutcome::Refused(busy(error.to_string(), 50))
+            }
+            Err(error @ ProposeError::DiskFull) => TryOutcome::Refused(disk_full(&error)),
             Err(error @ ProposeError::Stopped) => {
-                Try::Refused(Refusal::unavailable(error.to_string()))
+                TryOutcome::Refused(Refusal::unavailable(error.to_string()))
             }
         }
     }
 
-    async fn try_at(&self, leader: MemberId, forward: &Forward) -> Try {
+    async fn try_at(&self, leader: MemberId, forward: &Forward) -> TryOutcome {
         // The leader would say so in the words of members.
         if let Err(refusal) = check_size(&forward.command) {
-            return Try::Refused(refusal);
+            return TryOutcome::Refused(refusal);
         }
         // One of an earlier version could not even read it.
         if self.raft.check_level(&forward.command).is_err() {
             // This member may not have heard yet of a raise that is acknowledged.
             if let Err(refusal) = self.fresh(LogIndex(0)).await {
-                return Try::Refused(refusal);
+                return TryOutcome::Refused(refusal);
             }
             if let Err(rejection) = self.raft.check_level(&forward.command) {
-                return Try::Refused(rejection.into());
+                return TryOutcome::Refused(rejection.into());
             }
         }
-        let Some(address) = self.address_of(leader) else { return Try::Elsewhere };
+        let Some(address) = self.address_of(leader) else { return TryOutcome::Elsewhere };
         match self.peers.forward(leader, &address.address, forward).await {
-            Ok(Asked::Answer(Forwarded { index, outcome })) => Try::Answered(index, outcome),
-            Ok(Asked::NotLeader) | Err(PeerError::Address(_)) => Try::Elsewhere,
+            Ok(Asked::Answer(Forwarded { index, outcome })) => TryOutcome::Answered(index, outcome),
+            Ok(Asked::NotLeader) | Err(PeerError::Address(_)) => TryOutcome::Elsewhere,
             Err(PeerError::Busy { retry_after_ms }) => {
-                Try::Refused(busy("the leader is busy".into(), retry_after_ms))
+                TryOutcome::Refused(busy("the leader is busy".into(), retry_after_ms))
             }
-            Err(PeerError::Payload(error)) => Try::Refused(error.into()),
+            Err(PeerError::Payload(error)) => TryOutcome::Refused(error.into()),
             Err(PeerError::Call(status)) if is_disk_full(&status) => {
-                Try::Refused(disk_full(&ProposeError::DiskFull))
+                TryOutcome::Refused(disk_full(&ProposeError::DiskFull))
             }
             Err(error) => {
                 tracing::debug!(%leader, %error, "a command was not forwarded");
-                Try::Unknown
+                TryOutcome::Unknown
             }
         }
     }

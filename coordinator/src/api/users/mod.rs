@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{Shown, request_of_key, shown};
+use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
 use crate::api::shared::read::page_of;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
@@ -142,11 +142,11 @@ impl Api {
         _: &ApiCaller,
         request: v1::LoginRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        let shown = shown(&request.token_id, request.token_secret.as_ref())?;
+        let shown = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
         let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
         self.check_token(&shown, &request_id).await?;
-        let Shown { token, secret_sha256 } = shown;
+        let PresentedToken { token, secret_sha256 } = shown;
         // A request that cannot be signed must not cost the token.
         let nobody = Principal::User(PrincipalId(u32::MAX));
         self.issue(&request.csr_der, nobody, &[])?;

@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{name_of, strange};
+use crate::api::shared::attempt_location::{name_of, unexpected_reply};
 use crate::api::shared::read::{View, page_of};
 use crate::api::shared::refusal::Refusal;
 use futures_util::{StreamExt, stream};
@@ -31,7 +31,11 @@ const AT_ONCE: usize = 32;
 impl Api {
     /// Has the node of a file server make its directory, or says why it cannot serve it. A
     /// directory that is missing later is not made again: nobody would see that its files are gone.
-    pub(crate) async fn make_ready(&self, view: &View, volume: &Volume) -> Result<(), Refusal> {
+    pub(crate) async fn prepare_file_server(
+        &self,
+        view: &View,
+        volume: &Volume,
+    ) -> Result<(), Refusal> {
         let Some((name, directory)) = volume.server() else { return Ok(()) };
         let node = yard_convert::node_id(&view.state, name)?;
         can_serve(&view.state, node)?;
@@ -75,7 +79,7 @@ impl Api {
             What::Served(list) => Ok(list.served),
             // The directory is to blame, and not who asks.
             What::Error(error) => Err(Refusal::plain(Code::FailedPrecondition, error.message)),
-            _ => Err(strange()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -107,23 +111,24 @@ impl Api {
         let (rows, next_key) = page_of(rows, request.page.as_ref());
         let nodes = rows.iter().filter_map(|row| state.nodes.find(server_of(&row.volume)?.0));
         let nodes: BTreeSet<NodeId> = nodes.filter(|_| request.look).collect();
-        let looks = stream::iter(nodes).map(|node| async move {
+        let statuses = stream::iter(nodes).map(|node| async move {
             let found = match can_serve(state, node) {
                 Ok(()) => self.served_by(node, "").await,
                 Err(refusal) => Err(refusal),
             };
             (node, found.map_err(|refusal| refusal.message().to_string()))
         });
-        let looks: Looks = looks.buffer_unordered(AT_ONCE).collect().await;
+        let statuses: ServerStatuses = statuses.buffer_unordered(AT_ONCE).collect().await;
         let users = users(state, &rows);
-        let servers = rows.iter().zip(users).map(|(row, jobs)| row.told(&view, &jobs, &looks));
+        let servers =
+            rows.iter().zip(users).map(|(row, jobs)| row.to_message(&view, &jobs, &statuses));
         let servers = servers.collect();
         Ok(v1::ListFileServersResponse { servers, page: Some(view.page_info(next_key)) })
     }
 }
 
 /// What nodes say that they serve, or why they do not answer.
-type Looks = BTreeMap<NodeId, Result<Vec<v1::ServedDirectory>, String>>;
+type ServerStatuses = BTreeMap<NodeId, Result<Vec<v1::ServedDirectory>, String>>;
 
 /// A volume that a node serves.
 struct Served {
@@ -147,13 +152,13 @@ fn all<'a>(
 }
 
 impl Served {
-    fn told(&self, view: &View, jobs: &[JobId], looks: &Looks) -> v1::FileServer {
+    fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
         let (node, directory) = server_of(&self.volume).unwrap_or_default();
         let export = self.volume.options.first().map_or("", |(_, export)| export);
         let id = state.nodes.find(node);
         let look = match id {
-            Some(id) => looks.get(&id).map(|found| match found {
+            Some(id) => statuses.get(&id).map(|found| match found {
                 Ok(served) => {
                     let found = served.iter().find(|one| one.name == export);
                     // It hears of it in a moment.

@@ -44,7 +44,7 @@ impl Api {
         let is_taken = view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
         let add = Command::Holder(Holder::AddMount { workspace, name: request.name, definition });
         if !is_taken {
-            self.make_ready_for(&view, &volume, &add).await?;
+            self.prepare_volume(&view, &volume, &add).await?;
         }
         self.changed(who, &request.request_id, add).await
     }
@@ -73,7 +73,7 @@ impl Api {
         }
         let set = Command::Holder(Holder::SetMount(id, volume.to_json()));
         if is_moved {
-            self.make_ready_for(&view, &volume, &set).await?;
+            self.prepare_volume(&view, &volume, &set).await?;
         }
         self.changed(who, &request.request_id, set).await
     }
@@ -112,14 +112,14 @@ impl Api {
     }
 
     /// Makes ready what a node is to serve, unless the cluster cannot write it down yet.
-    async fn make_ready_for(
+    async fn prepare_volume(
         &self,
         view: &View,
         volume: &Volume,
         command: &Command,
     ) -> Result<(), Refusal> {
         match requires(command) <= view.state.feature_level {
-            true => self.make_ready(view, volume).await,
+            true => self.prepare_file_server(view, volume).await,
             false => Ok(()),
         }
     }
@@ -147,7 +147,9 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
     }
     let mut names = names();
     let Some(name) = names.find(|name| volume(state, workspace, name.as_str()).is_none()) else {
-        for Kept { field, path, kind, read_only } in kept(state, workspace, spec) {
+        for PersistentPath { field, path, kind, read_only } in
+            persistent_paths(state, workspace, spec)
+        {
             let at = format!("{path} lies on a volume");
             let problem = match kind {
                 _ if read_only => format!("{at} that is only read; mount one there to write to"),
@@ -169,7 +171,7 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
 }
 
 /// Something that a job writes to a volume, and that outlives its attempts.
-struct Kept<'a> {
+struct PersistentPath<'a> {
     field: String,
     path: &'a str,
     /// None: only its program knows.
@@ -178,7 +180,11 @@ struct Kept<'a> {
 }
 
 /// What a job keeps on volumes: outputs and checkpoints.
-fn kept<'a>(state: &State, workspace: WorkspaceId, spec: &'a JobSpec) -> Vec<Kept<'a>> {
+fn persistent_paths<'a>(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &'a JobSpec,
+) -> Vec<PersistentPath<'a>> {
     let outputs = spec.outputs.0.iter().filter_map(|(name, output)| {
         let path = match output {
             Output::Default | Output::Workdir(_) => return None,
@@ -201,19 +207,19 @@ fn kept<'a>(state: &State, workspace: WorkspaceId, spec: &'a JobSpec) -> Vec<Kep
             None => Some(VolumeKind::Nfs),
         };
         let read_only = mount.read_only || named.is_some_and(|volume| volume.read_only);
-        Some(Kept { field, path, kind, read_only })
+        Some(PersistentPath { field, path, kind, read_only })
     });
     kept.collect()
 }
 
 /// What is told of volumes that can keep what a job writes, but not as a disk does.
 pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Vec<v1::Warning> {
-    let kept = kept(state, workspace, spec).into_iter();
+    let kept = persistent_paths(state, workspace, spec).into_iter();
     let copies = kept.filter(|kept| {
         let abilities = kept.kind.and_then(|kind| kind.rules().abilities);
         kept.field == "checkpoint.dir" && abilities.is_some_and(|abilities| !abilities.renames)
     });
-    let note = |Kept { field, path, .. }| v1::Warning {
+    let note = |PersistentPath { field, path, .. }| v1::Warning {
         field,
         message: format!("{path} lies in a store of objects, where a rename copies the whole file"),
         fix: "write each checkpoint under its own name. If several nodes write parts of it, run \

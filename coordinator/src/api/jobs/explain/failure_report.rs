@@ -40,7 +40,7 @@ impl FailedAttempt<'_> {
     /// What happened, as lines.
     pub(crate) fn facts(&self) -> Vec<String> {
         let fact = match self.cause {
-            ExitCause::DependencyFailed => self.culprit().map(|(text, _)| text),
+            ExitCause::DependencyFailed => self.failed_dependency().map(|(text, _)| text),
             ExitCause::Cancelled => self.who_cancelled(),
             ExitCause::TimedOut => {
                 let limit = self.job.plan.time_limit_ms.and_then(DurationMs::new);
@@ -71,7 +71,7 @@ impl FailedAttempt<'_> {
     }
 
     /// Whether it did not find something on a node that others have, or may have.
-    pub(crate) fn went_elsewhere(&self) -> bool {
+    pub(crate) fn moved_for_missing_path(&self) -> bool {
         let needs = self.job.plan.needs.as_ref();
         let missed = needs.is_some_and(|needs| needs.missed(self.cause).is_some());
         self.goes_on && missed && self.status.tries.elsewhere.is_some()
@@ -80,7 +80,7 @@ impl FailedAttempt<'_> {
     /// What to try.
     pub(crate) fn hint(&self) -> String {
         let hint = match (self.cause, self.cause.fault()) {
-            _ if self.went_elsewhere() => {
+            _ if self.moved_for_missing_path() => {
                 "nothing: the node lacks what the job needs, and it goes to one that has it"
             }
             (ExitCause::OutOfMemory, _) => "ask for more memory: resources.memory",
@@ -91,7 +91,7 @@ impl FailedAttempt<'_> {
                 return format!("look at what it wrote last: {logs}; or raise stall.kill");
             }
             (ExitCause::DependencyFailed, _) => {
-                let job = self.culprit().and_then(|(_, job)| job);
+                let job = self.failed_dependency().and_then(|(_, job)| job);
                 return job.map_or(String::new(), |job| match job.contains('[') {
                     true => format!("yard why '{job}'"),
                     false => format!("yard why {job}"),
@@ -200,7 +200,7 @@ impl FailedAttempt<'_> {
     }
 
     /// Which job it waited for in vain, as far as that is still known, and how it is typed.
-    fn culprit(&self) -> Option<(String, Option<String>)> {
+    fn failed_dependency(&self) -> Option<(String, Option<String>)> {
         let (view, after) = (self.view, &self.job.plan.after);
         let whole = after.whole();
         let mut known =

@@ -17,7 +17,7 @@ use crate::env::run_blocking;
 use crate::member::attempts::{Fault as Blame, Kept};
 use failure_report::FailedAttempt;
 use std::io;
-use unreachable_nodes::unheard;
+use unreachable_nodes::unreachable_nodes_of;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_common::limits::{LATE_TOLD_MAX, STALL_ODD_MAX, STUCK_TOLD_MAX};
@@ -47,7 +47,7 @@ impl Api {
                 job.tasks.get(found).ok_or_else(|| Refusal::no_such("task", first))?;
                 found
             }
-            None => telling(job),
+            None => most_relevant_task(job),
         };
         let told = Some(yard_convert::job(&view.state, id, job));
         let status = job.tasks.get(task).copied();
@@ -86,11 +86,12 @@ impl Api {
                 let part = |facts: v1::NodeFacts| facts.preparing;
                 progress.preparing = self.of_nodes(&view.state, &status, part, of);
             }
-            progress.late = self.late(&view.state, (id, task), &status);
+            progress.late = self.delayed_log_exports(&view.state, (id, task), &status);
             progress.mounts = self.mounts_away(&view.state, &status);
-            progress.unheard = unheard(&view.state, &status, now_ms);
+            progress.unheard = unreachable_nodes_of(&view.state, &status, now_ms);
         }
-        explanation.remarks = self.remarks(&view, (id, job), (task, &status), &explanation).await;
+        explanation.remarks =
+            self.notes_and_warnings(&view, (id, job), (task, &status), &explanation).await;
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: told,
@@ -100,7 +101,7 @@ impl Api {
     }
 
     /// Notes and warnings about a task, each once: the job's stderr repeats some of them.
-    async fn remarks(
+    async fn notes_and_warnings(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
@@ -108,7 +109,7 @@ impl Api {
         explanation: &v1::Explanation,
     ) -> Vec<String> {
         let mut remarks: Vec<String> = if status.phase == Phase::Succeeded {
-            let lines = self.last_remarks(id, task, status.attempt).await.join("\n");
+            let lines = self.final_notices(id, task, status.attempt).await.join("\n");
             let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
             String::from_utf8_lossy(&lines).lines().map(Into::into).collect()
         } else {
@@ -168,7 +169,7 @@ impl Api {
 
     /// Which output of the present attempt does not arrive in its directory, as its nodes have told
     /// a member that leads.
-    fn late(
+    fn delayed_log_exports(
         &self,
         state: &State,
         (job, task): (JobId, TaskIndex),
@@ -229,7 +230,7 @@ impl Api {
         let (attempt, goes_on) = (report.attempt, report.next() == v1::NextStep::Retry);
         let end = FailedAttempt { view, id, job, task, status, cause, attempt, goes_on, blame };
         (report.facts, report.hint) = (end.facts(), end.hint());
-        if let Some(cause) = report.cause.as_mut().filter(|_| end.went_elsewhere()) {
+        if let Some(cause) = report.cause.as_mut().filter(|_| end.moved_for_missing_path()) {
             cause.set_fault(v1::Fault::Infra);
         }
         Some(report)
@@ -270,7 +271,7 @@ fn node_name(state: &State, node: yard_common::id::NodeId) -> String {
 }
 
 /// The task that tells most: one that failed, else one that waits, else one that runs.
-fn telling(job: &Job) -> TaskIndex {
+fn most_relevant_task(job: &Job) -> TaskIndex {
     let order = |state: TaskState| match state {
         TaskState::Failed => 0,
         TaskState::Backoff => 1,

@@ -1,7 +1,7 @@
 //! The last lines that a failed rank wrote, from the machine that has them.
 
 use crate::api::Api;
-use crate::api::shared::attempt_location::share_out;
+use crate::api::shared::attempt_location::share_locations;
 use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
 use crate::sessions::ask;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ impl Api {
 
     /// What we have said at the end of the output of an attempt that succeeded: that something of
     /// it was ended, say.
-    pub(crate) async fn last_remarks(
+    pub(crate) async fn final_notices(
         &self,
         job: JobId,
         task: TaskIndex,
@@ -113,7 +113,7 @@ impl Api {
         let (_, state) = self.raft.state();
         let (allocation, kept) = self.attempts.find(job, task, attempt)?;
         let record = state.jobs.get(job)?;
-        let shares = share_out(record, allocation, &kept.shares, (job, task, attempt));
+        let shares = share_locations(record, allocation, &kept.shares, (job, task, attempt));
         let at = kept.shares.iter().position(|one| *one == share)?;
         let rank = shares.get(at)?.first_rank.saturating_add(local_rank);
         let mut copies = ReplicaReader::new(job, task, attempt);

@@ -12,7 +12,7 @@ impl Api {
         let shares = state.allocations.get(id).map(|allocation| &allocation.shares);
         let told = shares.into_iter().flatten().filter_map(|share| self.sessions.facts(share.node));
         let mut found: Vec<MountFacts> = Vec::new();
-        for one in told.flat_map(|facts| away(facts.mounts, id.0)) {
+        for one in told.flat_map(|facts| unhealthy_mounts(facts.mounts, id.0)) {
             // Groups of one gang may share a node.
             if found.len() < STUCK_TOLD_MAX && !found.contains(&one) {
                 found.push(one);
@@ -23,7 +23,7 @@ impl Api {
 }
 
 /// Those that an allocation has and that are not well, with its own use of them alone.
-fn away(mounts: Vec<MountFacts>, allocation: u64) -> impl Iterator<Item = MountFacts> {
+fn unhealthy_mounts(mounts: Vec<MountFacts>, allocation: u64) -> impl Iterator<Item = MountFacts> {
     let own = move |one: &MountUse| one.allocation_id == allocation;
     let mounts = mounts.into_iter().filter(|mount| !mount.problem.is_empty());
     let mounts = mounts.map(move |mut mount| {
@@ -51,7 +51,7 @@ mod tests {
             mount("b", "", vec![of(7)]),
             mount("c", "does not answer", vec![of(8)]),
         ];
-        let found: Vec<MountFacts> = away(all, 7).collect();
+        let found: Vec<MountFacts> = unhealthy_mounts(all, 7).collect();
         assert_eq!(found, [mount("a", "does not answer", vec![of(7)])]);
     }
 }

@@ -9,7 +9,11 @@ use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
 /// Those of the present attempt of a task; none: all are heard.
-pub(crate) fn unheard(state: &State, status: &TaskStatus, now_ms: u64) -> Option<v1::UnheardNodes> {
+pub(crate) fn unreachable_nodes_of(
+    state: &State,
+    status: &TaskStatus,
+    now_ms: u64,
+) -> Option<v1::UnheardNodes> {
     let allocation = state.allocations.get(status.phase.allocation()?)?;
     let awaited = allocation.shares.iter().filter(|share| !share.is_over());
     let nodes: BTreeSet<NodeId> = awaited.map(|share| share.node).collect();
@@ -20,13 +24,13 @@ pub(crate) fn unheard(state: &State, status: &TaskStatus, now_ms: u64) -> Option
     let (_, wait) = waits.iter().find(|(_, wait)| all_of(wait)).or(waits.first())?;
     let names = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
     let names: Vec<String> = names.take(STUCK_TOLD_MAX).map(|node| node.name.to_string()).collect();
-    let (waits_for, text) = told(state, wait, now_ms);
+    let (waits_for, text) = wait_description(state, wait, now_ms);
     let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
 }
 
 /// What is waited for, and why, for people.
-fn told(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
+fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWait, String) {
     let span = |ms: u64| {
         let whole = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
         whole.map_or(String::new(), |span| span.to_string())

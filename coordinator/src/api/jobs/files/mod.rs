@@ -6,15 +6,15 @@ mod uploads;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{failed, strange};
+use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
 use crate::api::shared::log_replicas::is_away;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::api::shared::stored_files::Stored;
+use crate::api::shared::stored_files::StoredPath;
 use crate::sessions::{Answer, Answers};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
-use targets::Target;
+use targets::FileTarget;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use yard_common::id::JobId;
@@ -62,7 +62,7 @@ impl Api {
         let (after, rows_max) = (page::after_name(page.as_ref()), page::rows_max(page.as_ref()));
         let paged = |entries| page_of(entries, after, rows_max);
         let list = if is_code(&place) {
-            paged(self.list_stored(&Stored::code(view, &place)?).await?)
+            paged(self.list_stored(&StoredPath::code(view, &place)?).await?)
         } else {
             let target = self.file_target(view, &place).await?;
             let (assignment, volume) = target.fields();
@@ -93,15 +93,15 @@ impl Api {
     async fn list_on_node(
         &self,
         view: &View,
-        target: &Target,
+        target: &FileTarget,
         want: FileListWant,
     ) -> Result<FileList, Refusal> {
         let mut answer = self.ask_target(view, target, member_data::What::Files(want)).await?;
         match part_of(&mut answer, Some(FIRST)).await {
             Ok(Some(What::Files(list))) => Ok(list),
-            Ok(Some(What::Error(error))) => Err(failed(&error)),
-            Ok(Some(_) | None) => Err(strange()),
-            Err(status) => Err(broken(&status)),
+            Ok(Some(What::Error(error))) => Err(agent_error(&error)),
+            Ok(Some(_) | None) => Err(unexpected_reply()),
+            Err(status) => Err(stream_error(&status)),
         }
     }
 
@@ -114,7 +114,7 @@ impl Api {
         let v1::ReadFileRequest { offset, len, follow, .. } = request;
         let place = request.place.unwrap_or_default();
         if is_code(&place) {
-            return self.read_stored(&Stored::code(view, &place)?, offset, len).await;
+            return self.read_stored(&StoredPath::code(view, &place)?, offset, len).await;
         }
         let target = self.file_target(view, &place).await?;
         let copy = match self.copy_of(view, &target, &place) {
@@ -137,7 +137,7 @@ impl Api {
             _ => None,
         };
         // What is followed may stand still for days.
-        let pieces = asked.map(|answer| parts(answer, (!follow).then_some(FIRST), piece));
+        let pieces = asked.map(|answer| response_stream(answer, (!follow).then_some(FIRST), piece));
         let Some((copy, _)) = copy else { return pieces };
         let mut pieces = match pieces {
             Ok(pieces) => pieces,
@@ -156,12 +156,12 @@ impl Api {
     fn copy_of(
         &self,
         view: &View,
-        target: &Target,
+        target: &FileTarget,
         place: &v1::FilePlace,
-    ) -> Option<(Stored, bool)> {
+    ) -> Option<(StoredPath, bool)> {
         let (node, assignment) =
             target.attempt().filter(|_| place.root() == v1::FileRoot::Output)?;
-        Some((Stored::output(view, node, assignment, &place.path), is_away(self, node)))
+        Some((StoredPath::output(view, node, assignment, &place.path), is_away(self, node)))
     }
 }
 
@@ -192,7 +192,7 @@ async fn part_of(answer: &mut Answer, patience: Option<Duration>) -> Result<Opti
 
 /// The parts of an answer as clients are told them, until the first that is none of it. Without
 /// patience for each of them they may take as long as they like.
-pub(crate) fn parts<T: Send + 'static>(
+pub(crate) fn response_stream<T: Send + 'static>(
     answer: Answer,
     patience: Option<Duration>,
     told: impl Fn(What) -> Option<T> + Send + 'static,
@@ -200,10 +200,10 @@ pub(crate) fn parts<T: Send + 'static>(
     Box::pin(stream::unfold(Some((answer, told)), move |reading| async move {
         let (mut answer, told) = reading?;
         let part = match part_of(&mut answer, patience).await {
-            Ok(Some(What::Error(error))) => Err(failed(&error)),
-            Ok(Some(what)) => told(what).ok_or_else(strange),
+            Ok(Some(What::Error(error))) => Err(agent_error(&error)),
+            Ok(Some(what)) => told(what).ok_or_else(unexpected_reply),
             Ok(None) => return None,
-            Err(status) => Err(broken(&status)),
+            Err(status) => Err(stream_error(&status)),
         };
         match part {
             Ok(part) => Some((Ok(part), Some((answer, told)))),
@@ -212,6 +212,6 @@ pub(crate) fn parts<T: Send + 'static>(
     }))
 }
 
-fn broken(status: &Status) -> Refusal {
+fn stream_error(status: &Status) -> Refusal {
     Refusal::unavailable(format!("the agent's stream broke: {}", status.message()))
 }

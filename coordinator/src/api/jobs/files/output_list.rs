@@ -3,7 +3,9 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::position;
-use crate::api::shared::attempt_location::{AttemptLocation, failed, name_of, strange};
+use crate::api::shared::attempt_location::{
+    AttemptLocation, agent_error, name_of, unexpected_reply,
+};
 use crate::api::shared::log_replicas::is_away;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
@@ -116,8 +118,8 @@ impl Api {
         }
         match self.ask_once(node, member_data::What::OutputSizes(want), PATIENCE).await? {
             What::OutputSizes(sizes) => Ok(sizes),
-            What::Error(error) => Err(failed(&error)),
-            _ => Err(strange()),
+            What::Error(error) => Err(agent_error(&error)),
+            _ => Err(unexpected_reply()),
         }
     }
 

@@ -25,24 +25,24 @@ use yard_proto::v1;
 const TRIES: usize = 3;
 
 /// Where files are.
-pub(crate) struct Target {
+pub(crate) struct FileTarget {
     /// Those that can be asked, the best first.
     nodes: Vec<NodeId>,
-    pub(crate) of: TargetOf,
+    pub(crate) of: FileLocation,
 }
 
-pub(crate) enum TargetOf {
+pub(crate) enum FileLocation {
     /// An attempt, on its one node.
     Attempt(JobId, AssignmentRef),
     Volume(VolumeVisit),
 }
 
-impl Target {
+impl FileTarget {
     /// The attempt and its node.
     pub(crate) fn attempt(&self) -> Option<(NodeId, &AssignmentRef)> {
         match &self.of {
-            TargetOf::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
-            TargetOf::Volume(_) => None,
+            FileLocation::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
+            FileLocation::Volume(_) => None,
         }
     }
 
@@ -63,16 +63,16 @@ impl Target {
     /// The job, if they are of one.
     pub(crate) fn job(&self) -> Option<JobId> {
         match self.of {
-            TargetOf::Attempt(job, _) => Some(job),
-            TargetOf::Volume(_) => None,
+            FileLocation::Attempt(job, _) => Some(job),
+            FileLocation::Volume(_) => None,
         }
     }
 
     /// The two fields by which a node knows it.
     pub(crate) fn fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
         match &self.of {
-            TargetOf::Attempt(_, assignment) => (Some(*assignment), None),
-            TargetOf::Volume(visit) => (None, Some(visit.clone())),
+            FileLocation::Attempt(_, assignment) => (Some(*assignment), None),
+            FileLocation::Volume(visit) => (None, Some(visit.clone())),
         }
     }
 }
@@ -84,7 +84,7 @@ impl Api {
         &self,
         view: &View,
         place: &v1::FilePlace,
-    ) -> Result<Target, Refusal> {
+    ) -> Result<FileTarget, Refusal> {
         if place.path.len() > FILE_PATH_BYTES_MAX {
             let problem = format!("{} bytes; at most {FILE_PATH_BYTES_MAX}", place.path.len());
             return Err(Refusal::invalid("place.path", &problem));
@@ -100,10 +100,14 @@ impl Api {
         let task = position(job, place.task, place.task_index)?;
         let location = self.location(view, id, job, task, AttemptNumber(place.attempt))?;
         let share = share_on(view, &location, &place.node)?;
-        Ok(Target { nodes: vec![share.node], of: TargetOf::Attempt(id, share.assignment) })
+        Ok(FileTarget { nodes: vec![share.node], of: FileLocation::Attempt(id, share.assignment) })
     }
 
-    async fn volume_target(&self, view: &View, place: &v1::FilePlace) -> Result<Target, Refusal> {
+    async fn volume_target(
+        &self,
+        view: &View,
+        place: &v1::FilePlace,
+    ) -> Result<FileTarget, Refusal> {
         let state = &view.state;
         let workspace = match place.workspace.as_str() {
             "" => "default",
@@ -131,14 +135,14 @@ impl Api {
         let unix_login = user.and_then(|user| user.unix.as_deref()).unwrap_or_default().into();
         let spec = minicbor::to_vec(&spec).expect("writing to memory does not fail").into();
         let visit = VolumeVisit { spec, credentials, unix_login };
-        Ok(Target { nodes, of: TargetOf::Volume(visit) })
+        Ok(FileTarget { nodes, of: FileLocation::Volume(visit) })
     }
 
     /// Asks for files. A volume is on many nodes: of those that are not in touch, the next.
     pub(crate) async fn ask_target(
         &self,
         view: &View,
-        target: &Target,
+        target: &FileTarget,
         question: member_data::What,
     ) -> Result<Answer, Refusal> {
         let mut last = Refusal::unavailable("no node can be asked");
@@ -156,7 +160,7 @@ impl Api {
     pub(crate) async fn ask_target_on(
         &self,
         who: &ApiCaller,
-        target: &Target,
+        target: &FileTarget,
         question: member_data::What,
         more: Answers<MemberData>,
     ) -> Result<Answer, Refusal> {

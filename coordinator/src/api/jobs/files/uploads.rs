@@ -3,8 +3,8 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::interactive::first;
-use crate::api::jobs::files::parts;
+use crate::api::interactive::first_message;
+use crate::api::jobs::files::response_stream;
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::Answers;
 use futures_util::StreamExt;
@@ -24,7 +24,7 @@ impl Api {
         who: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
     ) -> Result<Answers<v1::WriteFilesResponse>, Refusal> {
-        let Some(Input::Directory(place)) = first(&mut inputs).await?.what else {
+        let Some(Input::Directory(place)) = first_message(&mut inputs).await?.what else {
             return Err(Refusal::invalid("directory", "it comes first"));
         };
         let view = self.view(who, None).await?;
@@ -32,35 +32,37 @@ impl Api {
         target.check_agent(&view.state)?;
         let job = target.job();
         if let Some((id, (_, assignment))) = job.zip(target.attempt()) {
-            view.may_visit(id)?;
-            self.write_down(who, id, assignment.task_index, Interaction::Exec).await?;
+            view.authorise_session(id)?;
+            self.audit_session(who, id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.fields();
         let want = FileWriteWant { assignment, root: place.root, path: place.path, volume };
-        let more = inputs.scan((), |(), input| ready(more_of(input)));
+        let more = inputs.scan((), |(), input| ready(upload_messages(input)));
         let more: Answers<MemberData> = match job {
             // Whoever does not read the answers is not seen by the look at them.
             Some(id) => {
-                let unwelcome = self.clone().until_unwelcome(who.clone(), id);
+                let unwelcome = self.clone().until_session_revoked(who.clone(), id);
                 Box::pin(more.take_until(Box::pin(unwelcome)))
             }
             None => Box::pin(more),
         };
         let question = member_data::What::WriteFiles(want);
         let answer = self.ask_target_on(who, &target, question, more).await?;
-        let parts = parts(answer, None, |what| match what {
+        let parts = response_stream(answer, None, |what| match what {
             What::FileWritten(written) => Some(written),
             _ => None,
         });
         Ok(match job {
-            Some(id) => self.while_welcome(who, id, parts),
+            Some(id) => self.while_session_allowed(who, id, parts),
             None => self.while_admitted(who, None, parts),
         })
     }
 }
 
 /// What follows a question, as long as the client sends what can be taken.
-fn more_of(input: Result<v1::WriteFilesRequest, Status>) -> Option<Result<MemberData, Status>> {
+fn upload_messages(
+    input: Result<v1::WriteFilesRequest, Status>,
+) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(Input::Data(data)) => data.len(),

@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const PATIENCE_FOLLOWING: Duration = Duration::from_millis(100);
 
 /// What comes from one machine.
-struct Part {
+struct NodeStream {
     answers: Answers<LogsResponse>,
     head: Option<Result<LogsResponse, Status>>,
     /// When its last piece was written.
@@ -31,8 +31,8 @@ struct Part {
 /// All parts as one.
 pub(crate) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answers<LogsResponse> {
     let patience = if follow { PATIENCE_FOLLOWING } else { PATIENCE };
-    let part = |answers| Part { answers, head: None, wall_ms: 0, quiet: false, over: false };
-    let parts: Vec<Part> = parts.into_iter().map(part).collect();
+    let part = |answers| NodeStream { answers, head: None, wall_ms: 0, quiet: false, over: false };
+    let parts: Vec<NodeStream> = parts.into_iter().map(part).collect();
     Box::pin(stream::unfold(parts, move |mut parts| async move {
         if timeout(patience, heads(&mut parts, true)).await.is_err() {
             let silent = parts.iter_mut().filter(|part| part.head.is_none());
@@ -46,7 +46,7 @@ pub(crate) fn in_order(parts: Vec<Answers<LogsResponse>>, follow: bool) -> Answe
 }
 
 /// Waits for the next piece of every part that is waited for, or of any.
-async fn heads(parts: &mut [Part], all: bool) {
+async fn heads(parts: &mut [NodeStream], all: bool) {
     poll_fn(|cx| {
         let (mut has_one, mut lacks_one) = (false, false);
         for part in parts.iter_mut() {
@@ -68,7 +68,7 @@ async fn heads(parts: &mut [Part], all: bool) {
     .await;
 }
 
-impl Part {
+impl NodeStream {
     fn take(&mut self, head: Result<LogsResponse, Status>) {
         if let Ok(LogsResponse { what: Some(logs_response::What::Chunk(chunk)) }) = &head {
             // Whatever has no time follows what came before it.

@@ -30,7 +30,7 @@ impl Api {
         let (id, job) = view.job(request.job_id)?;
         let task = position(job, request.task, request.task_index)?;
         let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
-        let wants = wants(&location, &request)?;
+        let wants = node_requests(&location, &request)?;
         let head = v1::LogHead { attempt: location.attempt.0, ranks: location.ranks() };
         // One question for each machine, all at once.
         let (alone, user) = (wants.len() == 1, who.user().ok());
@@ -39,7 +39,7 @@ impl Api {
         };
         let mut shares: Vec<NodeLogs> = wants.into_iter().map(share).collect();
         for share in &mut shares {
-            share.look_for_copies().await;
+            share.switch_to_replicas().await;
         }
         if !shares.iter().any(NodeLogs::has_copies) {
             first_answer(&mut shares).await?;
@@ -55,7 +55,7 @@ impl Api {
 }
 
 /// What is asked of each machine.
-fn wants<'a>(
+fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,
 ) -> Result<Vec<(&'a ShareLocation, LogWant)>, Refusal> {

@@ -6,7 +6,7 @@
 //! members keep.
 
 use crate::api::Api;
-use crate::api::shared::attempt_location::{failed, strange};
+use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
 use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{Answer, Answers, AskError, ask};
@@ -109,11 +109,11 @@ impl NodeLogs {
                 self.open().await?;
                 continue;
             };
-            let next = unless_gone(&self.api, self.node, answer.next());
+            let next = unless_node_lost(&self.api, self.node, answer.next());
             match next.await.unwrap_or_else(|| Err(gone())) {
-                Ok(Some(What::Error(error))) => match failed(&error) {
-                    busy if busy.is_unavailable() => self.lose(busy).await?,
-                    why => self.give_up(why)?,
+                Ok(Some(What::Error(error))) => match agent_error(&error) {
+                    busy if busy.is_unavailable() => self.on_node_unreachable(busy).await?,
+                    why => self.abandon(why)?,
                 },
                 Ok(Some(what)) => {
                     self.told = false;
@@ -122,7 +122,7 @@ impl NodeLogs {
                 Ok(None) => self.over = true,
                 Err(status) => {
                     let message = format!("the agent's stream broke: {}", status.message());
-                    self.lose(Refusal::unavailable(message)).await?;
+                    self.on_node_unreachable(Refusal::unavailable(message)).await?;
                 }
             }
         }
@@ -135,24 +135,24 @@ impl NodeLogs {
                 self.answer = Some(answer);
                 Ok(())
             }
-            Some(Err(error)) => self.lose(error.into()).await,
-            None => self.lose(strange()).await,
+            Some(Err(error)) => self.on_node_unreachable(error.into()).await,
+            None => self.on_node_unreachable(unexpected_reply()).await,
         }
     }
 
     /// The machine does not answer, or no more.
-    async fn lose(&mut self, why: Refusal) -> Result<(), Refusal> {
+    async fn on_node_unreachable(&mut self, why: Refusal) -> Result<(), Refusal> {
         self.answer = None;
-        self.look_for_copies().await;
+        self.switch_to_replicas().await;
         if self.copies.is_some() {
             return Ok(());
         }
         // A client comes back by itself, from where it was.
-        if self.alone || !self.want.follow || !self.goes_on() {
-            return self.give_up(why);
+        if self.alone || !self.want.follow || !self.may_write_more() {
+            return self.abandon(why);
         }
         if !std::mem::replace(&mut self.told, true) {
-            self.tell(why.message());
+            self.report_gap(why.message());
         }
         let question = question(&self.api, self.user, self.node, &self.want);
         self.asked = maybe_done(sleep(AGAIN).then(|()| question).boxed());
@@ -160,7 +160,7 @@ impl NodeLogs {
     }
 
     /// Turns to the copies, if the machine is gone and there are some.
-    pub(crate) async fn look_for_copies(&mut self) {
+    pub(crate) async fn switch_to_replicas(&mut self) {
         // What was written before the ranks is not copied.
         if self.want.prepare || !is_away(&self.api, self.node) {
             return;
@@ -229,19 +229,19 @@ impl NodeLogs {
     }
 
     /// Whether the attempt can still write something.
-    fn goes_on(&self) -> bool {
+    fn may_write_more(&self) -> bool {
         let assignment = self.want.assignment.unwrap_or_default();
         let (_, state) = self.api.raft.state();
         state.allocations.get(AllocationId(assignment.allocation_id)).is_some()
     }
 
     /// Nothing more comes from this machine.
-    fn give_up(&mut self, why: Refusal) -> Result<(), Refusal> {
+    fn abandon(&mut self, why: Refusal) -> Result<(), Refusal> {
         if self.alone {
             return Err(why);
         }
         self.over = true;
-        self.tell(why.message());
+        self.report_gap(why.message());
         let ends = self.want.sources.iter().map(|source| {
             logs_response::What::End(v1::LogEnd {
                 rank: self.first_rank.saturating_add(source.local_rank),
@@ -255,7 +255,7 @@ impl NodeLogs {
     }
 
     /// Says why nothing comes at present; how much it is that is missing is not known.
-    fn tell(&mut self, why: &str) {
+    fn report_gap(&mut self, why: &str) {
         let gaps = self.want.sources.iter().map(|source| {
             logs_response::What::Gap(v1::LogGap {
                 rank: self.first_rank.saturating_add(source.local_rank),
@@ -321,7 +321,7 @@ impl NodeLogs {
             | What::Samples(_)
             | What::Checkpoint(_)
             | What::End(_) => {
-                return Err(strange());
+                return Err(unexpected_reply());
             }
         };
         let is =
@@ -348,7 +348,7 @@ fn question(
     let (api, want) = (api.clone(), want.clone());
     async move {
         let asked = ask(&api, node, user, member_data::What::Log(want));
-        let answer = unless_gone(&api, node, asked).await;
+        let answer = unless_node_lost(&api, node, asked).await;
         answer.unwrap_or(Err(AskError::NotInTouch(node)))
     }
     .boxed()
@@ -356,7 +356,7 @@ fn question(
 
 /// Waits for something from a machine; none: the machine was given up meanwhile. Its connections
 /// may seem to be open for long.
-async fn unless_gone<T>(api: &Api, node: NodeId, wait: impl Future<Output = T>) -> Option<T> {
+async fn unless_node_lost<T>(api: &Api, node: NodeId, wait: impl Future<Output = T>) -> Option<T> {
     tokio::pin!(wait);
     loop {
         tokio::select! {

@@ -9,7 +9,7 @@ use yard_common::spec::{JobFields, JobSpec};
 /// The job with the image of its pool, if it names none, and with the place where its ranks start;
 /// none: it stays as it is. `names_workdir`: it has said where they start.
 /// `of_machine`: variables that its client has added, for it did not know of an image.
-pub(crate) fn completed(
+pub(crate) fn with_image_defaults(
     spec: &JobSpec,
     of_pool: Option<&str>,
     names_workdir: bool,
@@ -31,10 +31,10 @@ pub(crate) fn completed(
 }
 
 /// Whether a text that the state keeps can have been made of this job.
-pub(crate) fn is_made_of(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
+pub(crate) fn could_derive_from(text: &str, spec: &JobSpec, of_machine: &[String]) -> bool {
     let Ok(kept) = JobSpec::from_json(text) else { return false };
     let of_pool = kept.image.as_ref().map(|image| image.reference.as_str());
-    let made = |names| completed(spec, of_pool, names, of_machine).ok().flatten();
+    let made = |names| with_image_defaults(spec, of_pool, names, of_machine).ok().flatten();
     let is_it = |names| made(names).is_some_and(|made| made == kept);
     is_it(false) || is_it(true)
 }

@@ -16,7 +16,7 @@ use crate::volumes;
 use input_binding::Submission;
 use std::io;
 use std::sync::Arc;
-use unknown_names::Found;
+use unknown_names::ProblemCollector;
 use yard_common::PendingReason;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{FeatureLevel, JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
@@ -43,7 +43,7 @@ use yard_scheduler::{Constraint, Policy, explain};
 const FILE_NAME_BYTES_MAX: usize = 4_096;
 
 /// A job file that was read.
-struct Read {
+struct ParsedJob {
     draft: Draft,
     spec: JobSpec,
     /// The spec in its canonical form.
@@ -58,9 +58,9 @@ struct Read {
     env_of_machine: Vec<String>,
 }
 
-impl Read {
+impl ParsedJob {
     /// Reads the text of a job.
-    fn new(request: &SubmitRequest, features: &Features) -> Result<Read, Refusal> {
+    fn new(request: &SubmitRequest, features: &Features) -> Result<ParsedJob, Refusal> {
         let file: String = request.file_name.chars().take(FILE_NAME_BYTES_MAX / 4).collect();
         let file = (!file.is_empty()).then_some(file.as_str());
         let text = request.spec.as_bytes();
@@ -106,7 +106,7 @@ impl Read {
         let is_listed = |name: &String| request.env_of_machine.contains(name);
         let env_of_machine = spec.env.keys().map(ToString::to_string).filter(is_listed).collect();
         let (packages, names_workdir) = (None, is_named);
-        Ok(Read { draft, spec, canonical, code, packages, names_workdir, env_of_machine })
+        Ok(ParsedJob { draft, spec, canonical, code, packages, names_workdir, env_of_machine })
     }
 }
 
@@ -131,10 +131,10 @@ impl Api {
             }
         };
         let mut answer = if dry_run {
-            self.try_out(who, read).await?
+            self.validate_only(who, read).await?
         } else {
             let id = convert::request_id(&request_id)?;
-            let taken = self.take_job(who, &request_id, &read).await;
+            let taken = self.accept_job(who, &request_id, &read).await;
             self.or_first_answer(who, id, &read, taken, |_, _| true).await?
         };
         let warning = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
@@ -150,7 +150,7 @@ impl Api {
     async fn bind(
         &self,
         who: &ApiCaller,
-        read: &mut Read,
+        read: &mut ParsedJob,
         to: Submission<'_>,
     ) -> Result<(), Refusal> {
         if let Some(spec) = self.bind_inputs(who, (&read.spec, read.code.as_ref()), to).await? {
@@ -160,19 +160,23 @@ impl Api {
     }
 
     /// Only checks a job.
-    async fn try_out(&self, who: &ApiCaller, read: Read) -> Result<SubmitResponse, Refusal> {
+    async fn validate_only(
+        &self,
+        who: &ApiCaller,
+        read: ParsedJob,
+    ) -> Result<SubmitResponse, Refusal> {
         let (view, submit) = self.resolve_fresh(who, &read).await?;
         let answer = answer_to(&view.state, &submit, &read.spec);
-        let warnings = self.rehearse(view, submit, answer.warnings).await?;
+        let warnings = self.simulate_submission(view, submit, answer.warnings).await?;
         let resolved_spec = read.draft.print_resolved(&read.spec);
         Ok(SubmitResponse { warnings, resolved_spec, ..answer })
     }
 
-    async fn take_job(
+    async fn accept_job(
         &self,
         who: &ApiCaller,
         request_id: &[u8],
-        read: &Read,
+        read: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
         let (view, submit) = self.resolve_fresh(who, read).await?;
         self.hold_files(&view.state, view.user, read).await?;
@@ -180,7 +184,7 @@ impl Api {
             // Surely too much is told at once. The log would carry its text to all members first.
             let View { state, user, .. } = self.view(who, None).await?;
             let checked = state.check_room_for(user, &submit);
-            checked.map_err(|rejection| Refusal::told(&rejection, &state))?;
+            checked.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
         }
         let answer = answer_to(&view.state, &submit, &read.spec);
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
@@ -213,7 +217,7 @@ impl Api {
         who: &ApiCaller,
         request_id: &[u8],
         (job_id, revision): (u64, u32),
-        read: &Read,
+        read: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
         let view = self.view(who, None).await?;
         let (job, record) = view.job(job_id)?;
@@ -235,7 +239,7 @@ impl Api {
         &self,
         who: &ApiCaller,
         request: RequestId,
-        read: &Read,
+        read: &ParsedJob,
         answer: Result<SubmitResponse, Refusal>,
         found: impl Fn(&Job, JobId) -> bool,
     ) -> Result<SubmitResponse, Refusal> {
@@ -252,7 +256,7 @@ impl Api {
         };
         let is_it = |text: &str| {
             *text == *read.canonical
-                || image_defaults::is_made_of(text, &read.spec, &read.env_of_machine)
+                || image_defaults::could_derive_from(text, &read.spec, &read.env_of_machine)
         };
         let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
         let Some(canonical_spec) = job.map(|job| job.spec.to_string()) else { return Err(refusal) };
@@ -284,13 +288,13 @@ impl Api {
         &self,
         request: SubmitRequest,
         long: Option<&Arc<UserPermit>>,
-    ) -> Result<Read, Refusal> {
+    ) -> Result<ParsedJob, Refusal> {
         let features = self.features;
-        let Some(long) = long else { return Read::new(&request, &features) };
+        let Some(long) = long else { return ParsedJob::new(&request, &features) };
         let (turn, reader) = (Arc::clone(long), self.user_limits.reader().await);
-        let work = move || -> io::Result<Result<Read, Refusal>> {
+        let work = move || -> io::Result<Result<ParsedJob, Refusal>> {
             let _held = (turn, reader);
-            Ok(Read::new(&request, &features))
+            Ok(ParsedJob::new(&request, &features))
         };
         run_blocking(&*self.env, work).await.map_err(|error| {
             tracing::error!(%error, "a job file could not be read");
@@ -300,7 +304,7 @@ impl Api {
 
     /// The hash of the file that lists the packages of a job. By it the scheduler finds nodes that
     /// have them.
-    async fn packages_of(&self, who: &ApiCaller, read: &Read) -> Option<Hash> {
+    async fn packages_of(&self, who: &ApiCaller, read: &ParsedJob) -> Option<Hash> {
         let (file, code) = (&read.spec.python.as_ref()?.file, read.code.as_ref()?);
         let list = self.packs.list((who.user().ok()?, code.tree)).await.ok()??;
         let manifest = self.manifest(list).await.ok()?;
@@ -315,7 +319,7 @@ impl Api {
         &self,
         state: &State,
         owner: PrincipalId,
-        read: &Read,
+        read: &ParsedJob,
     ) -> Result<(), Refusal> {
         match &read.code {
             // Earlier members know of none, and apply refuses the job.
@@ -332,8 +336,12 @@ impl Api {
 
     /// Turns names into what they name. Names rarely change: the state as it is here mostly does,
     /// and a name that it lacks is looked for in one that is not stale.
-    async fn resolve_fresh(&self, who: &ApiCaller, read: &Read) -> Result<(View, Submit), Refusal> {
-        let view = self.glance(who)?;
+    async fn resolve_fresh(
+        &self,
+        who: &ApiCaller,
+        read: &ParsedJob,
+    ) -> Result<(View, Submit), Refusal> {
+        let view = self.local_view(who)?;
         if let Ok(submit) = self.resolve(&view, view.user, read) {
             return Ok((view, submit));
         }
@@ -343,11 +351,16 @@ impl Api {
     }
 
     /// Turns names into what they name. `owner`: whose job it is.
-    fn resolve(&self, view: &View, owner: PrincipalId, read: &Read) -> Result<Submit, Refusal> {
+    fn resolve(
+        &self,
+        view: &View,
+        owner: PrincipalId,
+        read: &ParsedJob,
+    ) -> Result<Submit, Refusal> {
         let (state, spec) = (&view.state, &read.spec);
         volumes::check(spec, &self.inline_mounts)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
-        let mut found = Found::default();
+        let mut found = ProblemCollector::default();
         let (workspace, queue) = (spec.workspace.as_str(), spec.queue.as_str());
         let mine = |id: &WorkspaceId| view.has(Role::Viewer, *id);
         let names = state.workspaces.names().filter(|(_, id)| mine(id)).map(|(name, _)| name);
@@ -367,8 +380,12 @@ impl Api {
             return Err(Refusal::invalid("spec", "it names something that does not exist"));
         };
         let of_pool = state.default_image(pool, queue);
-        let completed =
-            image_defaults::completed(spec, of_pool, read.names_workdir, &read.env_of_machine)?;
+        let completed = image_defaults::with_image_defaults(
+            spec,
+            of_pool,
+            read.names_workdir,
+            &read.env_of_machine,
+        )?;
         let spec = completed.as_ref().unwrap_or(spec);
         crate::api::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;
@@ -396,7 +413,7 @@ impl Api {
 
     /// Tries a job on a copy of the state: what would be refused is, and what would wait for ever
     /// is told with numbers.
-    async fn rehearse(
+    async fn simulate_submission(
         &self,
         view: View,
         submit: Submit,
@@ -418,7 +435,7 @@ impl Api {
             let command = Command::Job(JobCommand::Submit(Box::new(submit)));
             let reply = trial.apply(trial.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
-                Reply::Job(job) => hopeless(&trial, job),
+                Reply::Job(job) => unsatisfiable_warning(&trial, job),
                 _ => None,
             }))
         };
@@ -508,7 +525,7 @@ fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
 }
 
 /// A warning, if no machine that there is could ever run a job; with the scheduler's numbers.
-fn hopeless(state: &State, job: JobId) -> Option<Warning> {
+fn unsatisfiable_warning(state: &State, job: JobId) -> Option<Warning> {
     let first = state.jobs.get(job)?.tasks.range().first;
     let told = explain(state, state.now_ms(), &Policy::default(), job, first)?;
     if told.reason() != Some(PendingReason::Unsatisfiable) {

@@ -13,9 +13,9 @@ const NEAREST_NAMES_MAX: usize = 1_000;
 
 /// Problems that come together: a job file gets all of them at once.
 #[derive(Default)]
-pub(crate) struct Found(Vec<v1::Problem>);
+pub(crate) struct ProblemCollector(Vec<v1::Problem>);
 
-impl Found {
+impl ProblemCollector {
     /// What a name stands for; else the problem is kept.
     pub(crate) fn name<'a, T>(
         &mut self,
