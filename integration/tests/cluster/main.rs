@@ -13,6 +13,7 @@
 mod addresses;
 mod agent;
 mod agent_return;
+mod api_example;
 mod array;
 mod badday;
 #[path = "../shared/calls.rs"]
