@@ -1,6 +1,9 @@
 //! Container images: references as people write them, and digests.
 
+mod defect;
+
 use crate::limits::IMAGE_REFERENCE_BYTES_MAX;
+use defect::Defect;
 use minicbor::{Decode, Encode};
 use std::fmt;
 use std::str::FromStr;
@@ -106,6 +109,8 @@ pub struct BadReference {
     pub message: &'static str,
     /// What to do.
     pub fix: String,
+    /// Identifies the problem in every version, however `message` and `fix` are worded.
+    pub key: String,
 }
 
 impl fmt::Display for BadReference {
@@ -114,8 +119,12 @@ impl fmt::Display for BadReference {
     }
 }
 
-fn bad<T>(message: &'static str, fix: impl Into<String>) -> Result<T, BadReference> {
-    Err(BadReference { message, fix: fix.into() })
+fn bad<T>(
+    defect: Defect<'_>,
+    message: &'static str,
+    fix: impl Into<String>,
+) -> Result<T, BadReference> {
+    Err(BadReference { message, fix: fix.into(), key: defect.key() })
 }
 
 impl FromStr for Reference {
@@ -123,10 +132,10 @@ impl FromStr for Reference {
 
     fn from_str(text: &str) -> Result<Reference, BadReference> {
         if text.is_empty() || text.len() > IMAGE_REFERENCE_BYTES_MAX {
-            return bad("this is no reference to an image", EXAMPLE);
+            return bad(Defect::Malformed, "this is no reference to an image", EXAMPLE);
         }
         if text.contains(char::is_control) {
-            return bad("it has a control character", EXAMPLE);
+            return bad(Defect::ControlCharacter, "it has a control character", EXAMPLE);
         }
         match local(text)? {
             Some(local) => Ok(Reference::File(local)),
@@ -147,13 +156,21 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         // KServe and Helm mean a registry by this.
         let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
         if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
-            return bad("oci: names a directory", format!("for a registry, write {url}"));
+            return bad(
+                Defect::OciUrl(url),
+                "oci: names a directory",
+                format!("for a registry, write {url}"),
+            );
         }
         // Apptainer has two slashes there, as in a URL.
         let rest = rest.strip_prefix("//").unwrap_or(rest);
         let (path, name) = rest.split_once(':').map_or((rest, None), |(p, n)| (p, Some(n.into())));
         if path.is_empty() {
-            return bad("it names no file", format!("write {transport}/path"));
+            return bad(
+                Defect::NoPath(transport),
+                "it names no file",
+                format!("write {transport}/path"),
+            );
         }
         return Ok(Some(Local { format, path: path.into(), name }));
     }
@@ -163,11 +180,15 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         () if ends(&[".tar", ".tar.gz", ".tgz", ".tar.zst"]) => Format::DockerArchive,
         () if ends(&[".sif"]) => {
             let fix = "take its file system out: apptainer sif dump 4 FILE >image.sqsh";
-            return bad("images of Apptainer are not read", fix);
+            return bad(Defect::Apptainer, "images of Apptainer are not read", fix);
         }
         () if text.starts_with(['/', '.', '~']) => {
             let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
-            return bad("this path does not say what kind of image it is", fix);
+            return bad(
+                Defect::UnknownFormat,
+                "this path does not say what kind of image it is",
+                fix,
+            );
         }
         () => return Ok(None),
     };
@@ -183,50 +204,77 @@ fn is_domain(word: &str) -> bool {
 fn remote(text: &str) -> Result<Remote, BadReference> {
     let text = text.strip_prefix("docker://").unwrap_or(text);
     if let Some((_, rest)) = text.split_once("://") {
-        return bad("a scheme stands in front of it", format!("write {rest}"));
+        return bad(
+            Defect::Scheme(rest),
+            "a scheme stands in front of it",
+            format!("write {rest}"),
+        );
     }
     if let Some(rest) = text.strip_prefix("docker pull ") {
-        return bad("this is a command", format!("write {}", rest.trim()));
+        return bad(
+            Defect::Command(rest.trim()),
+            "this is a command",
+            format!("write {}", rest.trim()),
+        );
     }
     if text == "none" {
-        return bad("this would be an image of Docker Hub", format!("for no image, write {HOST}"));
+        return bad(
+            Defect::NamedNone,
+            "this would be an image of Docker Hub",
+            format!("for no image, write {HOST}"),
+        );
     }
     if text.starts_with("sha256:") || text.starts_with("docker-daemon:") {
         let fix = "push it, or name the file of: docker save IMAGE -o FILE.tar";
-        return bad("nodes cannot ask the Docker of this machine", fix);
+        return bad(Defect::DockerDaemon, "nodes cannot ask the Docker of this machine", fix);
     }
     let (name, digest) = match text.split_once('@') {
         None => (text, None),
         Some((name, digest)) => match Digest::parse(digest) {
             Some(digest) => (name, Some(digest)),
             None if digest.contains(['#', '/']) => {
-                return bad("a user stands in front of it", "name a secret in image.login");
+                return bad(
+                    Defect::User,
+                    "a user stands in front of it",
+                    "name a secret in image.login",
+                );
             }
-            None => return bad("this is no digest", "write @sha256: and all 64 digits"),
+            None => {
+                return bad(Defect::Digest, "this is no digest", "write @sha256: and all 64 digits");
+            }
         },
     };
     // As Docker tells a host from the first part of a path; enroot has a sign for it.
     let is_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
     let named = name.split_once('#').or(name.split_once('/').filter(|(first, _)| is_host(first)));
     if named.is_none() && is_domain(name) {
-        return bad("this is a registry, and no image of it", format!("write {name}/TEAM/IMAGE"));
+        return bad(
+            Defect::RegistryOnly(name),
+            "this is a registry, and no image of it",
+            format!("write {name}/TEAM/IMAGE"),
+        );
     }
     let (host, path) = named.unwrap_or((DOCKER_HUB, name));
     let host = registry_host(host)?;
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
     let is_of_tag = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_of_tag) {
-        return bad("this is no tag", "write letters, digits, _, . and - behind one colon");
+        return bad(
+            Defect::Tag,
+            "this is no tag",
+            "write letters, digits, _, . and - behind one colon",
+        );
     }
     let is_part = |part: &str| {
         part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.bytes().all(is_of_tag)
     };
     if !path.split('/').all(is_part) {
-        return bad("this is no reference to an image", EXAMPLE);
+        return bad(Defect::Malformed, "this is no reference to an image", EXAMPLE);
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {
-        let fix = format!("write {}", text.replacen(path, &path.to_ascii_lowercase(), 1));
-        return bad("names of images are in lower case", fix);
+        let lowercase = text.replacen(path, &path.to_ascii_lowercase(), 1);
+        let fix = format!("write {lowercase}");
+        return bad(Defect::Uppercase(&lowercase), "names of images are in lower case", fix);
     }
     let library = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     Ok(Remote { host, repository: format!("{library}{path}"), tag: tag.into(), digest })
@@ -243,7 +291,11 @@ pub fn registry_host(text: &str) -> Result<String, BadReference> {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() < 254;
     if !is_name || !name.bytes().all(is_legal) || port.parse::<u16>().is_err() {
-        return bad("this is no host of a registry", "write for instance registry.example:5000");
+        return bad(
+            Defect::Host,
+            "this is no host of a registry",
+            "write for instance registry.example:5000",
+        );
     }
     let is_hub = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
     Ok(if is_hub.contains(&&*text) { DOCKER_HUB.into() } else { text })

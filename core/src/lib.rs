@@ -9,6 +9,7 @@
 //!   which feature level each needs (docs/adr/0014)
 //! - `state`: the replicated state, one file per table; `state::check` audits all of it
 //! - `apply`: `State::apply`, the only way to change it, one file per family of commands
+//! - `detail`: text that apply produces, as stable keys and rewordable messages (docs/adr/0058)
 //! - `event`: facts that apply produces, and audit records
 //! - `table`: the containers of the state: cloned in constant time, changed by copying little
 //!   (docs/adr/0003)
@@ -43,6 +44,7 @@ pub mod agent;
 mod apply;
 pub mod clock;
 pub mod command;
+mod detail;
 mod encoding;
 pub mod event;
 pub mod fit;

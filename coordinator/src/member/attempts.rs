@@ -357,7 +357,7 @@ mod tests {
     use yard_common::gpu::GpuGrant;
     use yard_common::id::{LeaderId, LogIndex, MemberId, Sequence, TaskRange};
     use yard_core::agent::{AssignmentId, Chain, Exit, Report};
-    use yard_core::command::{Actor, Placement, Rejection};
+    use yard_core::command::{Actor, Detail, Placement, Rejection};
     use yard_core::event::Audit;
 
     const JOB: JobId = JobId(3);
@@ -394,7 +394,7 @@ mod tests {
         let other = Placement { job: JobId(9), tasks: vec![tasks], shares: Vec::new() };
         let plan = Plan { placements: vec![other, placement], ..Plan::default() };
         let (allocation, attempt) = (AllocationId(id), AttemptNumber(attempt));
-        let refused = Err(Rejection::DoesNotFit("full".into()));
+        let refused = Err(Rejection::DoesNotFit(Detail::from_key("full")));
         let reply = Reply::Planned { placements: vec![refused, Ok(allocation)] };
         let granted = Event::Granted { allocation, job: JOB, tasks, attempt };
         learn(books, Command::Plan(plan), reply, vec![granted]);

@@ -6,6 +6,7 @@
 use super::Context;
 use super::validation::{at_most_bytes, between, legal_name, legal_plain_name, room};
 use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
+use crate::detail;
 use crate::state::{Principal, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, PrincipalId, TokenId, WorkspaceId};
@@ -59,7 +60,7 @@ impl State {
             }
             Access::PutRegistryLogin { host, ciphertext, version } => {
                 if registry_host(host).as_ref() != Ok(host) {
-                    return Err(Rejection::invalid("host", "this is no host of a registry"));
+                    return Err(Rejection::invalid("host", detail::invalid_registry_host()));
                 }
                 self.store_secret(context, SecretName::of_registry(host), ciphertext, *version)
             }
@@ -91,7 +92,7 @@ impl State {
         if let Some(taken) = self.principals.find(name) {
             return Err(Rejection::AlreadyExists(Object::User(taken)));
         }
-        room("users", self.principals.len(), limits::PRINCIPALS_MAX)?;
+        room(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
         let user = Principal {
             name: name.into(),
             unix: unix.map(Box::from),
@@ -142,10 +143,8 @@ impl State {
     fn revoke_user(&mut self, context: &mut Context, id: PrincipalId) -> Result<Reply, Rejection> {
         let old = self.user(id)?;
         if context.actor == Actor::User(id) {
-            let state = "who asks; let another admin do it, who can then invite you anew. If there \
-                         is none: yard user add NAME --role admin, yard user invite NAME, and log \
-                         in as that one";
-            return Err(Rejection::WrongState(Object::User(id), state.into()));
+            let state = detail::revokes_self();
+            return Err(Rejection::WrongState(Object::User(id), state));
         }
         let valid_from_wall_ms = Some(later(old, context.wall_ms));
         self.principals[id] = Principal { valid_from_wall_ms, ..old.clone() };
@@ -176,7 +175,7 @@ impl State {
         let stays = is_admin(&new)
             || self.principals.iter().any(|(other, user)| other != id && is_admin(user));
         if !stays {
-            let state = "the last admin of the cluster; make another one first".into();
+            let state = detail::last_admin();
             return Err(Rejection::WrongState(Object::User(id), state));
         }
         self.principals[id] = new;
@@ -190,10 +189,7 @@ impl State {
         let mut grants = grants.to_vec();
         grants.sort_unstable();
         if grants.windows(2).any(|pair| pair[0].workspace == pair[1].workspace) {
-            return Err(Rejection::invalid(
-                "grants",
-                "two roles in one place; name the higher one",
-            ));
+            return Err(Rejection::invalid("grants", detail::duplicate_role()));
         }
         for workspace in grants.iter().filter_map(|grant| grant.workspace) {
             self.existing_workspace(workspace)?;
@@ -218,7 +214,7 @@ impl State {
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
         }
-        room("unused tokens", self.tokens.len(), limits::TOKENS_MAX)?;
+        room(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
         let ends_ms = context.now_ms.saturating_add(life_ms);
         let token = Token { secret_sha256: *secret_sha256, scope, ends_ms, by: context.actor };
         self.tokens.insert(id, token);
@@ -323,7 +319,7 @@ impl State {
         let ended = self.revocations.iter().filter(|(_, old)| old.expires_wall_ms <= now_ms);
         let ended: Vec<_> = ended.map(|(serial, _)| serial.clone()).collect();
         let left = self.revocations.len() - ended.len();
-        room("revoked certificates", left, limits::REVOCATIONS_MAX)?;
+        room(detail::too_many_revocations, left, limits::REVOCATIONS_MAX)?;
         for old in ended {
             self.revocations.remove(&old);
         }
@@ -360,7 +356,7 @@ impl State {
             return Err(Rejection::Changed(Object::Definition));
         }
         if old.is_none() {
-            room("secrets", self.secrets.len(), limits::DEFINITIONS_MAX)?;
+            room(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
             if key.workspace != SecretName::CLUSTER {
                 self.workspaces[key.workspace].holds += 1;
             }
@@ -377,8 +373,8 @@ impl State {
             return Err(Rejection::NotFound(object));
         }
         if let Some(pool) = self.pool_that_needs(key).filter(|_| self.secrets.contains(key)) {
-            let pool = self.name_of(Object::Pool(pool));
-            return Err(Rejection::InUse(object, format!("a volume of {pool} needs it")));
+            let pool = self.key_of(Object::Pool(pool));
+            return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;
         self.workspaces[key.workspace].holds -= 1;
@@ -403,11 +399,7 @@ fn legal_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
     if is_user_name(name) {
         return Ok(());
     }
-    let problem = format!(
-        "not a legal name of a user: 1 to {} of a-z, 0-9, -, ., @ and single _, the first of them \
-         a letter or a digit",
-        limits::NAME_BYTES_MAX
-    );
+    let problem = detail::invalid_user_name(limits::NAME_BYTES_MAX);
     Err(Rejection::invalid("name", problem))
 }
 
@@ -423,16 +415,12 @@ fn legal_login(level: FeatureLevel, unix: Option<&str>) -> Result<(), Rejection>
     let rest = |b: u8| b.is_ascii_alphanumeric() || b"_-.@+\\".contains(&b);
     let legal = login.bytes().next().is_some_and(first) && login.bytes().all(rest);
     if !legal || login.len() > limits::LOGIN_BYTES_MAX {
-        let problem = format!(
-            "not a legal login: 1 to {} of letters, digits, _, -, ., @, + and \\, the first of \
-             them a letter or _",
-            limits::LOGIN_BYTES_MAX
-        );
+        let problem = detail::invalid_login(limits::LOGIN_BYTES_MAX);
         return Err(Rejection::invalid("unix", problem));
     }
     // Name services of domains do not tell upper from lower case.
     if login.eq_ignore_ascii_case("root") {
-        return Err(Rejection::invalid("unix", "root runs no jobs; name another login"));
+        return Err(Rejection::invalid("unix", detail::root_login()));
     }
     Ok(())
 }
@@ -443,11 +431,11 @@ fn legal_plain_login(login: &str) -> Result<(), Rejection> {
     let rest = |b: u8| first(b) || b.is_ascii_digit() || b == b'-';
     let legal = login.bytes().next().is_some_and(first) && login.bytes().all(rest);
     if !legal || login.len() > PLAIN_LOGIN_BYTES_MAX {
-        let problem = "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
+        let problem = detail::invalid_plain_login();
         return Err(Rejection::invalid("unix", problem));
     }
     if login == "root" {
-        return Err(Rejection::invalid("unix", "root runs no jobs; name another login"));
+        return Err(Rejection::invalid("unix", detail::root_login()));
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! that user as if it did not exist.
 
 use crate::command::{Actor, Need, Object, Rejection, Role};
+use crate::detail::{self, Detail};
 use crate::state::State;
 use yard_common::id::{JobId, TokenId, WorkspaceId};
 
@@ -21,7 +22,25 @@ impl State {
         if self.meets(actor, need) {
             return Ok(());
         }
-        Err(Rejection::NotAllowed(need.to_string()))
+        Err(Rejection::NotAllowed(self.describe_need(need)))
+    }
+
+    /// The permission that an actor is missing.
+    fn describe_need(&self, need: Need) -> Detail {
+        match need {
+            Need::Leader => detail::needs_leader(),
+            Need::Bearer => detail::needs_token(),
+            Need::Agent(node) => detail::needs_agent(node),
+            Need::AgentOrOperator(node) => detail::needs_agent_or_operator(node),
+            Need::Cluster(role) => detail::needs_cluster_role(detail::role_key(role)),
+            Need::Workspace(role, id) => {
+                let name = self.name_of(Object::Workspace(id));
+                detail::needs_workspace_role(detail::role_key(role), id, name)
+            }
+            Need::Job(job) => detail::needs_owner_or_operator(job),
+            Need::Interact(job) => detail::needs_owner_or_admin(job),
+            Need::Token(token) => self.describe_need(self.need_of_token(token)),
+        }
     }
 
     /// Who may make a token may take it back. What is asked for one that does not exist must not

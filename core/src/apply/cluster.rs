@@ -7,6 +7,7 @@ use crate::command::{
     Cluster, FEATURE_LEVEL_MAX, Grant, Object, PoolChange, QueueChange, Raise, Rejection, Reply,
     Role,
 };
+use crate::detail;
 use crate::lease::{Membership, MembershipId, Rolls};
 use crate::state::State;
 use crate::table::Ordered;
@@ -71,7 +72,7 @@ impl State {
         unix: Option<&str>,
     ) -> Result<Reply, Rejection> {
         if self.cluster.is_some() {
-            return Err(Rejection::WrongState(Object::Cluster, "initialised already".into()));
+            return Err(Rejection::WrongState(Object::Cluster, detail::already_initialized()));
         }
         let grant = Grant { workspace: None, role: Role::Admin };
         // Nothing exists yet, so after the check of the names nothing can fail. They are those of
@@ -93,13 +94,13 @@ impl State {
         after_ms: u64,
     ) -> Result<Reply, Rejection> {
         if incarnation <= self.incarnation {
-            let problem = format!("{incarnation}; this life is {} already", self.incarnation);
+            let problem = detail::incarnation_not_newer(incarnation, self.incarnation);
             return Err(Rejection::invalid("incarnation", problem));
         }
         let first = incarnation.first_number();
         let next = self.allocations.next_id();
         if next.0 > first {
-            let problem = format!("{incarnation}; allocation {next} belongs to a later one");
+            let problem = detail::incarnation_behind_allocations(incarnation, next);
             return Err(Rejection::invalid("incarnation", problem));
         }
         self.incarnation = incarnation;
@@ -148,13 +149,13 @@ impl State {
         let Raise { level, version, understood_by } = raise;
         let have = self.feature_level;
         if *level <= have {
-            let state = format!("at feature level {have} already; levels only rise");
+            let state = detail::level_not_higher(have);
             return Err(Rejection::WrongState(Object::Cluster, state));
         }
         between("version", version.len(), 1, LABEL_BYTES_MAX)?;
         // One that joined since it was asked for has not been asked.
         if let Some(id) = self.must_understand().difference(understood_by).next() {
-            let state = format!("not known to understand feature level {level}");
+            let state = detail::level_unconfirmed(level);
             return Err(Rejection::WrongState(Object::Member(*id), state));
         }
         self.feature_level = *level;

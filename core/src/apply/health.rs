@@ -2,6 +2,7 @@
 
 use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
+use crate::detail;
 use crate::mutant;
 use crate::state::{HeldBack, Node, State, Timer};
 use yard_common::id::NodeId;
@@ -21,16 +22,16 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if !node.facts.devices.iter().any(|device| device.uuid == gpu) {
-            let problem = format!("{} has no GPU {gpu}", node.name);
+            let problem = detail::no_such_gpu(&node.name, gpu);
             return Err(Rejection::invalid("gpu", problem));
         }
         if reason.len() > REASON_BYTES_MAX {
-            let problem = format!("more than {REASON_BYTES_MAX} bytes");
+            let problem = detail::text_too_long(REASON_BYTES_MAX);
             return Err(Rejection::invalid("reason", problem));
         }
         let others = node.held_back.iter().filter(|held| *held.gpu != *gpu).count();
         if others >= HELD_BACK_MAX {
-            let what = "GPUs that are held back".into();
+            let what = detail::too_many_drained_gpus();
             return Err(Rejection::LimitReached { what, limit: HELD_BACK_MAX as u64 });
         }
         let since_wall_ms = context.wall_ms;
@@ -54,7 +55,7 @@ impl State {
         let node = self.node(id)?;
         let known = node.facts.devices.iter().any(|device| device.uuid == gpu);
         if !known && !node.held_back.iter().any(|held| *held.gpu == *gpu) {
-            let problem = format!("{} has no GPU {gpu}", node.name);
+            let problem = detail::no_such_gpu(&node.name, gpu);
             return Err(Rejection::invalid("gpu", problem));
         }
         self.nodes[id].held_back.retain(|held| *held.gpu != *gpu);
@@ -141,22 +142,22 @@ impl State {
 pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
     let conditions = &inventory.conditions;
     if conditions.len() > CONDITIONS_MAX {
-        let problem = format!("{}; at most {CONDITIONS_MAX}", conditions.len());
+        let problem = detail::too_many(conditions.len(), CONDITIONS_MAX);
         return Err(Rejection::invalid("conditions", problem));
     }
     let key = |condition: &Condition| (condition.kind, condition.device);
     if !conditions.is_sorted_by(|a, b| key(a) < key(b)) {
-        let problem = "sorted, each once for the machine and each device";
+        let problem = detail::conditions_unsorted();
         return Err(Rejection::invalid("conditions", problem));
     }
     for condition in conditions {
         if condition.why.len() > CONDITION_BYTES_MAX {
-            let problem = format!("a text of more than {CONDITION_BYTES_MAX} bytes");
+            let problem = detail::entry_too_long(CONDITION_BYTES_MAX);
             return Err(Rejection::invalid("conditions", problem));
         }
         let device = condition.device.map(usize::from);
         if device.is_some_and(|device| device >= inventory.devices.len()) {
-            return Err(Rejection::invalid("conditions", "of a device that is not there"));
+            return Err(Rejection::invalid("conditions", detail::condition_of_unknown_gpu()));
         }
     }
     Ok(())

@@ -11,6 +11,7 @@ use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
     Scope, Setup, SetupId, capability, check_needs,
 };
+use crate::detail;
 use crate::launch::{MountSpec, overlap, stored_volume};
 use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
 use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
@@ -55,7 +56,7 @@ impl State {
         if let Some(taken) = self.workspaces.find(name) {
             return Err(Rejection::AlreadyExists(Object::Workspace(taken)));
         }
-        room("workspaces", self.workspaces.len(), HOLDERS_MAX)?;
+        room(detail::too_many_workspaces, self.workspaces.len(), HOLDERS_MAX)?;
         let workspace = Workspace { name: name.into(), jobs: 0, holds: 0 };
         Ok(made(context, Object::Workspace(self.workspaces.push(name, workspace))))
     }
@@ -70,8 +71,7 @@ impl State {
         let Workspace { name, jobs, holds } = workspace.clone();
         not_default(object, &name)?;
         if jobs + holds > 0 {
-            let what =
-                format!("{jobs} jobs, and {holds} experiments, volumes and secrets are in it");
+            let what = detail::workspace_not_empty(jobs, holds);
             return Err(Rejection::InUse(object, what));
         }
         self.workspaces.remove(id, &name);
@@ -100,7 +100,7 @@ impl State {
         if let Some(taken) = self.pools.find(name) {
             return Err(Rejection::AlreadyExists(Object::Pool(taken)));
         }
-        room("pools", self.pools.len(), HOLDERS_MAX)?;
+        room(detail::too_many_pools, self.pools.len(), HOLDERS_MAX)?;
         let set = merged(set, PoolChange::default());
         let pool = Pool {
             name: name.into(),
@@ -173,8 +173,8 @@ impl State {
         if self.secrets.contains(&key) {
             return Ok(());
         }
-        let of = self.name_of(Object::Workspace(of));
-        Err(Rejection::invalid("mounts", format!("{of} has no secret {}; set it first", key.name)))
+        let of = self.key_of(Object::Workspace(of));
+        Err(Rejection::invalid("mounts", detail::no_such_secret(of, &key.name)))
     }
 
     /// A pool with a volume that a secret is for.
@@ -198,13 +198,13 @@ impl State {
         check_needs(&paths).map_err(|problem| Rejection::invalid("mounts", problem))?;
         let key = |mount: &PoolMount| (mount.workspace, mount.name.as_str().into());
         if let Some(gone) = mounts.iter().find(|mount| !self.mount_names.contains(&key(mount))) {
-            let name = self.name_of(Object::Workspace(gone.workspace));
-            let shown: String = gone.name.chars().take(80).collect();
-            return Err(Rejection::invalid("mounts", format!("{name} has no volume {shown:?}")));
+            let name = self.key_of(Object::Workspace(gone.workspace));
+            let shown = detail::quote(&gone.name, 80);
+            return Err(Rejection::invalid("mounts", detail::no_such_volume(name, shown)));
         }
         for (at, mount) in mounts.iter().enumerate() {
             if let Some(other) = mounts[..at].iter().find(|one| overlap(&one.path, &mount.path)) {
-                let problem = format!("{} lies in {}; mount beside it", mount.path, other.path);
+                let problem = detail::mounts_overlap(&mount.path, &other.path);
                 return Err(Rejection::invalid("mounts", problem));
             }
             self.legal_secret(mount.workspace, self.volume_of(mount))?;
@@ -265,11 +265,11 @@ impl State {
         let (name, nodes) = (pool.name.clone(), pool.nodes);
         not_default(object, &name)?;
         if nodes > 0 {
-            return Err(Rejection::InUse(object, format!("{nodes} nodes are in it")));
+            return Err(Rejection::InUse(object, detail::pool_not_empty(nodes)));
         }
         if let Some(user) = self.user_of_pool(id) {
-            let user = self.name_of(user);
-            return Err(Rejection::InUse(object, format!("{user} names it")));
+            let user = self.key_of(user);
+            return Err(Rejection::InUse(object, detail::pool_referenced(user)));
         }
         self.pools.remove(id, &name);
         self.drop_tokens(context, |token| token.scope == Scope::Join(id));
@@ -302,7 +302,7 @@ impl State {
         if let Some(taken) = self.queues.find(name) {
             return Err(Rejection::AlreadyExists(Object::Queue(taken)));
         }
-        room("queues", self.queues.len(), HOLDERS_MAX)?;
+        room(detail::too_many_queues, self.queues.len(), HOLDERS_MAX)?;
         let queue = Queue { name: name.into(), set: set.clone(), jobs: 0 };
         Ok(made(context, Object::Queue(self.queues.push(name, queue))))
     }
@@ -327,7 +327,7 @@ impl State {
         let (name, jobs) = (queue.name.clone(), queue.jobs);
         not_default(object, &name)?;
         if jobs > 0 {
-            let what = format!("{jobs} jobs are in it, ended ones included");
+            let what = detail::queue_not_empty(jobs);
             return Err(Rejection::InUse(object, what));
         }
         self.queues.remove(id, &name);
@@ -349,7 +349,7 @@ impl State {
         let mut pools = set.pools.clone();
         pools.sort_unstable();
         if pools.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(Rejection::invalid("pools", "names a pool twice"));
+            return Err(Rejection::invalid("pools", detail::duplicate_pool()));
         }
         let absent = pools.into_iter().find(|pool| self.pools.get(*pool).is_none());
         absent.map_or(Ok(()), |pool| Err(Rejection::NotFound(Object::Pool(pool))))
@@ -389,7 +389,7 @@ impl State {
             Some(value) => {
                 at_most_bytes("value", value.as_bytes(), DEFINITION_BYTES_MAX)?;
                 if !self.settings.contains(&name) {
-                    room("settings", self.settings.len(), DEFINITIONS_MAX)?;
+                    room(detail::too_many_settings, self.settings.len(), DEFINITIONS_MAX)?;
                 }
                 self.settings.insert(name, value.into());
             }
@@ -415,7 +415,7 @@ impl State {
         if let Some(taken) = self.mount_names.get(&key) {
             return Err(Rejection::AlreadyExists(Object::Mount(*taken)));
         }
-        room("volumes", self.mounts.len(), DEFINITIONS_MAX)?;
+        room(detail::too_many_volumes, self.mounts.len(), DEFINITIONS_MAX)?;
         let mount = Mount { workspace, name: name.into(), definition: definition.into() };
         let id = self.mounts.push(mount);
         self.mount_names.insert(key, id);
@@ -447,8 +447,8 @@ impl State {
         let object = Object::Mount(id);
         let mount = self.mounts.get(id).ok_or(Rejection::NotFound(object))?;
         if let Some(pool) = self.pools_with(mount).first() {
-            let pool = self.name_of(Object::Pool(*pool));
-            return Err(Rejection::InUse(object, format!("all jobs of {pool} have it")));
+            let pool = self.key_of(Object::Pool(*pool));
+            return Err(Rejection::InUse(object, detail::volume_used_by_pool(pool)));
         }
         let mount = self.mounts.remove(id).ok_or(Rejection::NotFound(object))?;
         self.mount_names.remove(&(mount.workspace, mount.name));
@@ -465,7 +465,7 @@ fn made(context: &mut Context, object: Object) -> Reply {
 
 fn not_default(object: Object, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT {
-        return Err(Rejection::InUse(object, "what is called default stays".into()));
+        return Err(Rejection::InUse(object, detail::default_is_permanent()));
     }
     Ok(())
 }

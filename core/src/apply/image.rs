@@ -2,6 +2,7 @@
 
 use super::Context;
 use crate::command::{Object, PoolChange, Rejection, Reply};
+use crate::detail;
 use crate::state::State;
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::image::{Digest, HOST, Reference};
@@ -30,23 +31,22 @@ impl State {
 /// Checks the images of a pool.
 pub(super) fn legal_images(set: &PoolChange) -> Result<(), Rejection> {
     let read = |field: &'static str, text: &str| {
-        let shown: String = text.chars().take(80).collect();
-        let refused = |problem: String| Rejection::invalid(field, format!("{shown:?}: {problem}"));
-        match text.parse() {
-            _ if text == HOST => Err(refused("this is no image; '' takes it away".into())),
-            Err(bad) => Err(refused(format!("{bad}"))),
+        let problem = match text.parse::<Reference>() {
+            _ if text == HOST => detail::image_is_host(detail::quote(text, 80)),
+            Err(bad) => detail::invalid_image(detail::quote(text, 80), &bad.key, bad.to_string()),
             Ok(Reference::File(_)) if field == "preload" => {
-                Err(refused("files are read as the user of a job; name a registry".into()))
+                detail::preload_of_file(detail::quote(text, 80))
             }
             Ok(Reference::File(file)) if !file.path.starts_with('/') => {
-                Err(refused("write an absolute path".into()))
+                detail::image_path_relative(detail::quote(text, 80))
             }
-            Ok(Reference::File(_) | Reference::Registry(_)) => Ok(()),
-        }
+            Ok(Reference::File(_) | Reference::Registry(_)) => return Ok(()),
+        };
+        Err(Rejection::invalid(field, problem))
     };
     let preload = set.preload.as_deref().unwrap_or_default();
     if preload.len() > IMAGES_PRELOADED_MAX {
-        let problem = format!("{} images; at most {IMAGES_PRELOADED_MAX}", preload.len());
+        let problem = detail::too_many_images(preload.len(), IMAGES_PRELOADED_MAX);
         return Err(Rejection::invalid("preload", problem));
     }
     set.image.iter().filter(|one| !one.is_empty()).try_for_each(|one| read("image", one))?;

@@ -3,6 +3,7 @@
 use super::Context;
 use super::validation::at_most_bytes;
 use crate::command::{Actor, Adjust, Envelope, JobCommand, Object, Rejection, Reply, Stamp};
+use crate::detail;
 use crate::mutant;
 use crate::state::{Cancel, Phase, State, TaskStatus};
 use yard_common::ExitCause;
@@ -17,9 +18,9 @@ impl State {
     ) -> Result<Reply, Rejection> {
         match command {
             JobCommand::Submit(submit) => {
-                let request = context.request.ok_or_else(|| {
-                    Rejection::invalid("request", "a submit carries a request id")
-                })?;
+                let request = context
+                    .request
+                    .ok_or_else(|| Rejection::invalid("request", detail::missing_request_id()))?;
                 let owner = context.user()?;
                 self.submit(context, owner, request, submit)
             }
@@ -46,7 +47,7 @@ impl State {
     fn unfinished(&self, id: JobId) -> Result<(), Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         if job.state.is_terminal() {
-            return Err(Rejection::WrongState(Object::Job(id), job.state.to_string()));
+            return Err(Rejection::WrongState(Object::Job(id), detail::job_finished(job.state)));
         }
         Ok(())
     }
@@ -68,7 +69,7 @@ impl State {
             self.check_time_limit(queue, limit_ms)?;
         }
         if change.running_max.is_some() && job.plan.array.is_none() {
-            return Err(Rejection::invalid("array.max_running", "the job is no array"));
+            return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
         self.pending.remove(&place);
         let job = &mut self.jobs[id];
@@ -131,7 +132,7 @@ impl State {
         let all = self.jobs[id].tasks.range();
         let range = tasks.unwrap_or(all);
         if range.len == 0 || range.first < all.first || range.end() > all.end() {
-            return Err(Rejection::invalid("tasks", format!("{range} is not within {all}")));
+            return Err(Rejection::invalid("tasks", detail::tasks_out_of_range(range, all)));
         }
         let stopped = self.stop_tasks(context, id, range, cause);
         if cause == ExitCause::Cancelled && stopped > 0 {
@@ -157,7 +158,7 @@ impl State {
     fn release(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.unfinished(id)?;
         if self.jobs[id].waits.held.is_none() {
-            return Err(Rejection::WrongState(Object::Job(id), "not held".into()));
+            return Err(Rejection::WrongState(Object::Job(id), detail::not_held()));
         }
         self.jobs[id].waits.held = None;
         context.changed(Object::Job(id));
@@ -184,7 +185,7 @@ impl State {
     fn resume(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.unfinished(id)?;
         if self.jobs[id].waits.suspended.is_none() {
-            return Err(Rejection::WrongState(Object::Job(id), "not suspended".into()));
+            return Err(Rejection::WrongState(Object::Job(id), detail::not_suspended()));
         }
         self.jobs[id].waits.suspended = None;
         context.changed(Object::Job(id));
@@ -198,7 +199,7 @@ impl State {
         self.unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
         if !tasks.contains(task) {
-            return Err(Rejection::invalid("task", format!("{task} is not within {tasks}")));
+            return Err(Rejection::invalid("task", detail::tasks_out_of_range(task, tasks)));
         }
         Ok(Reply::Job(id))
     }

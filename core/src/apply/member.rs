@@ -6,6 +6,7 @@
 use super::Context;
 use super::validation::{between, reached, room};
 use crate::command::{Object, Rejection, Reply, Scope};
+use crate::detail;
 use crate::lease::Membership;
 use crate::state::{Joined, Member, State};
 use std::collections::BTreeSet;
@@ -30,20 +31,22 @@ impl State {
         self.check_token(context, token, secret_sha256, fits)?;
         between("address", address.len(), 1, LABEL_BYTES_MAX)?;
         if level_max < self.feature_level {
-            let problem = format!("{level_max}; the cluster is at {}", self.feature_level);
+            let problem = detail::level_unsupported(level_max, self.feature_level);
             return Err(Rejection::invalid("level_max", problem));
         }
         let taken =
             |(_, member): &(&MemberId, &Member)| !member.leaves && &*member.address == address;
         if let Some((id, _)) = self.members.iter().find(taken) {
-            let problem =
-                format!("member {id} has it; if that one is gone for good, remove it first");
+            let problem = detail::address_taken(id);
             return Err(Rejection::invalid("address", problem));
         }
         // Founders have no records, and agents take no longer list.
-        room("members", self.members.len() + 1, MEMBERS_MAX)?;
+        room(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
         let last = self.member_last.max(self.highest_voter());
-        let id = last.checked_add(1).map(MemberId).ok_or(reached("numbers of members", last))?;
+        let id = last
+            .checked_add(1)
+            .map(MemberId)
+            .ok_or(reached(detail::member_ids_exhausted(), last))?;
         let ends_ms = self.tokens.get(&token).map_or(0, |token| token.ends_ms);
         self.redeem_token(context, token, secret_sha256, fits)?;
         let joined =
@@ -126,7 +129,7 @@ impl State {
         let voters = self.membership.joint.as_ref().unwrap_or(&self.membership.voters);
         let leaves = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
         if votes && !voters.iter().any(|other| *other != id && !leaves(other)) {
-            let state = "the last voting member; add another one first".into();
+            let state = detail::last_voter();
             return Err(Rejection::WrongState(object, state));
         }
         let founder = || Member { address: "".into(), joined: None, votes: true, leaves: true };
@@ -150,7 +153,7 @@ impl State {
         let object = Object::Member(id);
         let record = self.members.get(&id).ok_or(Rejection::NotFound(object))?;
         if !record.leaves || self.membership.is_voter(id) {
-            return Err(Rejection::WrongState(object, "part of the cluster".into()));
+            return Err(Rejection::WrongState(object, detail::still_member()));
         }
         self.members.remove(&id);
         context.changed(object);

@@ -37,6 +37,7 @@ mod validation;
 pub(crate) use context::Context;
 
 use crate::command::{Actor, Cluster, Command, Envelope, Object, Rejection, Reply, rule};
+use crate::detail;
 use crate::encoding::hash_on;
 use crate::event::{Applied, Audit};
 use crate::mutant;
@@ -90,7 +91,7 @@ impl State {
         }
         let initialise = matches!(command, Command::Cluster(Cluster::Initialise { .. }));
         if self.cluster.is_none() && !initialise {
-            return Err(Rejection::WrongState(Object::Cluster, "not initialised yet".into()));
+            return Err(Rejection::WrongState(Object::Cluster, detail::not_initialized()));
         }
         match context.actor {
             Actor::User(id) => match self.principals.get(id) {
@@ -201,7 +202,7 @@ fn audited(
     Applied { reply, events: context.events, audit }
 }
 
-/// Continues the hash over replies and events.
+/// Continues the hash over replies and events. A rejection contributes its key, not its message.
 fn hash_of(
     before: u64,
     index: LogIndex,

@@ -7,6 +7,7 @@ use crate::command::{
     Actor, DrainPlan, Inventory, NodeCommand, Object, RECOVERY_SINCE, Rejection, Reply, Scope,
     check_capabilities, check_path_results,
 };
+use crate::detail;
 use crate::event::Event;
 use crate::job::{Floor, IsolationClass, Size};
 use crate::lease::{Lift, Lost};
@@ -78,7 +79,7 @@ impl State {
         if let Some(taken) = self.nodes.find(name) {
             return Err(Rejection::AlreadyExists(Object::Node(taken)));
         }
-        room("nodes", self.nodes.len(), limits::NODES_MAX)?;
+        room(detail::too_many_nodes, self.nodes.len(), limits::NODES_MAX)?;
         let Scope::Join(pool) = self.redeem_token(context, token, secret_sha256, joins)? else {
             return Err(Rejection::BadToken);
         };
@@ -144,8 +145,7 @@ impl State {
         let in_order = inventory.devices.len() >= node.facts.devices.len() && { known }
             .all(|(old, new)| old.uuid == new.uuid);
         if !rebooted && !in_order {
-            let problem = "devices keep their positions until the machine boots again; \
-                           report a bad one as not healthy";
+            let problem = detail::devices_reordered();
             return Err(Rejection::invalid("devices", problem));
         }
         if rebooted {
@@ -193,7 +193,7 @@ impl State {
         lease: LeaseId,
     ) -> Result<(), Rejection> {
         if self.check_lease(id, lease)?.is_away(context.now_ms) {
-            let state = "in maintenance: its silence means nothing".into();
+            let state = detail::in_maintenance();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         Ok(())
@@ -208,7 +208,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let node = &mut self.nodes[id];
         if !node.state.may_become(to) {
-            return Err(Rejection::WrongState(Object::Node(id), node.state.to_string()));
+            return Err(Rejection::WrongState(Object::Node(id), detail::node_state(node.state)));
         }
         node.state = to;
         context.events.push(Event::Node { node: id, state: to });
@@ -221,7 +221,7 @@ impl State {
         let id = lost.node;
         // Also when its agent is back: what ran when it left counts on all of the time.
         if self.check_lease(id, lost.lease)?.maintenance_until_ms > context.now_ms {
-            let state = "in maintenance: its ranks count on time that is not over".into();
+            let state = detail::maintenance_not_over();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         let next = lost.next_lease(self.nodes[id].lease, self.membership.id);
@@ -276,10 +276,10 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.state == NodeState::Lost {
-            return Err(Rejection::WrongState(Object::Node(id), node.state.to_string()));
+            return Err(Rejection::WrongState(Object::Node(id), detail::node_state(node.state)));
         }
         if for_ms > limits::MAINTENANCE_MS_MAX {
-            let problem = format!("{for_ms} ms; at most {}", limits::MAINTENANCE_MS_MAX);
+            let problem = detail::duration_too_long(for_ms, limits::MAINTENANCE_MS_MAX);
             return Err(Rejection::invalid("for_ms", problem));
         }
         // Nobody but its agent knows whether ranks count on the time.
@@ -308,7 +308,7 @@ impl State {
         for_ms: u64,
     ) -> Result<Reply, Rejection> {
         if for_ms == 0 {
-            return Err(Rejection::invalid("for_ms", "0 ms; how long it may take to stop"));
+            return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
         // Once its provider has taken the machine, silence means what it always does.
         let left_ms = self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
@@ -337,11 +337,11 @@ impl State {
         self.node(id)?;
         let latest_ms = plan.in_ms.max(plan.deadline_ms.unwrap_or(0));
         if latest_ms > limits::DURATION_MS_MAX {
-            let problem = format!("{latest_ms} ms; at most {}", limits::DURATION_MS_MAX);
+            let problem = detail::duration_too_long(latest_ms, limits::DURATION_MS_MAX);
             return Err(Rejection::invalid("at", problem));
         }
         if plan.reason.len() > limits::REASON_BYTES_MAX {
-            let problem = format!("more than {} bytes", limits::REASON_BYTES_MAX);
+            let problem = detail::text_too_long(limits::REASON_BYTES_MAX);
             return Err(Rejection::invalid("reason", problem));
         }
         self.forget_drain(id);
@@ -374,7 +374,7 @@ impl State {
                 // Nobody else takes back that of an agent which asks no cloud any more.
                 return self.set_notice(context, id, None);
             }
-            let state = "neither drained nor cordoned".into();
+            let state = detail::not_drained();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         self.forget_drain(id);
@@ -388,7 +388,7 @@ impl State {
     fn confirm_dead(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
         if node.state == NodeState::Up {
-            let state = "Up: it renews its lease; drain it, or switch it off first".into();
+            let state = detail::node_alive();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         if node.state == NodeState::Suspect {
@@ -408,11 +408,11 @@ impl State {
             || node.state == NodeState::Lost;
         if !node.is_idle() {
             let held = node.allocations.len() + node.leftovers.len() + node.spare_of().len();
-            let what = format!("it holds {held} assignments; drain it, or confirm that it is dead");
+            let what = detail::node_busy(held);
             return Err(Rejection::InUse(Object::Node(id), what));
         }
         if !stays_out {
-            let state = "taking work; drain it first".into();
+            let state = detail::node_accepts_jobs();
             return Err(Rejection::WrongState(Object::Node(id), state));
         }
         let until_ms = node.maintenance_until_ms;
@@ -436,31 +436,31 @@ impl State {
 fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     let Inventory { devices, labels, address, version, amounts, .. } = inventory;
     if devices.len() > limits::NODE_DEVICES_MAX {
-        let problem = format!("{}; at most {}", devices.len(), limits::NODE_DEVICES_MAX);
+        let problem = detail::too_many(devices.len(), limits::NODE_DEVICES_MAX);
         return Err(Rejection::invalid("devices", problem));
     }
     let mut uuids: Vec<_> = devices.iter().map(|device| &device.uuid).collect();
     uuids.sort_unstable();
     if uuids.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err(Rejection::invalid("devices", "one UUID twice"));
+        return Err(Rejection::invalid("devices", detail::duplicate_gpu()));
     }
     let texts = devices.iter().flat_map(|device| [&device.uuid, &device.model]);
     let texts = texts.chain([address, version]);
     let mut texts = texts.chain(labels.iter().flat_map(|(key, value)| [key, value]));
     if texts.any(|text| text.len() > limits::LABEL_BYTES_MAX) {
-        let problem = format!("a text of more than {} bytes", limits::LABEL_BYTES_MAX);
+        let problem = detail::entry_too_long(limits::LABEL_BYTES_MAX);
         return Err(Rejection::invalid("inventory", problem));
     }
     if labels.len() > limits::LABELS_MAX || !labels.is_sorted_by(|a, b| a.0 < b.0) {
-        let problem = format!("at most {}, sorted, each key once", limits::LABELS_MAX);
+        let problem = detail::invalid_labels(limits::LABELS_MAX);
         return Err(Rejection::invalid("labels", problem));
     }
     if amounts.cpu_milli == 0 || amounts.cpu_milli > limits::NODE_CPU_MILLI_MAX {
-        let problem = format!("{} thousandths of a CPU", amounts.cpu_milli);
+        let problem = detail::invalid_cpus(amounts.cpu_milli);
         return Err(Rejection::invalid("cpus", problem));
     }
     if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_BYTES_MAX {
-        return Err(Rejection::invalid("memory", "more than a machine can have"));
+        return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
     if let Some(Err(problem)) = inventory.looked.as_deref().map(check_path_results) {
         return Err(Rejection::invalid("looked", problem));

@@ -4,6 +4,7 @@
 use super::Context;
 use crate::agent::ChainLink;
 use crate::command::{Condition, Inventory, Object};
+use crate::detail::cordon;
 use crate::mutant;
 use crate::state::{Allocation, Cordon, Failure, Node, State};
 use yard_common::ExitCause;
@@ -100,15 +101,12 @@ impl State {
         failures.retain(|(other, at_ms)| !is_same(*other) && is_recent(*at_ms, context.now_ms));
         failures.push((job, context.now_ms));
         let enough = failures.len() >= NODE_FAILURES_MAX;
-        let jobs: Vec<String> = failures.iter().map(|(job, _)| job.to_string()).collect();
+        let jobs: Vec<JobId> = failures.iter().map(|(job, _)| *job).collect();
         self.nodes[failure.node].failures = failures;
         let is_late = |(_, last_ms)| is_recent(last_ms, context.now_ms);
         let fails = |node: &Node| node.failing_ms.is_some_and(is_late);
         if enough && !self.is_widespread(failure.node, fails) {
-            let (jobs, cause) = (jobs.join(", "), failure.cause);
-            let reason = format!(
-                "attempts of jobs {jobs} failed here and succeeded elsewhere, at last: {cause}"
-            );
+            let reason = cordon::failed_only_here(&jobs, failure.cause);
             self.cordon(context, failure.node, reason);
         }
     }
@@ -151,7 +149,7 @@ impl State {
         };
         if count >= NODE_LOSSES_MAX && !self.is_widespread(id, is_gone) {
             let minutes = NODE_FAILURE_WINDOW_MS / 60_000;
-            let reason = format!("lost {count} times within {minutes} minutes, with what ran here");
+            let reason = cordon::lost_repeatedly(count, minutes);
             self.cordon(context, id, reason);
         }
     }
@@ -168,11 +166,8 @@ impl State {
         if before.is_none_or(|(boot, _)| !boot.is_same_boot(now.boot)) {
             return;
         }
-        let machines = [now.address.as_str().into(), last.address.as_str().into()];
-        let reason = format!(
-            "two machines take turns as this node, one is a copy of the other: {} and {}",
-            machines[0], machines[1]
-        );
+        let machines: [Box<str>; 2] = [now.address.as_str().into(), last.address.as_str().into()];
+        let reason = cordon::cloned(&machines[0], &machines[1]);
         self.cordon(context, id, reason.clone());
         // Whatever it was cordoned for, it stays so as long as they go on.
         if let Some(cordon) = &mut self.nodes[id].cordon {
@@ -217,8 +212,8 @@ impl State {
         if node.failures.len() < NODE_FAILURES_MAX {
             return;
         }
-        let jobs: Vec<String> = node.failures.iter().map(|(job, _)| job.to_string()).collect();
-        let reason = format!("attempts of jobs {} failed here, at last: {cause}", jobs.join(", "));
+        let jobs: Vec<JobId> = node.failures.iter().map(|(job, _)| *job).collect();
+        let reason = cordon::failed(&jobs, cause);
         self.cordon(context, id, reason);
     }
 

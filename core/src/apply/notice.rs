@@ -3,6 +3,7 @@
 use super::Context;
 use super::validation::at_most_bytes;
 use crate::command::{Object, Rejection, Reply};
+use crate::detail;
 use crate::mutant;
 use crate::notice::{KEPT_MS, NoticeKind, NoticePlan};
 use crate::state::{Notice, State, Timer};
@@ -29,7 +30,7 @@ impl State {
         if let Some(plan) = plan {
             at_most_bytes("name", plan.name.as_bytes(), NOTICE_BYTES_MAX)?;
             if plan.in_ms > DURATION_MS_MAX {
-                let problem = format!("{} ms; at most {DURATION_MS_MAX}", plan.in_ms);
+                let problem = detail::duration_too_long(plan.in_ms, DURATION_MS_MAX);
                 return Err(Rejection::invalid("in_ms", problem));
             }
         }

@@ -5,6 +5,7 @@ use super::Context;
 use super::spares::split_spares;
 use crate::agent::{Chain, ChainLink};
 use crate::command::{Object, Placement, Plan, Promise, Rejection, Reply, ShareChoice};
+use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Demand, FreeResources, Unfit};
 use crate::job::{Decides, IsolationClass, JobPlan, Shape};
@@ -34,7 +35,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let more_nodes = plan.more_nodes.as_deref().unwrap_or_default();
         if plan.placements.len().max(more_nodes.len()) > PLAN_PLACEMENTS_MAX {
-            let problem = format!("{} in one plan", plan.placements.len().max(more_nodes.len()));
+            let problem = detail::plan_too_large(plan.placements.len().max(more_nodes.len()));
             return Err(Rejection::invalid("placements", problem));
         }
         if plan
@@ -42,7 +43,7 @@ impl State {
             .iter()
             .any(|stop| !matches!(stop.cause, ExitCause::Preempted | ExitCause::Resized))
         {
-            return Err(Rejection::invalid("stops", "a plan stops for Preempted or Resized only"));
+            return Err(Rejection::invalid("stops", detail::invalid_stop_cause()));
         }
         for stop in &plan.stops {
             if self.allocations.contains(stop.allocation) {
@@ -156,22 +157,22 @@ impl State {
         let job = self.jobs.get(placement.job).ok_or(Rejection::NotFound(object))?;
         let waits = job.waits.any() && !mutant!("hold_ignored");
         if waits || !self.queues[job.queue].set.starts {
-            return Err(Rejection::DoesNotFit("its job or queue starts nothing now".into()));
+            return Err(Rejection::DoesNotFit(detail::job_not_startable()));
         }
         let shape = self.shapes.get(job.shape);
         let chain = check_chain(job, &placement.tasks)?;
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let throttled = running_max.is_some_and(|max| job.allocations >= max);
         if throttled && !mutant!("throttle_ignored") {
-            return Err(Rejection::DoesNotFit("as many tasks of the array run as may".into()));
+            return Err(Rejection::DoesNotFit(detail::array_throttled()));
         }
         let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
         let repair = self.repairs.get(&task);
         check_groups(&job.plan, repair.is_some(), &placement.shares)?;
         let mut shares = self.check_shares(now_ms, job, shape, &placement.shares)?;
         if chain.len() > 1 && self.pools[self.nodes[shares[0].node].pool].saves() {
-            let what = "each task of its pool ends when its volumes have all: none waits behind it";
-            return Err(Rejection::DoesNotFit(what.into()));
+            let what = detail::pool_forbids_chains();
+            return Err(Rejection::DoesNotFit(what));
         }
         let mut holding = self.check_holding(job, &shares, 1)?;
         let spares = split_spares(&job.plan, repair, &mut shares);
@@ -190,17 +191,20 @@ impl State {
     ) -> Result<Holding, Rejection> {
         let holding = Holding {
             amounts: shares.iter().try_fold(yard_common::Amounts::ZERO, |sum, share| {
-                sum.checked_add(&share.amounts).ok_or(unfit("amounts", Unfit::CpusEver))
+                sum.checked_add(&share.amounts).ok_or_else(|| unfit("amounts", Unfit::CpusEver))
             })?,
             gpu_parts: shares.iter().map(|share| share.gpus.total_parts()).sum(),
             tasks,
             ..Holding::default()
         };
         if let Some(excess) = self.holdings.excess(&State::payers(job), &holding) {
-            return Err(Rejection::LimitReached { what: excess.what.into(), limit: excess.limit });
+            return Err(Rejection::LimitReached {
+                what: detail::resource_quota(excess.what),
+                limit: excess.limit,
+            });
         }
         if !self.holdings.can_add(&State::payers(job), &holding) {
-            let what = "memory or disk that one user holds, in bytes".into();
+            let what = detail::usage_overflow();
             return Err(Rejection::LimitReached { what, limit: u64::MAX });
         }
         Ok(holding)
@@ -215,7 +219,7 @@ impl State {
         choices: &[ShareChoice],
     ) -> Result<Vec<Share>, Rejection> {
         let first = choices.first().and_then(|choice| self.nodes.get(choice.node));
-        let first = first.ok_or(Rejection::DoesNotFit("the first node does not exist".into()))?;
+        let first = first.ok_or_else(|| Rejection::DoesNotFit(detail::first_node_missing()))?;
         let pool = &self.pools[first.pool];
         let within = shape.place.within.as_deref();
         let same_place = within.and_then(|level| fit::label_of(first, level));
@@ -227,7 +231,7 @@ impl State {
         let mut shares = Vec::with_capacity(choices.len());
         for choice in choices {
             let node = self.nodes.get(choice.node);
-            let node = node.ok_or(Rejection::DoesNotFit("a node does not exist".into()))?;
+            let node = node.ok_or_else(|| Rejection::DoesNotFit(detail::node_missing()))?;
             let name = &node.name;
             check_pool(first.pool, node.pool)?;
             if within.is_some_and(|level| fit::label_of(node, level) != same_place) {
@@ -263,16 +267,12 @@ impl State {
 
 /// A node that does not take its share.
 fn unfit(node: &str, why: Unfit) -> Rejection {
-    Rejection::DoesNotFit(format!("node {node}: {why:?}"))
+    Rejection::DoesNotFit(detail::node_unfit(node, why))
 }
 
 /// A gang lies in one pool: amounts that are left to the cluster are a share of its nodes.
 fn check_pool(first: PoolId, pool: PoolId) -> Result<(), Rejection> {
-    if first == pool {
-        Ok(())
-    } else {
-        Err(Rejection::DoesNotFit("the nodes of a gang are of one pool".into()))
-    }
+    if first == pool { Ok(()) } else { Err(Rejection::DoesNotFit(detail::mixed_pools())) }
 }
 
 /// Checks that the tasks all wait in the queue, and mints their attempts.
@@ -282,14 +282,14 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     for range in tasks {
         let count = chain.len().saturating_add(range.len);
         if range.len == 0 || end.is_some_and(|end| range.first < end) || count > CHAIN_TASKS_MAX {
-            let problem = "ranges of a chain rise, are not empty, and hold few tasks";
+            let problem = detail::invalid_chain();
             return Err(Rejection::invalid("tasks", problem));
         }
         end = Some(range.end());
         let mut covered = 0;
         for (run, status) in job.tasks.within(*range) {
             if status.phase != Phase::Queued {
-                let what = format!("task {run} is {}", status.phase.state());
+                let what = detail::task_not_queued(run, status.phase.state());
                 return Err(Rejection::DoesNotFit(what));
             }
             covered += run.len;
@@ -306,14 +306,14 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
             }
         }
         if covered != range.len {
-            return Err(Rejection::DoesNotFit(format!("no such tasks: {range}")));
+            return Err(Rejection::DoesNotFit(detail::no_such_tasks(range)));
         }
     }
     match chain.len() {
-        0 => Err(Rejection::invalid("tasks", "a placement has at least one task")),
+        0 => Err(Rejection::invalid("tasks", detail::no_tasks())),
         1 => Ok(chain),
         _ if job.plan.chains() => Ok(chain),
-        _ => Err(Rejection::invalid("tasks", "only tasks of one node, not strict, form a chain")),
+        _ => Err(Rejection::invalid("tasks", detail::job_forbids_chains())),
     }
 }
 
@@ -322,10 +322,10 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
 fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Result<(), Rejection> {
     let shape = &plan.shape;
     if choices.len() > GANG_NODES_MAX as usize {
-        return Err(Rejection::invalid("shares", "more nodes than a gang may have"));
+        return Err(Rejection::invalid("shares", detail::gang_too_large()));
     }
     if !choices.is_sorted_by_key(|choice| choice.group) {
-        return Err(Rejection::invalid("shares", "shares come group by group"));
+        return Err(Rejection::invalid("shares", detail::shares_unsorted()));
     }
     let key = |choice: &ShareChoice| (choice.group, choice.node);
     // The scheduler names them in order, in which equal ones would be neighbours.
@@ -333,7 +333,7 @@ fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Res
         let mut seen: Vec<_> = choices.iter().map(key).collect();
         seen.sort_unstable();
         if seen.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(Rejection::invalid("shares", "the machines of a group are different"));
+            return Err(Rejection::invalid("shares", detail::duplicate_node()));
         }
     }
     for (position, group) in shape.groups.iter().enumerate() {
@@ -341,15 +341,15 @@ fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Res
         let count = of_group.count() as u64;
         let least = if is_repair { *plan.running_nodes(position).start() } else { group.nodes_min };
         if count < u64::from(least) || count > u64::from(group.nodes_max) {
-            let what = format!("group {} has {count} nodes", group.name);
+            let what = detail::wrong_node_count(&group.name, count);
             return Err(Rejection::DoesNotFit(what));
         }
     }
     match choices.last() {
         Some(last) if usize::from(last.group) >= shape.groups.len() => {
-            Err(Rejection::invalid("shares", "there is no such group"))
+            Err(Rejection::invalid("shares", detail::no_such_role()))
         }
         Some(_) => Ok(()),
-        None => Err(Rejection::invalid("shares", "a placement has at least one node")),
+        None => Err(Rejection::invalid("shares", detail::no_nodes())),
     }
 }

@@ -5,6 +5,7 @@ use super::Context;
 use super::repair::is_of_machine;
 use crate::agent::{Chain, Exit, Report, ReportKind};
 use crate::command::{NodeReport, Object, Rejection, Reply};
+use crate::detail;
 use crate::mutant;
 use crate::state::{Phase, State, Timer};
 use yard_common::ExitCause;
@@ -27,7 +28,7 @@ impl State {
         }
         if report.reports.iter().map(Report::ranges).sum::<usize>() > REPORT_RANGES_MAX {
             return Err(Rejection::LimitReached {
-                what: "ranges of one report".into(),
+                what: detail::report_too_large(),
                 limit: REPORT_RANGES_MAX as u64,
             });
         }

@@ -4,6 +4,7 @@
 
 use super::Context;
 use crate::command::{MoreNodes, Object, Rejection};
+use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Unfit};
 use crate::job::JobPlan;
@@ -62,7 +63,7 @@ impl State {
                     && self.suits_gang(allocation, choice.node, &choice.gpus)
             });
         if !is_wanted {
-            return Err(Rejection::DoesNotFit("the attempt has no use for these nodes".into()));
+            return Err(Rejection::DoesNotFit(detail::nodes_not_wanted()));
         }
         let shares = self.check_shares(context.now_ms, job, &job.plan.shape, choices)?;
         self.check_holding(job, &shares, 0)?;

@@ -3,6 +3,7 @@
 use super::Context;
 use super::validation::{between, legal_name, reached};
 use crate::command::{Actor, Object, Rejection, Reply, Submit};
+use crate::detail;
 use crate::event::Event;
 use crate::job::{Group, JobPlan, RequiredOutcome, Shape};
 use crate::mutant;
@@ -26,7 +27,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let id = self.jobs.next_id();
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
-            return Err(reached("jobs of the cluster", limits::JOBS_MAX));
+            return Err(reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
         let plan = self.check_submit(id, submit)?;
         let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
@@ -80,7 +81,7 @@ impl State {
         match self.waiters_of(id).into_iter().find(by_index) {
             None => Ok(()),
             Some(waiter) => {
-                let why = format!("job {waiter} waits for it index by index; keep its indices");
+                let why = detail::indices_in_use(waiter);
                 Err(Rejection::InUse(Object::Job(id), why))
             }
         }
@@ -99,14 +100,14 @@ impl State {
         let waiting = counts.of(TaskState::Blocked) + counts.of(TaskState::Queued);
         let untouched = job.tasks.iter().all(|(_, status)| status.attempt.0 == 0);
         if waiting != job.tasks.range().len || !untouched {
-            let state = format!("{}, and parts of it have started", job.state);
+            let state = detail::job_started(job.state);
             return Err(Rejection::WrongState(Object::Job(id), state));
         }
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
         }
         if new.workspace != job.workspace {
-            return Err(Rejection::invalid("workspace", "a job stays in its workspace"));
+            return Err(Rejection::invalid("workspace", detail::workspace_fixed()));
         }
         let plan = self.check_submit(id, new)?;
         self.check_indices_kept(id, plan.tasks())?;
@@ -149,7 +150,7 @@ impl State {
         let open = plan.after.whole().filter(|(other, _)| *other != id && !self.has_ended(*other));
         let until_ms = context.date_ms(plan.not_before_wall_ms);
         Waits {
-            held: plan.hold.then(|| "submitted with hold".into()),
+            held: plan.hold.then(|| detail::HELD_AT_SUBMIT.into()),
             suspended: None,
             until_ms: if until_ms > context.now_ms { until_ms } else { 0 },
             jobs: u32::try_from(open.count()).unwrap_or(u32::MAX),
@@ -214,7 +215,7 @@ impl State {
             return Ok(Some(id));
         }
         if self.experiments.len() >= limits::EXPERIMENTS_MAX {
-            return Err(reached("experiments", limits::EXPERIMENTS_MAX as u64));
+            return Err(reached(detail::too_many_experiments(), limits::EXPERIMENTS_MAX as u64));
         }
         let (workspace, name) = key.clone();
         let id = self.experiments.push(Experiment { workspace, name, jobs: 1 });
@@ -268,7 +269,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let max = self.queues[queue].set.job_priority_max.min(limits::PRIORITY_ABS_MAX);
         if priority > max || priority < -limits::PRIORITY_ABS_MAX {
-            let problem = format!("{priority} is outside -{} to {max}", limits::PRIORITY_ABS_MAX);
+            let problem = detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, max);
             return Err(Rejection::invalid("priority", problem));
         }
         Ok(())
@@ -283,13 +284,13 @@ impl State {
         let max_ms = self.queues[queue].set.time_limit_max_ms;
         let allowed_ms = max_ms.unwrap_or(limits::DURATION_MS_MAX);
         match limit_ms {
-            Some(0) => Err(Rejection::invalid("time_limit", "0 leaves no time; leave it out")),
+            Some(0) => Err(Rejection::invalid("time_limit", detail::zero_time_limit())),
             Some(limit_ms) if limit_ms > allowed_ms => {
-                let problem = format!("{limit_ms} ms; the queue allows {allowed_ms} ms");
+                let problem = detail::time_limit_too_long(limit_ms, allowed_ms);
                 Err(Rejection::invalid("time_limit", problem))
             }
             None if max_ms.is_some() => {
-                let problem = format!("missing; the queue needs one of at most {allowed_ms} ms");
+                let problem = detail::time_limit_required(allowed_ms);
                 Err(Rejection::invalid("time_limit", problem))
             }
             Some(_) | None => Ok(()),
@@ -307,12 +308,12 @@ impl State {
         let names = place.exclude_nodes.len().max(place.only_nodes.len()) as u64;
         between("place.only_nodes", names, 0, limits::NODE_LIST_MAX as u64)?;
         if !place.labels.is_sorted() {
-            return Err(Rejection::invalid("place.labels", "not sorted by key"));
+            return Err(Rejection::invalid("place.labels", detail::labels_unsorted()));
         }
         let needs = place.needs.as_deref().unwrap_or_default();
         between("needs", needs.len() as u64, 0, limits::CAPABILITIES_MAX as u64)?;
         if !needs.is_sorted_by(|a, b| a < b) {
-            return Err(Rejection::invalid("needs", "not sorted, each once"));
+            return Err(Rejection::invalid("needs", detail::needs_unsorted()));
         }
         let level = self.feature_level;
         shape.groups.iter().try_for_each(|group| check_group(level, group))
@@ -329,7 +330,7 @@ impl State {
         between("after", all.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
         all.sort_unstable();
         if all.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(Rejection::invalid("after", "names a job twice"));
+            return Err(Rejection::invalid("after", detail::duplicate_dependency()));
         }
         for other in all {
             let found = self.jobs.get(other).filter(|job| job.workspace == workspace);
@@ -337,16 +338,16 @@ impl State {
                 found.filter(|_| other < id).ok_or(Rejection::NotFound(Object::Job(other)))?;
             let waiting = self.waiters_of(other).len() as u64;
             if waiting >= limits::DEPENDENTS_MAX as u64 {
-                return Err(reached("jobs that wait for one job", limits::DEPENDENTS_MAX as u64));
+                return Err(reached(detail::too_many_dependents(), limits::DEPENDENTS_MAX as u64));
             }
             if plan.after.each.contains(&other) {
                 if found.tasks.range() != plan.tasks() {
-                    let problem = format!("job {other} has other indices than this one");
+                    let problem = detail::indices_differ(other);
                     return Err(Rejection::invalid("after.each", problem));
                 }
                 if waiting >= limits::EACH_DEPENDENTS_MAX as u64 {
                     let limit = limits::EACH_DEPENDENTS_MAX as u64;
-                    return Err(reached("arrays that wait for one array by index", limit));
+                    return Err(reached(detail::too_many_index_dependents(), limit));
                 }
             }
         }
@@ -360,7 +361,7 @@ impl Context {
         match self.actor {
             Actor::User(user) => Ok(user),
             Actor::Leader | Actor::Node(_) | Actor::Bearer => {
-                Err(Rejection::NotAllowed("a user".into()))
+                Err(Rejection::NotAllowed(detail::needs_user()))
             }
         }
     }
@@ -378,7 +379,7 @@ fn check_texts(level: FeatureLevel, submit: &Submit) -> Result<(), Rejection> {
     between("retry", largest, 0, limits::RETRIES_MAX)?;
     if let Some(sizing) = plan.sizing {
         let group = plan.shape.groups.get(usize::from(sizing.group));
-        let group = group.ok_or(Rejection::invalid("spares", "there is no such group"))?;
+        let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
         between("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
         between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
     }

@@ -4,6 +4,7 @@
 use super::Context;
 use super::validation::reached;
 use crate::command::{LimitScope, Object, Rejection, Reply, Submit};
+use crate::detail;
 use crate::state::{Excess, Holding, Job, Payers, State, weight_of};
 use yard_common::amount::Bytes;
 use yard_common::id::{FeatureLevel, JobId, PrincipalId};
@@ -50,7 +51,7 @@ impl State {
     ) -> Result<(), Rejection> {
         if self.feature_level < SINCE {
             let excess = self.holdings.excess(payers, after).filter(|_| before.is_none());
-            let told = |excess: Excess| Err(reached("jobs that have not ended", excess.limit));
+            let told = |excess: Excess| Err(reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), told);
         }
         let paid = before.map(|job| State::payers(job).keys());
@@ -74,24 +75,21 @@ impl State {
     /// A bound that jobs would pass, with who may raise it, and how.
     fn passed(&self, excess: &Excess) -> Rejection {
         let (object, each) = match excess.scope {
-            LimitScope::Queue(id) => (Object::Queue(id), ""),
-            LimitScope::EachOwner(id) => (Object::Queue(id), " --each-user"),
-            LimitScope::Workspace(id) => (Object::Workspace(id), ""),
-            LimitScope::Owner(id) => (Object::User(id), ""),
+            LimitScope::Queue(id) => (Object::Queue(id), false),
+            LimitScope::EachOwner(id) => (Object::Queue(id), true),
+            LimitScope::Workspace(id) => (Object::Workspace(id), false),
+            LimitScope::Owner(id) => (Object::User(id), false),
         };
-        let bytes = format!(", and of those that they wait for ({}; ", Bytes(excess.limit));
-        let (what, more, flag) = match excess.what {
-            "job_bytes" => ("bytes of jobs", bytes.as_str(), "--job-bytes-max"),
-            _ => ("jobs", " (", "--jobs-max"),
-        };
-        let whose = self.name_of(object);
-        let whose_each = if each.is_empty() { "" } else { "each user in " };
+        let whose = self.key_of(object);
         let (kind, name) = whose.split_once(' ').unwrap_or(("", &whose));
-        let what = format!(
-            "{what} of {whose_each}{whose} that have not ended{more}an operator can raise it: yard \
-             {kind} set {name}{each} {flag})"
-        );
-        reached(&what, excess.limit)
+        let size = Bytes(excess.limit);
+        let what = match (excess.what, each) {
+            ("job_bytes", false) => detail::job_bytes_quota(kind, name, size),
+            ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, size),
+            (_, false) => detail::job_quota(kind, name),
+            (_, true) => detail::job_quota_per_user(kind, name),
+        };
+        reached(what, excess.limit)
     }
 
     /// Whether a job waits for this one.
@@ -151,10 +149,10 @@ impl State {
     pub fn check_removal(&self, id: JobId) -> Result<u64, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         let Some(ended) = job.ended else {
-            return Err(Rejection::WrongState(Object::Job(id), job.state.to_string()));
+            return Err(Rejection::WrongState(Object::Job(id), detail::job_unfinished(job.state)));
         };
         match self.is_awaited(id) {
-            true => Err(Rejection::InUse(Object::Job(id), "a job waits for it".into())),
+            true => Err(Rejection::InUse(Object::Job(id), detail::job_has_dependents())),
             false => Ok(ended.cluster_ms),
         }
     }

@@ -1,25 +1,26 @@
 //! Validation of what a command carries: bounds, as rejections that say what would be right.
 
 use crate::command::Rejection;
+use crate::detail::{self, Detail};
 use yard_common::id::FeatureLevel;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::{is_name, is_plain_name};
 
 /// Whether there is room for one more.
-pub(super) fn room(what: &str, count: usize, limit: usize) -> Result<(), Rejection> {
+pub(super) fn room(what: fn() -> Detail, count: usize, limit: usize) -> Result<(), Rejection> {
     if count < limit {
         return Ok(());
     }
-    Err(reached(what, limit as u64))
+    Err(reached(what(), limit as u64))
 }
 
 /// A limit that would be passed.
-pub(super) fn reached(what: &str, limit: u64) -> Rejection {
-    Rejection::LimitReached { what: what.into(), limit }
+pub(super) fn reached(what: Detail, limit: u64) -> Rejection {
+    Rejection::LimitReached { what, limit }
 }
 
 /// Whether a number lies within its bounds.
-pub(super) fn between<T: Ord + std::fmt::Display>(
+pub(super) fn between<T: Ord + detail::KeyPart>(
     field: &str,
     value: T,
     min: T,
@@ -28,7 +29,7 @@ pub(super) fn between<T: Ord + std::fmt::Display>(
     if min <= value && value <= max {
         return Ok(());
     }
-    Err(Rejection::invalid(field, format!("{value} is outside {min} to {max}")))
+    Err(Rejection::invalid(field, detail::out_of_range(value, min, max)))
 }
 
 /// Whether a text is short enough.
@@ -36,7 +37,7 @@ pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), 
     if text.len() <= max {
         return Ok(());
     }
-    Err(Rejection::invalid(field, format!("{} bytes; at most {max}", text.len())))
+    Err(Rejection::invalid(field, detail::too_long(text.len(), max)))
 }
 
 /// Whether a name is legal at a feature level. An illegal one is not repeated in the answer: it may
@@ -48,10 +49,7 @@ pub(super) fn legal_name(level: FeatureLevel, field: &str, name: &str) -> Result
     if is_name(name) {
         return Ok(());
     }
-    let problem = format!(
-        "not a legal name: 1 to {NAME_BYTES_MAX} of a-z, 0-9, - and single _, the first of them a \
-         letter or a digit"
-    );
+    let problem = detail::invalid_name(NAME_BYTES_MAX);
     Err(Rejection::invalid(field, problem))
 }
 
@@ -60,8 +58,6 @@ pub(super) fn legal_plain_name(field: &str, name: &str) -> Result<(), Rejection>
     if is_plain_name(name) {
         return Ok(());
     }
-    let problem = format!(
-        "not a legal name: 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, the first of them no -"
-    );
+    let problem = detail::invalid_plain_name(NAME_BYTES_MAX);
     Err(Rejection::invalid(field, problem))
 }

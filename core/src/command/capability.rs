@@ -3,6 +3,7 @@
 //! A job asks only for what earlier agents cannot do ([`crate::job::NodeSelector::needs`]): an
 //! agent that reports nothing goes on getting the jobs that it can run.
 
+use crate::detail::{self, Detail};
 use minicbor::{Decode, Encode};
 use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 
@@ -150,9 +151,9 @@ pub enum Incapacity {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn check_capabilities(found: &[Capability]) -> Result<(), String> {
+pub fn check_capabilities(found: &[Capability]) -> Result<(), Detail> {
     if found.len() > CAPABILITIES_MAX || !found.is_sorted_by(|a, b| a.name < b.name) {
-        return Err(format!("at most {CAPABILITIES_MAX}, sorted, each name once"));
+        return Err(detail::invalid_capabilities(CAPABILITIES_MAX));
     }
     let is_long = |one: &Capability| {
         let texts = [Some(&one.name), Some(&one.found), one.lacks.as_ref()];
@@ -160,8 +161,8 @@ pub fn check_capabilities(found: &[Capability]) -> Result<(), String> {
     };
     match found.iter().find(|one| one.name.is_empty() || is_long(one)) {
         Some(one) => {
-            let name: String = one.name.chars().take(80).collect();
-            Err(format!("{name:?}: a name, and texts of at most {LABEL_BYTES_MAX} bytes"))
+            let name = detail::quote(&one.name, 80);
+            Err(detail::invalid_capability(name, LABEL_BYTES_MAX))
         }
         None => Ok(()),
     }

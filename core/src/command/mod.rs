@@ -9,6 +9,7 @@ pub mod capability;
 mod cluster;
 mod holder;
 mod job;
+mod message;
 mod node;
 mod path_check;
 mod plan;
@@ -16,6 +17,7 @@ mod reply;
 mod rules;
 mod setup;
 
+pub use crate::detail::Detail;
 pub use access::{Access, Grant, Role, Scope};
 pub use capability::{Capability, Incapacity, check_capabilities};
 pub use cluster::{Cluster, Raise};

@@ -3,6 +3,7 @@
 //! A coordinator tells each agent what to look for: what its pool needs, and what a job did not
 //! find on some machine. The agent looks every few seconds and tells what changes.
 
+use crate::detail::{self, Detail};
 use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::limits::{LOOK_PATH_BYTES_MAX, LOOKS_MAX};
@@ -78,16 +79,16 @@ impl Lack {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn check_path_results(looked: &[PathResult]) -> Result<(), String> {
+pub fn check_path_results(looked: &[PathResult]) -> Result<(), Detail> {
     if looked.len() > LOOKS_MAX {
-        return Err(format!("{}; at most {LOOKS_MAX}", looked.len()));
+        return Err(detail::too_many(looked.len(), LOOKS_MAX));
     }
     let is_long = |one: &PathResult| {
         let lack = one.lack.as_ref().map_or(0, |lack| lack.from.len().max(lack.why.len()));
         one.look.path.len().max(lack) > LOOK_PATH_BYTES_MAX
     };
     match looked.iter().any(is_long) {
-        true => Err(format!("a path of more than {LOOK_PATH_BYTES_MAX} bytes")),
+        true => Err(detail::path_too_long(LOOK_PATH_BYTES_MAX)),
         false => Ok(()),
     }
 }
@@ -96,21 +97,21 @@ pub fn check_path_results(looked: &[PathResult]) -> Result<(), String> {
 ///
 /// # Errors
 /// What is wrong with them.
-pub fn check_needs(needs: &[String]) -> Result<(), String> {
+pub fn check_needs(needs: &[String]) -> Result<(), Detail> {
     if needs.len() > LOOKS_MAX / 4 {
-        return Err(format!("{}; at most {}", needs.len(), LOOKS_MAX / 4));
+        return Err(detail::too_many(needs.len(), LOOKS_MAX / 4));
     }
     for path in needs {
         let fits = path.len() <= LOOK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
         let parts = path.strip_prefix('/').map(|rest| rest.split('/'));
         let plain = parts.is_some_and(|mut all| all.all(|one| !matches!(one, "" | "." | "..")));
         if !fits || !plain {
-            let shown: String = path.chars().take(80).collect();
-            return Err(format!("{shown:?} is no absolute path of a mount, such as /share"));
+            let shown = detail::quote(path, 80);
+            return Err(detail::invalid_mount_path(shown));
         }
     }
     if !needs.is_sorted_by(|a, b| a < b) {
-        return Err("sorted, each once".into());
+        return Err(detail::paths_unsorted());
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Answers to commands. Part of the replicated history: deterministic and numbered.
 
+use crate::detail::Detail;
 use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::ErrorCode;
@@ -104,6 +105,7 @@ pub enum Object {
     Member(#[n(0)] MemberId),
 }
 
+/// A released format: it appears in the metadata of errors, and in the keys of details.
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -124,73 +126,62 @@ impl fmt::Display for Object {
     }
 }
 
-/// Why a command was refused. The state is as it was.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, thiserror::Error)]
+/// Why a command was rejected. The state is unchanged.
+///
+/// The encoding is hashed, so text belongs in a [`Detail`] or in `Display` (docs/adr/0058).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Rejection {
     /// No such object, or none that this actor may see.
-    #[error("{0} does not exist")]
     #[n(0)]
     NotFound(#[n(0)] Object),
     /// The name is taken, or the request id was used with another body.
-    #[error("{0} exists already")]
     #[n(1)]
     AlreadyExists(#[n(0)] Object),
     /// The actor may not do this.
-    #[error("this needs {0}")]
     #[n(2)]
-    NotAllowed(#[n(0)] String),
+    NotAllowed(#[n(0)] Detail),
     /// The state of the object does not allow it.
-    #[error("{0} is {1}")]
     #[n(3)]
-    WrongState(#[n(0)] Object, #[n(1)] String),
+    WrongState(#[n(0)] Object, #[n(1)] Detail),
     /// A limit would be passed.
-    #[error("{what} would pass its limit of {limit}")]
     #[n(4)]
     LimitReached {
         /// What is bounded.
         #[n(0)]
-        what: String,
+        what: Detail,
         /// The bound.
         #[n(1)]
         limit: u64,
     },
     /// An argument that the state does not accept.
-    #[error("{field}: {problem}")]
     #[n(5)]
     InvalidArgument {
-        /// Path of the field.
+        /// Path of the field. An identifier that is hashed: never rename one.
         #[n(0)]
         field: String,
         /// What is wrong, and what would be right.
         #[n(1)]
-        problem: String,
+        problem: Detail,
     },
     /// The object changed since it was read.
-    #[error("{0} changed since it was read; read it again")]
     #[n(6)]
     Changed(#[n(0)] Object),
     /// Another leader has started.
-    #[error("another leader has started; ask it")]
     #[n(7)]
     StaleLeader,
     /// A report or decision about something that was replaced.
-    #[error("{0} was replaced by a newer one")]
     #[n(8)]
     Stale(#[n(0)] Object),
     /// The placement does not fit the state as it is now.
-    #[error("the placement does not fit: {0}")]
     #[n(9)]
-    DoesNotFit(#[n(0)] String),
+    DoesNotFit(#[n(0)] Detail),
     /// The object is in use.
-    #[error("{0} is in use: {1}")]
     #[n(10)]
-    InUse(#[n(0)] Object, #[n(1)] String),
+    InUse(#[n(0)] Object, #[n(1)] Detail),
     /// Unknown, used, expired, or for something else; which of them is not told.
-    #[error("the token is not valid")]
     #[n(11)]
     BadToken,
     /// Not every member understands this yet.
-    #[error("this needs feature level {needed}, the cluster is at {have}")]
     #[n(12)]
     FeatureLevelTooLow {
         /// What it needs.
@@ -201,15 +192,12 @@ pub enum Rejection {
         have: FeatureLevel,
     },
     /// The queue takes no jobs.
-    #[error("{0} takes no jobs at present")]
     #[n(13)]
     QueueClosed(#[n(0)] Object),
     /// The actor is disabled or revoked.
-    #[error("{0} is disabled or revoked")]
     #[n(14)]
     Revoked(#[n(0)] Object),
     /// It would break a rule of the state: a fault of the program.
-    #[error("a fault of the program keeps the cluster from doing this; nothing was changed")]
     #[n(15)]
     BreaksRule,
 }
@@ -217,30 +205,29 @@ pub enum Rejection {
 impl Rejection {
     /// A field that the state does not accept.
     #[must_use]
-    pub fn invalid(field: &str, problem: impl Into<String>) -> Rejection {
-        Rejection::InvalidArgument { field: field.into(), problem: problem.into() }
+    pub fn invalid(field: &str, problem: Detail) -> Rejection {
+        Rejection::InvalidArgument { field: field.into(), problem }
     }
 
-    /// What it is about, if that is one object.
-    #[must_use]
-    pub fn object(&self) -> Option<Object> {
+    /// The specific cause, if the variant has one.
+    pub fn detail_mut(&mut self) -> Option<&mut Detail> {
         match self {
-            Rejection::NotFound(object)
-            | Rejection::AlreadyExists(object)
-            | Rejection::Changed(object)
-            | Rejection::Stale(object)
-            | Rejection::QueueClosed(object)
-            | Rejection::Revoked(object)
-            | Rejection::WrongState(object, _)
-            | Rejection::InUse(object, _) => Some(*object),
-            Rejection::NotAllowed(_)
-            | Rejection::LimitReached { .. }
-            | Rejection::InvalidArgument { .. }
+            Rejection::NotAllowed(detail)
+            | Rejection::WrongState(_, detail)
+            | Rejection::LimitReached { what: detail, .. }
+            | Rejection::InvalidArgument { problem: detail, .. }
+            | Rejection::DoesNotFit(detail)
+            | Rejection::InUse(_, detail) => Some(detail),
+            Rejection::NotFound(_)
+            | Rejection::AlreadyExists(_)
+            | Rejection::Changed(_)
             | Rejection::StaleLeader
-            | Rejection::DoesNotFit(_)
+            | Rejection::Stale(_)
             | Rejection::BadToken
-            | Rejection::BreaksRule
-            | Rejection::FeatureLevelTooLow { .. } => None,
+            | Rejection::FeatureLevelTooLow { .. }
+            | Rejection::QueueClosed(_)
+            | Rejection::Revoked(_)
+            | Rejection::BreaksRule => None,
         }
     }
 

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::agent::Report;
 use crate::job::JobPlan;
-use std::fmt;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
@@ -67,30 +66,6 @@ pub(crate) enum Need {
     Interact(JobId),
     /// Whoever may make this token.
     Token(TokenId),
-}
-
-impl fmt::Display for Need {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Need::Leader => write!(f, "the leader"),
-            Need::Bearer => write!(f, "a token"),
-            Need::Agent(node) => write!(f, "the agent of node {node}"),
-            Need::AgentOrOperator(node) => {
-                write!(f, "the agent of node {node}, or the role Operator in the cluster")
-            }
-            Need::Cluster(role) => write!(f, "the role {role:?} in the cluster"),
-            Need::Workspace(role, workspace) => {
-                write!(f, "the role {role:?} in workspace {workspace}")
-            }
-            Need::Job(job) => {
-                write!(f, "the owner of job {job}, or the role Operator in its workspace")
-            }
-            Need::Interact(job) => {
-                write!(f, "the owner of job {job}, or the role Admin in its workspace")
-            }
-            Need::Token(token) => write!(f, "a role that may make token {token}"),
-        }
-    }
 }
 
 /// What is to be known of a command.

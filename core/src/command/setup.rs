@@ -1,5 +1,6 @@
 //! The setup of a pool: what each of its machines does before it takes work, and how far it is.
 
+use crate::detail::{self, Detail};
 use crate::encoding::hash_on;
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -94,22 +95,22 @@ impl Setup {
     ///
     /// # Errors
     /// The field, and what is wrong with it.
-    pub fn check(&self) -> Result<(), (&'static str, String)> {
+    pub fn check(&self) -> Result<(), (&'static str, Detail)> {
         let text = &self.command;
         if text.len() > SETUP_BYTES_MAX {
-            let problem = format!("{} bytes; at most {SETUP_BYTES_MAX}", text.len());
+            let problem = detail::too_long(text.len(), SETUP_BYTES_MAX);
             return Err(("setup.command", problem));
         }
         if text.trim().is_empty() || text.contains('\0') {
-            return Err(("setup.command", "a text for bash, without a zero byte".into()));
+            return Err(("setup.command", detail::invalid_setup_command()));
         }
         if !(SETUP_MS_MIN..=SETUP_MS_MAX).contains(&self.timeout_ms) {
             let found = self.timeout_ms;
-            let problem = format!("{found} ms; {SETUP_MS_MIN} to {SETUP_MS_MAX}");
+            let problem = detail::setup_timeout_out_of_range(found, SETUP_MS_MIN, SETUP_MS_MAX);
             return Err(("setup.timeout_ms", problem));
         }
         if self.variables.len() > SETUP_VARIABLES_MAX {
-            let problem = format!("{}; at most {SETUP_VARIABLES_MAX}", self.variables.len());
+            let problem = detail::too_many(self.variables.len(), SETUP_VARIABLES_MAX);
             return Err(("setup.variables", problem));
         }
         let wrong = self.variables.iter().find_map(|(name, value)| wrong_with(name, value));
@@ -117,27 +118,25 @@ impl Setup {
             return Err(("setup.variables", problem));
         }
         if !self.variables.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(("setup.variables", "sorted by name, each once".into()));
+            return Err(("setup.variables", detail::variables_unsorted()));
         }
         Ok(())
     }
 }
 
 /// What is wrong with a variable.
-fn wrong_with(name: &str, value: &str) -> Option<String> {
-    let shown: String = name.chars().take(40).collect();
+fn wrong_with(name: &str, value: &str) -> Option<Detail> {
+    let shown = detail::quote(name, 40);
     let mut letters = name.bytes();
     let begins = letters.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
     if !begins || !letters.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        return Some(format!("{shown:?} is no name of a variable"));
+        return Some(detail::invalid_variable_name(shown));
     }
     if name.starts_with("YARD_") {
-        return Some(format!("{shown:?}: names that begin with YARD_ are Trainyard's own"));
+        return Some(detail::reserved_variable_name(shown));
     }
     if name.len() + value.len() > SETUP_VARIABLE_BYTES_MAX || value.contains('\0') {
-        return Some(format!(
-            "{shown:?}: at most {SETUP_VARIABLE_BYTES_MAX} bytes, and no zero byte"
-        ));
+        return Some(detail::invalid_variable_value(shown, SETUP_VARIABLE_BYTES_MAX));
     }
     None
 }

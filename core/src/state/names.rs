@@ -1,7 +1,7 @@
 //! Names of objects, for texts that people read.
 
 use super::State;
-use crate::command::{Actor, Object, Rejection};
+use crate::command::{Actor, Object};
 
 impl State {
     /// An object as people call it: `queue gpu`. By its id where it has no name, or is gone.
@@ -14,9 +14,9 @@ impl State {
             Object::Queue(id) => self.queues.get(id).map(|one| ("queue", &one.name)),
             Object::Node(id) => self.nodes.get(id).map(|one| ("node", &one.name)),
             Object::Experiment(id) => self.experiments.get(id).map(|one| ("experiment", &one.name)),
+            Object::Mount(id) => self.mounts.get(id).map(|one| ("volume", &one.name)),
             Object::Cluster
             | Object::Token(_)
-            | Object::Mount(_)
             | Object::Job(_)
             | Object::Allocation(_)
             | Object::Definition
@@ -34,19 +34,5 @@ impl State {
             Actor::Leader | Actor::Bearer => None,
         }
         .unwrap_or_else(|| "the cluster".into())
-    }
-}
-
-impl Rejection {
-    /// For somebody who knows things by their names.
-    #[must_use]
-    pub fn told(&self, state: &State) -> String {
-        let text = self.to_string();
-        let Some(object) = self.object() else { return text };
-        // The text of each that is about an object begins with it.
-        match text.strip_prefix(&object.to_string()) {
-            Some(rest) => format!("{}{rest}", state.name_of(object)),
-            None => text,
-        }
     }
 }

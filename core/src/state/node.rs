@@ -125,7 +125,7 @@ pub struct HeldBack {
 /// Why a node was taken out of use.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Cordon {
-    /// For people.
+    /// The stable key of the reason. Show [`Cordon::message`] instead.
     #[n(0)]
     pub reason: Box<str>,
     /// Since when, in milliseconds since 1970. For people.
@@ -137,6 +137,14 @@ pub struct Cordon {
     /// The addresses of two machines that take turns as this node, if that is why.
     #[n(3)]
     pub machines: Option<[Box<str>; 2]>,
+}
+
+impl Cordon {
+    /// The reason, worded for people.
+    #[must_use]
+    pub fn message(&self) -> String {
+        crate::detail::cordon::message(&self.reason)
+    }
 }
 
 /// The share of an ended attempt whose processes are not seen reaped yet. Granted to nobody, and

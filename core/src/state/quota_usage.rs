@@ -115,7 +115,7 @@ pub struct Excess {
     /// As users see it.
     pub reason: PendingReason,
     /// What is bounded: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
-    /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`.
+    /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. Rejections hash these names.
     pub what: &'static str,
     /// The bound.
     pub limit: u64,

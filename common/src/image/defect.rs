@@ -1,0 +1,67 @@
+//! Stable keys for invalid image references. Coordinators hash the key when they reject a pool's
+//! image, so never change one; reword the messages in the parent module instead (docs/adr/0058).
+
+/// What is wrong with a reference, with the part of it that the key repeats.
+#[derive(Clone, Copy)]
+pub(super) enum Defect<'a> {
+    Malformed,
+    ControlCharacter,
+    OciUrl(&'a str),
+    NoPath(&'a str),
+    Apptainer,
+    UnknownFormat,
+    Scheme(&'a str),
+    Command(&'a str),
+    NamedNone,
+    DockerDaemon,
+    User,
+    Digest,
+    RegistryOnly(&'a str),
+    Tag,
+    Uppercase(&'a str),
+    Host,
+}
+
+impl Defect<'_> {
+    /// The message of version 0.2.0.
+    pub(super) fn key(self) -> String {
+        match self {
+            Defect::Malformed => "this is no reference to an image; \
+                write for instance nvcr.io/nvidia/pytorch:25.01-py3"
+                .into(),
+            Defect::ControlCharacter => "it has a control character; \
+                write for instance nvcr.io/nvidia/pytorch:25.01-py3"
+                .into(),
+            Defect::OciUrl(url) => ["oci: names a directory; for a registry, write ", url].concat(),
+            Defect::NoPath(transport) => ["it names no file; write ", transport, "/path"].concat(),
+            Defect::Apptainer => "images of Apptainer are not read; \
+                take its file system out: apptainer sif dump 4 FILE >image.sqsh"
+                .into(),
+            Defect::UnknownFormat => "this path does not say what kind of image it is; \
+                write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh"
+                .into(),
+            Defect::Scheme(rest) => ["a scheme stands in front of it; write ", rest].concat(),
+            Defect::Command(rest) => ["this is a command; write ", rest].concat(),
+            Defect::NamedNone => {
+                "this would be an image of Docker Hub; for no image, write host".into()
+            }
+            Defect::DockerDaemon => "nodes cannot ask the Docker of this machine; \
+                push it, or name the file of: docker save IMAGE -o FILE.tar"
+                .into(),
+            Defect::User => "a user stands in front of it; name a secret in image.login".into(),
+            Defect::Digest => "this is no digest; write @sha256: and all 64 digits".into(),
+            Defect::RegistryOnly(name) => {
+                ["this is a registry, and no image of it; write ", name, "/TEAM/IMAGE"].concat()
+            }
+            Defect::Tag => {
+                "this is no tag; write letters, digits, _, . and - behind one colon".into()
+            }
+            Defect::Uppercase(lowercase) => {
+                ["names of images are in lower case; write ", lowercase].concat()
+            }
+            Defect::Host => {
+                "this is no host of a registry; write for instance registry.example:5000".into()
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Why a node was cordoned: the keys that the state stores, and the messages that they stand for.
+//!
+//! The state has room for the key only, so [`message`] decodes it. The constants and
+//! [`cause_key`] are a stored format, and never change.
+
+use yard_common::ExitCause;
+use yard_common::id::JobId;
+
+/// The text before, between and after the two values of a key.
+type Format = [&'static str; 3];
+
+const FAILED: Format = ["attempts of jobs ", " failed here, at last: ", ""];
+const FAILED_ONLY_HERE: Format =
+    ["attempts of jobs ", " failed here and succeeded elsewhere, at last: ", ""];
+const LOST: Format = ["lost ", " times within ", " minutes, with what ran here"];
+const CLONED: Format =
+    ["two machines take turns as this node, one is a copy of the other: ", " and ", ""];
+
+/// The message for a stored key.
+pub(crate) fn message(key: &str) -> String {
+    if let Some((jobs, cause)) = decode(FAILED, key) {
+        format!("attempts of jobs {jobs} failed on this node; last cause: {cause}")
+    } else if let Some((jobs, cause)) = decode(FAILED_ONLY_HERE, key) {
+        format!(
+            "attempts of jobs {jobs} failed on this node and succeeded elsewhere; last cause: \
+             {cause}"
+        )
+    } else if let Some((count, minutes)) = decode(LOST, key) {
+        format!("lost {count} times within {minutes} minutes while running jobs")
+    } else if let Some((one, other)) = decode(CLONED, key) {
+        format!(
+            "two machines use this node's identity, one is a copy of the other: {one} and {other}"
+        )
+    } else {
+        key.to_string()
+    }
+}
+
+/// Attempts of several jobs failed through the node's fault.
+pub(crate) fn failed(jobs: &[JobId], last: ExitCause) -> String {
+    encode(FAILED, &jobs_key(jobs), &cause_key(last))
+}
+
+/// Attempts of several jobs failed on the node, and succeeded on others.
+pub(crate) fn failed_only_here(jobs: &[JobId], last: ExitCause) -> String {
+    encode(FAILED_ONLY_HERE, &jobs_key(jobs), &cause_key(last))
+}
+
+/// The node was lost repeatedly while it ran jobs.
+pub(crate) fn lost_repeatedly(count: usize, minutes: u64) -> String {
+    encode(LOST, &count.to_string(), &minutes.to_string())
+}
+
+/// The machines at two addresses share one node identity.
+pub(crate) fn cloned(one: &str, other: &str) -> String {
+    encode(CLONED, one, other)
+}
+
+fn encode([before, between, after]: Format, first: &str, second: &str) -> String {
+    [before, first, between, second, after].concat()
+}
+
+fn decode([before, between, after]: Format, key: &str) -> Option<(&str, &str)> {
+    key.strip_prefix(before)?.strip_suffix(after)?.split_once(between)
+}
+
+fn jobs_key(jobs: &[JobId]) -> String {
+    jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Independent of the cause's `Display`, which may be reworded. Variant names are released.
+fn cause_key(cause: ExitCause) -> String {
+    match cause {
+        ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),
+        ExitCause::StartFailed(2 | 20) => "StartFailed(not found)".into(),
+        ExitCause::StartFailed(7) => "StartFailed(too many arguments)".into(),
+        ExitCause::StartFailed(8) => "StartFailed(not a program)".into(),
+        ExitCause::StartFailed(13) => "StartFailed(not executable)".into(),
+        ExitCause::StartFailed(errno) => format!("StartFailed(errno {errno})"),
+        ExitCause::InputMissing(_) => "InputMissing".into(),
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,171 @@
+//! Text that `apply` produces, split into a stable key and a message (docs/adr/0058).
+//!
+//! **Invariant.** Only keys are encoded, so only keys are hashed or stored. A key never changes,
+//! and never contains another type's prose. Messages are for people, and can change at any time.
+
+mod catalog;
+pub(crate) mod cordon;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use catalog::*;
+
+use crate::command::{Object, Role};
+use crate::fit::Unfit;
+use crate::state::State;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
+use std::fmt;
+use yard_common::amount::Bytes;
+use yard_common::id::{
+    AllocationId, FeatureLevel, Incarnation, JobId, MemberId, NodeId, TaskRange, WorkspaceId,
+};
+use yard_common::state::{JobState, NodeState, TaskState};
+
+/// The hold reason that is stored for a job submitted with `hold`. Hashed, so it never changes.
+pub(crate) const HELD_AT_SUBMIT: &str = "submitted with hold";
+
+/// The specific cause of a rejection. Encoded and compared by its key, displayed as its message.
+#[derive(Clone, Debug, Eq)]
+pub struct Detail {
+    key: Box<str>,
+    /// Absent after decoding.
+    message: Option<Box<str>>,
+}
+
+impl Detail {
+    fn new(key: fmt::Arguments<'_>, message: fmt::Arguments<'_>) -> Detail {
+        Detail { key: key.to_string().into(), message: Some(message.to_string().into()) }
+    }
+
+    /// A detail as it is decoded: without a message, so it displays its key.
+    #[must_use]
+    pub fn from_key(key: &str) -> Detail {
+        Detail { key: key.into(), message: None }
+    }
+
+    /// The text that identifies this detail in every version.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Replaces the message, for example with one that was sent next to the encoded key.
+    pub fn set_message(&mut self, message: &str) {
+        self.message = Some(message.into());
+    }
+}
+
+impl PartialEq for Detail {
+    fn eq(&self, other: &Detail) -> bool {
+        self.key == other.key
+    }
+}
+
+impl fmt::Display for Detail {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.message.as_deref().unwrap_or(&self.key))
+    }
+}
+
+impl<C> Encode<C> for Detail {
+    fn encode<W: encode::Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        encoder.str(&self.key)?.ok()
+    }
+}
+
+impl<'b, C> Decode<'b, C> for Detail {
+    fn decode(decoder: &mut Decoder<'b>, _: &mut C) -> Result<Detail, decode::Error> {
+        decoder.str().map(Detail::from_key)
+    }
+}
+
+/// A value that may appear in a key, because its `Display` is a released format and not prose.
+/// Strings must be data, such as names and paths, or come from a function of this module.
+pub(crate) trait KeyPart: fmt::Display {}
+
+macro_rules! key_parts {
+    ($($part:ty),*) => { $(impl KeyPart for $part {})* };
+}
+
+key_parts!(u8, u16, u32, u64, usize, i32, str, String, Box<str>, Bytes, TaskRange);
+key_parts!(AllocationId, FeatureLevel, Incarnation, JobId, MemberId, NodeId, WorkspaceId);
+key_parts!(JobState, NodeState, TaskState);
+impl<T: KeyPart + ?Sized> KeyPart for &T {}
+
+/// The start of an untrusted text, quoted and escaped, for use in a key.
+pub(crate) fn quote(text: &str, chars_max: usize) -> String {
+    let start: String = text.chars().take(chars_max).collect();
+    format!("{start:?}")
+}
+
+/// The name of a role in a key.
+pub(crate) fn role_key(role: Role) -> &'static str {
+    match role {
+        Role::Viewer => "Viewer",
+        Role::User => "User",
+        Role::Operator => "Operator",
+        Role::Admin => "Admin",
+    }
+}
+
+impl State {
+    /// The name of an object in a key: `queue gpu`, or `queue 3` if the queue does not exist.
+    pub(crate) fn key_of(&self, object: Object) -> String {
+        let named = |kind: &str, name: Option<&str>, id: u32| match name {
+            Some(name) => format!("{kind} {name}"),
+            None => format!("{kind} {id}"),
+        };
+        match object {
+            Object::Workspace(id) => {
+                named("workspace", self.workspaces.get(id).map(|it| &*it.name), id.0)
+            }
+            Object::User(id) => named("user", self.principals.get(id).map(|it| &*it.name), id.0),
+            Object::Pool(id) => named("pool", self.pools.get(id).map(|it| &*it.name), id.0),
+            Object::Queue(id) => named("queue", self.queues.get(id).map(|it| &*it.name), id.0),
+            Object::Cluster
+            | Object::Token(_)
+            | Object::Mount(_)
+            | Object::Node(_)
+            | Object::Job(_)
+            | Object::Allocation(_)
+            | Object::Experiment(_)
+            | Object::Definition
+            | Object::Member(_) => object.to_string(),
+        }
+    }
+}
+
+/// Why a node cannot take its share of a placement.
+pub(crate) fn node_unfit(node: &str, why: Unfit) -> Detail {
+    let (key, message) = match why {
+        Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),
+        Unfit::Excluded => ("Excluded", "is excluded by the job"),
+        Unfit::NotNamed => ("NotNamed", "is not in the job's node list"),
+        Unfit::Label => ("Label", "does not have the required labels"),
+        Unfit::Incapable => ("Incapable", "lacks a capability that the job needs"),
+        Unfit::GpuKind => ("GpuKind", "does not have the requested GPU type"),
+        Unfit::CpusEver => ("CpusEver", "has too few CPUs"),
+        Unfit::MemoryEver => ("MemoryEver", "has too little memory"),
+        Unfit::DiskEver => ("DiskEver", "has too little disk space"),
+        Unfit::GpusEver => ("GpusEver", "has too few matching GPUs"),
+        Unfit::NotUp => ("NotUp", "is not Up"),
+        Unfit::Cordoned => ("Cordoned", "is cordoned"),
+        Unfit::Unwell => ("Unwell", "is unhealthy"),
+        Unfit::Setup => ("Setup", "has not completed its pool's setup"),
+        Unfit::Lacks => ("Lacks", "lacks a path or volume that the job needs"),
+        Unfit::Maintenance => ("Maintenance", "is in maintenance"),
+        Unfit::Draining => ("Draining", "is draining"),
+        Unfit::PlannedDrain => ("PlannedDrain", "will be drained before the job's time limit"),
+        Unfit::NotIdle => ("NotIdle", "is not idle, and the job needs whole nodes"),
+        Unfit::Full => ("Full", "has the maximum number of assignments"),
+        Unfit::Cpus => ("Cpus", "has too few free CPUs"),
+        Unfit::Memory => ("Memory", "has too little free memory"),
+        Unfit::Disk => ("Disk", "has too little free disk space"),
+        Unfit::Gpus => ("Gpus", "has too few free matching GPUs"),
+    };
+    node_does_not_fit(node, key, message)
+}

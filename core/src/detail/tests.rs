@@ -1,0 +1,184 @@
+//! Keys must stay byte for byte what released coordinators hash. All expected values here come from
+//! the source of commit dfbd0ab. Do not update them: a difference stops a coordinator with Y3005
+//! during a rolling upgrade.
+
+use super::catalog::KEYS;
+use super::*;
+use crate::command::{Actor, Cluster, Command, Envelope, Holder, Rejection, Reply, Stamp};
+use crate::encoding::{bytes_of, hash_on};
+use yard_common::ExitCause;
+use yard_common::cause::{LostReason, PrepareStep};
+use yard_common::id::{ClusterId, LeaderId, LogIndex, PrincipalId, QueueId};
+use yard_common::image::Reference;
+
+/// The variants of `Rejection` that had text, as that commit declares them.
+#[derive(Encode)]
+enum Released {
+    #[n(2)]
+    NotAllowed(#[n(0)] String),
+    #[n(3)]
+    WrongState(#[n(0)] Object, #[n(1)] String),
+    #[n(4)]
+    LimitReached {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        limit: u64,
+    },
+    #[n(5)]
+    InvalidArgument {
+        #[n(0)]
+        field: String,
+        #[n(1)]
+        problem: String,
+    },
+    #[n(9)]
+    DoesNotFit(#[n(0)] String),
+    #[n(10)]
+    InUse(#[n(0)] Object, #[n(1)] String),
+}
+
+/// One rejection for each variant with a detail, and its released form.
+fn samples() -> [(Rejection, Released); 6] {
+    let job = Object::Job(JobId(7));
+    let quota = "bytes of jobs of each user in queue gpu that have not ended, and of those that \
+                 they wait for (1GiB; an operator can raise it: yard queue set gpu --each-user \
+                 --job-bytes-max)";
+    let (what, limit) = (job_bytes_quota_per_user("queue", "gpu", Bytes(1 << 30)), 1 << 30);
+    let range = tasks_out_of_range(TaskRange::one(9), TaskRange::between(0, 4));
+    let problem = "9 is not within 0-3".into();
+    [
+        (
+            Rejection::NotAllowed(needs_workspace_role(role_key(Role::User), WorkspaceId(1), "x")),
+            Released::NotAllowed("the role User in workspace 1".into()),
+        ),
+        (
+            Rejection::WrongState(job, job_finished(JobState::Succeeded)),
+            Released::WrongState(job, "Succeeded".into()),
+        ),
+        (
+            Rejection::LimitReached { what, limit },
+            Released::LimitReached { what: quota.into(), limit },
+        ),
+        (
+            Rejection::invalid("tasks", range),
+            Released::InvalidArgument { field: "tasks".into(), problem },
+        ),
+        (
+            Rejection::DoesNotFit(node_unfit("n1", Unfit::Unwell)),
+            Released::DoesNotFit("node n1: Unwell".into()),
+        ),
+        (
+            Rejection::InUse(job, pool_referenced(State::default().key_of(job))),
+            Released::InUse(job, "job 7 names it".into()),
+        ),
+    ]
+}
+
+#[test]
+fn rejections_are_encoded_as_released() {
+    for (rejection, released) in samples() {
+        let bytes = bytes_of(&released);
+        assert_eq!(bytes_of(&rejection), bytes, "{rejection}");
+        assert_eq!(minicbor::decode::<Rejection>(&bytes).unwrap(), rejection);
+    }
+}
+
+#[test]
+fn rewording_does_not_change_the_hash() {
+    let hashes = |rejection: &Rejection| {
+        let planned = Reply::Planned { placements: vec![Err(rejection.clone())] };
+        (hash_on(0, rejection), hash_on(0, &planned))
+    };
+    for (rejection, _) in samples() {
+        let mut reworded = rejection.clone();
+        reworded.detail_mut().unwrap().set_message("new wording");
+        assert_ne!(reworded.to_string(), rejection.to_string());
+        assert_eq!(hashes(&reworded), hashes(&rejection));
+    }
+}
+
+#[test]
+fn apply_hashes_a_rejection_as_released() {
+    let mut state = State::default();
+    let envelope = |actor| Envelope {
+        actor,
+        leader: LeaderId { term: 1, member: MemberId(1) },
+        stamp: Stamp { cluster_ms: 1, wall_ms: 1 },
+        request: None,
+    };
+    let (cluster, admin) = (ClusterId::from_u128(1), "admin".into());
+    for command in [Cluster::LeaderStarted, Cluster::Initialise { cluster, admin, unix: None }] {
+        let applied =
+            state.apply(LogIndex(1), &envelope(Actor::Leader), &Command::Cluster(command));
+        applied.reply.unwrap();
+    }
+    let before = state.history_hash;
+    let remove = Command::Holder(Holder::RemoveQueue(QueueId(0)));
+    let applied = state.apply(LogIndex(2), &envelope(Actor::User(PrincipalId(0))), &remove);
+    let text = "what is called default stays";
+    let reply: Result<Reply, _> = Err(Released::InUse(Object::Queue(QueueId(0)), text.into()));
+    assert_eq!(state.history_hash, hash_on(before, &(LogIndex(2), reply, &applied.events)));
+    assert!(!applied.reply.unwrap_err().to_string().contains(text));
+}
+
+#[test]
+fn released_keys_are_unchanged() {
+    let released = include_str!("released_keys.txt").lines();
+    let released: Vec<_> = released.map(|line| line.split_once(": ").unwrap()).collect();
+    for entry in &released {
+        assert!(KEYS.contains(entry), "the key of {entry:?} changed; reword its message instead");
+    }
+    for entry in KEYS {
+        assert!(released.contains(entry), "add {entry:?} to released_keys.txt");
+    }
+}
+
+#[test]
+fn image_keys_are_unchanged() {
+    for line in include_str!("released_image_keys.txt").lines() {
+        let (reference, key) = line.split_once('|').unwrap();
+        assert_eq!(reference.parse::<Reference>().unwrap_err().key, key);
+    }
+}
+
+#[test]
+fn cordon_keys_are_unchanged_and_shown_as_messages() {
+    let jobs = [JobId(1), JobId(2)];
+    for (key, released, message) in [
+        (
+            cordon::failed(&jobs, ExitCause::GpuFault(79)),
+            "attempts of jobs 1, 2 failed here, at last: GpuFault(xid 79)",
+            "attempts of jobs 1, 2 failed on this node; last cause: GpuFault(xid 79)",
+        ),
+        (
+            cordon::failed_only_here(&jobs, ExitCause::Signaled(11)),
+            "attempts of jobs 1, 2 failed here and succeeded elsewhere, at last: Signaled(11)",
+            "attempts of jobs 1, 2 failed on this node and succeeded elsewhere; last cause: \
+             Signaled(11)",
+        ),
+        (
+            cordon::lost_repeatedly(3, 10),
+            "lost 3 times within 10 minutes, with what ran here",
+            "lost 3 times within 10 minutes while running jobs",
+        ),
+        (
+            cordon::cloned("a", "b"),
+            "two machines take turns as this node, one is a copy of the other: a and b",
+            "two machines use this node's identity, one is a copy of the other: a and b",
+        ),
+    ] {
+        assert_eq!((&*key, &*cordon::message(&key)), (released, message));
+    }
+    for (cause, released) in [
+        (ExitCause::Exited(3), "Exited(3)"),
+        (ExitCause::StartFailed(2), "StartFailed(not found)"),
+        (ExitCause::StartFailed(12), "StartFailed(errno 12)"),
+        (ExitCause::PrepareFailed(PrepareStep::GpuCheck), "PrepareFailed(GpuCheck)"),
+        (ExitCause::Lost(LostReason::Record), "Lost(Record)"),
+        (ExitCause::InputMissing(1), "InputMissing"),
+        (ExitCause::OutOfMemory, "OutOfMemory"),
+    ] {
+        assert!(cordon::failed(&jobs, cause).ends_with(&format!(": {released}")), "{released}");
+    }
+}
