@@ -70,7 +70,7 @@ fn a_cluster_is_initialised_once_and_with_legal_names() {
         assert!(lab.state.cluster.is_none() && lab.state.principals.is_empty());
     }
     let early = lab.refused(Actor::Leader, Command::Cluster(Cluster::Tick));
-    assert_eq!(early.to_string(), "the cluster is not initialised yet");
+    assert_eq!(early.to_string(), "the cluster is not initialized yet; try again in a moment");
     lab.ok(Actor::Leader, initialise("eve", "eve"));
 }
 
@@ -115,7 +115,7 @@ fn feature_levels_rise_one_by_one() {
     let mut lab = Lab::at_level(FeatureLevel(0));
     let raise = |level| Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level)));
     let skipped = lab.refused(Actor::Leader, raise(2));
-    assert_eq!(skipped.to_string(), "this needs feature level 1, the cluster is at 0");
+    assert!(skipped.to_string().contains("needs feature level 1, but the cluster is at level 0"));
     lab.ok(Actor::Leader, raise(1));
     let unnamed = Raise { version: String::new(), ..raise_to(2) };
     let unnamed = Command::Cluster(Cluster::RaiseFeatureLevel(unnamed));
@@ -232,15 +232,14 @@ fn accounts_of_a_domain_are_ordinary_ones_and_members_of_before_agree_below_the_
         let name = format!("user-{nth}");
         admin(&mut now, add(&name, unix));
         let why = before.refused(before.user(), Command::Access(add(&name, unix)));
-        let told =
-            "unix: not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
-        assert_eq!(why.to_string(), told, "members compare what they answer");
+        let key = "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
+        assert_eq!(why, Rejection::invalid("unix", Detail::from_key(key)), "the key is hashed");
     }
     for name in accounts {
         admin(&mut now, add(name, "ann"));
         let why = before.refused(before.user(), Command::Access(add(name, "ann")));
-        let told = "name: not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
-        assert_eq!(why.to_string(), told);
+        let key = "not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
+        assert_eq!(why, Rejection::invalid("name", Detail::from_key(key)));
     }
 }
 

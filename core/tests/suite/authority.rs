@@ -329,7 +329,8 @@ fn an_owner_who_only_views_may_not_change_the_job() {
     let refused = cast.lab.refused(owner, Command::Job(JobCommand::Release(cast.job)));
     assert_eq!(
         refused.to_string(),
-        "this needs the owner of job 0, or the role Operator in its workspace"
+        "permission denied: this operation requires the owner of job 0, or the role Operator in \
+         its workspace"
     );
 }
 

@@ -207,14 +207,14 @@ fn the_level_rises_only_with_every_member_and_who_joins_then_must_understand_it(
     };
     // It joined after the others were asked.
     let early = lab.refused(Actor::Leader, raise(&voters));
-    assert_eq!(early.to_string(), "member 3 is not known to understand feature level 1");
+    assert!(early.to_string().starts_with("coordinator 3 is not confirmed"), "{early}");
     let all = voters.iter().copied().chain([third]).collect();
     lab.ok(Actor::Leader, raise(&all));
     assert_eq!((lab.state.feature_level.0, &*lab.state.level_version), (1, "0.1.0"));
 
     let token = token(&mut lab, 9);
     let old = lab.refused(Actor::Bearer, join_with(token, KEY, "d:7100", 0));
-    assert_eq!(old.to_string(), "level_max: 0; the cluster is at 1");
+    assert_eq!(old, Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1")));
     // The token is as good as before.
     lab.ok(Actor::Bearer, join_with(token, KEY, "d:7100", 1));
 }

@@ -22,53 +22,72 @@ fn refusals() -> Vec<(Rejection, &'static str)> {
     let absent = Holder::RemoveQueue(QueueId(404));
     all.push((holder(&mut lab, absent), "queue 404 does not exist"));
     let taken = Holder::AddWorkspace("default".into());
-    all.push((holder(&mut lab, taken), "workspace 0 exists already"));
+    all.push((holder(&mut lab, taken), "workspace 0 already exists"));
     let by_agent = lab.refused(Actor::Node(node), Command::Plan(Plan::default()));
-    all.push((by_agent, "this needs the leader"));
-    all.push((jobs(&mut lab, JobCommand::Release(job)), "job 0 is not held"));
+    all.push((by_agent, "permission denied: this operation requires the leading coordinator"));
+    all.push((
+        jobs(&mut lab, JobCommand::Release(job)),
+        "job 0 is not held, so there is nothing to release",
+    ));
     let stays = Holder::RemoveQueue(queue);
-    all.push((holder(&mut lab, stays), "queue 0 is in use: what is called default stays"));
+    let text = "queue 0 is in use: the cluster always keeps the workspace, pool and queue named \
+                'default'";
+    all.push((holder(&mut lab, stays), text));
     let name = Holder::SetSetting("A".into(), None);
-    let text = "name: not a legal name: 1 to 63 of a-z, 0-9, - and single _, the first of them a \
-                letter or a digit";
+    let text = "name: not a valid name; use 1 to 63 lowercase letters, digits, '-' and single \
+                '_', starting with a letter or digit";
     all.push((holder(&mut lab, name), text));
 
     let new = || Box::new(Submit { ..lab.submission(single()) });
     let replace = JobCommand::Replace { job, revision: 9, new: new() };
-    all.push((jobs(&mut lab, replace), "job 0 changed since it was read; read it again"));
+    all.push((
+        jobs(&mut lab, replace),
+        "job 0 was modified by another request; read it again and retry",
+    ));
     let stale = NodeCommand::Returned { node, lease: LeaseId(404) };
     let stale = lab.refused(Actor::Leader, Command::Node(stale));
-    all.push((stale, "node 0 was replaced by a newer one"));
+    all.push((
+        stale,
+        "the request is based on an outdated state of node 0; retry with the current state",
+    ));
     let share = ShareChoice { node, group: 0, gpus: GpuGrant::NONE };
     let big = lab.submit(gang(1, 2));
     let placement = Placement { job: big, tasks: vec![TaskRange::one(0)], shares: vec![share] };
     let unfit = lab.try_place(placement).expect_err("one CPU is too few");
-    all.push((unfit, "the placement does not fit: node a: Cpus"));
+    all.push((unfit, "cannot place the job: node a has too few free CPUs"));
     let login = Access::RedeemLogin { token: TokenId::from_u128(1), secret_sha256: [0; 32] };
     let bad = lab.refused(Actor::Bearer, Command::Access(login));
-    all.push((bad, "the token is not valid"));
+    let text = "the token is not valid: it is unknown, expired, already used, or for another \
+                purpose; ask for a new one";
+    all.push((bad, text));
     let level = Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(12)));
     let level = lab.refused(Actor::Leader, level);
-    all.push((level, "this needs feature level 11, the cluster is at 10"));
+    let text = "this operation needs feature level 11, but the cluster is at level 10; upgrade \
+                all coordinators, then run `yard cluster raise-level`";
+    all.push((level, text));
 
     let one = HolderLimit { jobs: Some(1), ..HolderLimit::default() };
     let set = Holder::SetLimit(LimitScope::Queue(queue), Some(one));
     lab.ok(user, Command::Holder(set));
-    let full = "jobs of queue default that have not ended (an operator can raise it: yard queue \
-                set default --jobs-max) would pass its limit of 1";
+    let full = "limit of 1 reached: queue default has the maximum number of unfinished jobs; \
+                wait until some finish, or ask an operator to raise the quota: yard queue set \
+                default --jobs-max";
     all.push((submit(&mut lab), full));
     let closed = QueueChange { accepts: false, ..QueueChange::default() };
     lab.ok(user, Command::Holder(Holder::SetQueue(queue, closed)));
-    all.push((submit(&mut lab), "queue 0 takes no jobs at present"));
+    all.push((
+        submit(&mut lab),
+        "queue 0 is closed to new jobs; use another queue, or ask an operator to open it",
+    ));
     let other = lab.add_user("bob", Vec::new());
     let Actor::User(bob) = other else { panic!("bob is a user") };
     let disable = Access::DisableUser { user: bob, disabled: true };
     lab.ok(user, Command::Access(disable));
     let revoked = lab.refused(other, Command::Plan(Plan::default()));
-    all.push((revoked, "user 1 is disabled or revoked"));
+    all.push((revoked, "user 1 is disabled or revoked; contact an admin"));
     lab.leader = LeaderId { term: 0, member: MemberId(9) };
     let fenced = lab.refused(Actor::Leader, Command::Cluster(Cluster::Tick));
-    all.push((fenced, "another leader has started; ask it"));
+    all.push((fenced, "the leading coordinator changed; retry the request"));
     all
 }
 
@@ -94,16 +113,17 @@ fn people_are_told_names() {
         (Command::Node(NodeCommand::Undrain(node)), "node a is neither drained nor cordoned"),
         (
             Command::Holder(Holder::RemoveQueue(queue)),
-            "queue default is in use: what is called default stays",
+            "queue default is in use: the cluster always keeps the workspace, pool and queue \
+             named 'default'",
         ),
         (
             Command::Holder(Holder::AddWorkspace("default".into())),
-            "workspace default exists already",
+            "workspace default already exists",
         ),
         (Command::Holder(Holder::RemoveQueue(QueueId(404))), "queue 404 does not exist"),
     ];
     for (command, text) in refusals {
-        assert_eq!(lab.refused(user, command).told(&lab.state), text);
+        assert_eq!(lab.refused(user, command).describe(&lab.state), text);
     }
 }
 
@@ -128,7 +148,7 @@ fn bounds_hold_to_the_last_one() {
     }
     let full = lab.refused(user, Command::Holder(Holder::AddWorkspace("one-more".into())));
     let limit = limits::HOLDERS_MAX as u64;
-    assert_eq!(full, Rejection::LimitReached { what: "workspaces".into(), limit });
+    assert_eq!(full, Rejection::LimitReached { what: Detail::from_key("workspaces"), limit });
 }
 
 #[test]
@@ -175,7 +195,8 @@ fn the_indices_of_an_array_stay_while_another_waits_for_them() {
         let command = Command::Job(JobCommand::Replace { job: first, revision, new });
         lab.apply(lab.user(), None, command).reply
     };
-    let why = format!("job {waiter} waits for it index by index; keep its indices");
+    let key = format!("job {waiter} waits for it index by index; keep its indices");
+    let why = Detail::from_key(&key);
     assert_eq!(replace(0, single()), Err(Rejection::InUse(Object::Job(first), why)));
     assert_eq!(replace(0, array(3)), Ok(Reply::Job(first)));
 }

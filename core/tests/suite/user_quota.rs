@@ -62,11 +62,10 @@ fn files_of_jobs_count_until_the_jobs_have_ended() {
     submit(&mut lab, ann, single(), 500).unwrap();
     let full = submit(&mut lab, ann, single(), 25).unwrap_err();
     assert_eq!(full.code(), ErrorCode::LimitReached);
-    assert_eq!(
-        full.to_string(),
-        "bytes of jobs of user ann that have not ended, and of those that they wait for (3KiB; an \
-         operator can raise it: yard user set ann --job-bytes-max) would pass its limit of 3072"
-    );
+    let key = "bytes of jobs of user ann that have not ended, and of those that they wait for \
+               (3KiB; an operator can raise it: yard user set ann --job-bytes-max)";
+    assert_eq!(full, Rejection::LimitReached { what: Detail::from_key(key), limit: 3_072 });
+    assert!(full.to_string().contains("user ann has a quota of 3KiB"), "{full}");
     let bob = everybody(&mut lab, "bob");
     submit(&mut lab, bob, single(), 25).unwrap();
     lab.cancel(first, None);

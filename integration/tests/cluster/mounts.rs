@@ -250,7 +250,7 @@ fn each_job_of_a_pool_finds_its_volumes_as_root() {
     let refused = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
     assert!(refused.code != 0 && refused.err.contains("a volume of pool default"), "{refused}");
     let refused = cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).run();
-    assert!(refused.code != 0 && refused.err.contains("all jobs of pool default"), "{refused}");
+    assert!(refused.code != 0 && refused.err.contains("pool default mounts it"), "{refused}");
     cluster.yard(&["pool", "set", "default", "--mount="]).ok();
     cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).ok();
     assert_eq!(read(&[]), format!("{place}\n"));

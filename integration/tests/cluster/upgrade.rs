@@ -184,7 +184,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
         }
         // The level holds new things back, and the way back open.
         let early = cluster.yard(&["config", "set", "next", "1"]).exits(1);
-        let needs = format!("this needs feature level {NEXT}, the cluster is at {LEVEL}");
+        let needs = format!("needs feature level {NEXT}, but the cluster is at level {LEVEL}");
         early.says(&["[Y2013]", &needs]);
         let leader = trio.leader();
         upgrade_member(cluster, leader, &program());

@@ -171,7 +171,7 @@ fn what_people_may_have_is_said_and_can_be_raised() {
     let each = ["queue", "set", "default", "--each-user", "--job-bytes-max"];
     cluster.yard(&[&each[..], &["4KiB"]].concat()).ok();
     let raise = "yard queue set default --each-user --job-bytes-max";
-    ann.yard(&hold).exits(1).says(&["bytes of jobs", "each user", raise]);
+    ann.yard(&hold).exits(1).says(&["you have a quota of 4KiB", raise]);
     let queue = cluster.json(&["queue", "show", "default"]);
     assert_eq!(queue["limit_each_user"]["job_bytes"], 4_096, "{queue}");
     cluster.yard(&[&each[..], &["much"]].concat()).exits(64).says(&["--job-bytes-max", "none"]);

@@ -235,7 +235,7 @@ fn notice(notice: &Notice) -> v1::Notice {
 
 fn cordon(cordon: &Cordon) -> v1::Cordon {
     v1::Cordon {
-        reason: cordon.reason.to_string(),
+        reason: cordon.message(),
         since_wall_ms: cordon.since_wall_ms,
         check_at_cluster_ms: cordon.check_at_ms,
         machines: cordon.machines.iter().flatten().map(ToString::to_string).collect(),

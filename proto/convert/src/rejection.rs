@@ -41,7 +41,7 @@ impl ToProto for Rejection {
             | Rejection::WrongState(object, _)
             | Rejection::InUse(object, _) => refused.with("object", object),
             Rejection::LimitReached { what, limit } => {
-                refused.with("what", what).with("limit", limit)
+                refused.with("what", what.key()).with("limit", limit)
             }
             Rejection::InvalidArgument { field, .. } => refused.with("field", field),
             Rejection::FeatureLevelTooLow { needed, have } => {

@@ -208,6 +208,33 @@ pub struct Forwarded {
     /// What came of it.
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
+    /// The message of a rejection's detail, whose own encoding holds only the key. Earlier versions
+    /// neither send nor read it.
+    #[n(2)]
+    message: Option<String>,
+}
+
+impl Forwarded {
+    /// The answer to the command at this index.
+    #[must_use]
+    pub fn new(index: LogIndex, mut outcome: Result<Reply, Rejection>) -> Forwarded {
+        let detail = outcome.as_mut().err().and_then(Rejection::detail_mut);
+        let message = detail.map(|detail| detail.to_string());
+        Forwarded { index, outcome, message }
+    }
+
+    /// The outcome, with the leader's message restored.
+    ///
+    /// # Errors
+    /// The rejection, if the command was rejected.
+    pub fn into_outcome(self) -> Result<Reply, Rejection> {
+        self.outcome.map_err(|mut rejection| {
+            if let (Some(detail), Some(message)) = (rejection.detail_mut(), &self.message) {
+                detail.set_message(message);
+            }
+            rejection
+        })
+    }
 }
 
 /// The leader asks a member how silent all nodes are, and whether some can be given up.

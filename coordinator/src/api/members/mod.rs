@@ -206,7 +206,7 @@ impl Api {
         let answer = match self.raft.propose(actor, request, &command).await {
             Ok(outcome) => {
                 let (index, _) = self.raft.state();
-                let payload = Forwarded { index, outcome }.to_payload()?;
+                let payload = Forwarded::new(index, outcome).to_payload()?;
                 forward_response::Answer::Payload(payload)
             }
             Err(ProposeError::NotLeader { hint }) => {

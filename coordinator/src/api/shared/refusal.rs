@@ -49,7 +49,7 @@ impl Refusal {
 
     /// What came of a command, in the names that people know.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
-        Refused { message: rejection.told(state), ..rejection.to_proto() }.into()
+        Refused { message: rejection.describe(state), ..rejection.to_proto() }.into()
     }
 
     /// There is no such thing, or none that the caller may see.

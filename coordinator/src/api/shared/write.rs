@@ -176,7 +176,7 @@ impl Api {
         }
         let Some(address) = self.address_of(leader) else { return TryOutcome::Elsewhere };
         match self.peers.forward(leader, &address.address, forward).await {
-            Ok(Asked::Answer(Forwarded { index, outcome })) => TryOutcome::Answered(index, outcome),
+            Ok(Asked::Answer(answer)) => TryOutcome::Answered(answer.index, answer.into_outcome()),
             Ok(Asked::NotLeader) | Err(PeerError::Address(_)) => TryOutcome::Elsewhere,
             Err(PeerError::Busy { retry_after_ms }) => {
                 TryOutcome::Refused(busy("the leader is busy".into(), retry_after_ms))

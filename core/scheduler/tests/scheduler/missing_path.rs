@@ -307,7 +307,7 @@ fn a_node_takes_work_once_it_has_what_its_pool_needs() {
         Command::Holder(Holder::SetPool(pool, PoolChange { needs, ..PoolChange::default() }))
     };
     let refused = lab.refused(lab.user(), set(&["share"]));
-    assert!(refused.to_string().contains("no absolute path"), "{refused}");
+    assert!(refused.to_string().contains("not a normalized absolute path"), "{refused}");
     lab.ok(lab.user(), set(&["/share"]));
     assert!(lab.state.nodes[a].unwell, "until it has looked");
     look(&mut lab, a, &["/share"]);

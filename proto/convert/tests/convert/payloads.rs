@@ -7,7 +7,7 @@ use yard_common::limits::{AGENT_SENDS_MAX, NODES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
 use yard_core::agent::*;
-use yard_core::command::{Actor, Cluster, Command, Inventory, Object, Rejection, Reply};
+use yard_core::command::{Actor, Cluster, Command, Detail, Inventory, Object, Rejection, Reply};
 use yard_core::lease::{Ack, LeaseVote, Membership, MembershipId, Promise, Refusal, Renewal};
 use yard_proto::{internal, v1};
 
@@ -77,8 +77,8 @@ fn every_payload_comes_back() {
     let request = Some(RequestId::from_u128(6));
     comes_back(&Forward { actor: Actor::User(PrincipalId(2)), request, command });
     let missing = Rejection::NotFound(Object::Job(JobId(9)));
-    comes_back(&Forwarded { index: LogIndex(4), outcome: Err(missing) });
-    comes_back(&Forwarded { index: LogIndex(5), outcome: Ok(Reply::Job(JobId(9))) });
+    comes_back(&Forwarded::new(LogIndex(4), Err(missing)));
+    comes_back(&Forwarded::new(LogIndex(5), Ok(Reply::Job(JobId(9)))));
     let leader = LeaderId { term: 2, member: MemberId(1) };
     comes_back(&Sweep { leader, asks: vec![(node, lease)] });
     let membership = MembershipId(LogIndex(4));
@@ -143,4 +143,22 @@ proptest! {
         bytes[at] = byte;
         let _ = Vec::<Report>::from_payload(&bytes);
     }
+}
+
+#[test]
+fn a_forwarded_rejection_keeps_its_message_and_works_across_versions() {
+    let mut detail = Detail::from_key("key");
+    detail.set_message("message");
+    let (index, outcome) = (LogIndex(4), Err(Rejection::DoesNotFit(detail)));
+    let shown = |bytes: &[u8]| {
+        Forwarded::from_payload(bytes).unwrap().into_outcome().unwrap_err().to_string()
+    };
+    let current = Forwarded::new(index, outcome.clone()).to_payload().unwrap();
+    assert!(shown(&current).ends_with("message"));
+
+    /// `Forwarded` as version 0.2.0 declares it.
+    #[derive(minicbor::Encode, minicbor::Decode)]
+    struct Released(#[n(0)] LogIndex, #[n(1)] Result<Reply, Rejection>);
+    assert_eq!(minicbor::decode::<Released>(&current).unwrap().1, outcome);
+    assert!(shown(&minicbor::to_vec(Released(index, outcome)).unwrap()).ends_with("key"));
 }

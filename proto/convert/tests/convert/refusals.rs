@@ -8,7 +8,7 @@ use yard_common::id::{FeatureLevel, JobId, QueueId};
 use yard_common::limits::JOB_FILE_PROBLEMS_MAX;
 use yard_common::spec::{Draft, Features};
 use yard_convert::ToProto;
-use yard_core::command::{Object, Rejection};
+use yard_core::command::{Detail, Object, Rejection};
 use yard_proto::convert::ConvertError;
 use yard_proto::convert::error::{DOMAIN, Refused};
 use yard_proto::v1;
@@ -21,15 +21,18 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
     vec![
         (Rejection::NotFound(job()), Code::NotFound),
         (Rejection::AlreadyExists(job()), Code::AlreadyExists),
-        (Rejection::NotAllowed("the role operator".into()), Code::PermissionDenied),
-        (Rejection::WrongState(job(), "ended".into()), Code::FailedPrecondition),
-        (Rejection::LimitReached { what: "jobs".into(), limit: 7 }, Code::ResourceExhausted),
-        (Rejection::invalid("plan.name", "give a name"), Code::InvalidArgument),
+        (Rejection::NotAllowed(Detail::from_key("the role operator")), Code::PermissionDenied),
+        (Rejection::WrongState(job(), Detail::from_key("ended")), Code::FailedPrecondition),
+        (
+            Rejection::LimitReached { what: Detail::from_key("jobs"), limit: 7 },
+            Code::ResourceExhausted,
+        ),
+        (Rejection::invalid("plan.name", Detail::from_key("give a name")), Code::InvalidArgument),
         (Rejection::Changed(job()), Code::Aborted),
         (Rejection::StaleLeader, Code::Unavailable),
         (Rejection::Stale(job()), Code::Aborted),
-        (Rejection::DoesNotFit("no room".into()), Code::Aborted),
-        (Rejection::InUse(job(), "3 jobs".into()), Code::FailedPrecondition),
+        (Rejection::DoesNotFit(Detail::from_key("no room")), Code::Aborted),
+        (Rejection::InUse(job(), Detail::from_key("3 jobs")), Code::FailedPrecondition),
         (Rejection::BadToken, Code::Unauthenticated),
         (
             Rejection::FeatureLevelTooLow { needed: FeatureLevel(2), have: FeatureLevel(1) },
@@ -60,7 +63,7 @@ fn every_rejection_reaches_the_client() {
 
 #[test]
 fn facts_for_programs_travel_along() {
-    let refused = Rejection::LimitReached { what: "jobs".into(), limit: 7 }.to_proto();
+    let refused = Rejection::LimitReached { what: Detail::from_key("jobs"), limit: 7 }.to_proto();
     let read = Refused::read(&Status::from(refused.retry_after(1_500)));
     assert_eq!(read.metadata["what"], "jobs");
     assert_eq!(read.metadata["limit"], "7");
