@@ -240,7 +240,11 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
                 );
             }
             None => {
-                return bad(Defect::Digest, "this is no digest", "write @sha256: and all 64 digits");
+                return bad(
+                    Defect::Digest,
+                    "this is no digest",
+                    "write @sha256: and all 64 digits",
+                );
             }
         },
     };

@@ -257,7 +257,8 @@ fn copy(env: &dyn Env, from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::id::{FeatureLevel, LeaderId};
+    use yard_common::id::LeaderId;
+    use yard_core::feature;
 
     const NOW_MS: u64 = 1_795_000_000_000;
 
@@ -269,7 +270,7 @@ mod tests {
             last: Position { leader, index: LogIndex(900) },
             wall_ms,
             version: "0.1.0".into(),
-            feature_level: FeatureLevel(0),
+            feature_level: feature::INITIAL,
             members: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
             jobs: 0,
             jobs_live: 0,

@@ -3,7 +3,8 @@
 
 use minicbor::decode::Error as DecodeError;
 use yard_common::id::FeatureLevel;
-use yard_core::command::{Command, Envelope, FEATURE_LEVEL_MAX, requires};
+use yard_core::command::{Command, Envelope, requires};
+use yard_core::feature::{FEATURE_LEVEL_MAX, data_format};
 
 /// A program.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +38,13 @@ impl Build {
         feature_level_max: FEATURE_LEVEL_MAX,
         commands: Vocabulary { requires, write, read },
     };
+
+    /// What `yard --version` prints after the program name. The first line is the version alone.
+    #[must_use]
+    pub fn long_version(&self) -> String {
+        let (version, level) = (self.version, self.feature_level_max);
+        format!("{version}\nfeature level {level}\ndata format {}", data_format(level))
+    }
 }
 
 fn write(command: &Command) -> Vec<u8> {

@@ -7,6 +7,7 @@
 //!
 //! - `command`: commands, the envelope around them, replies and rejections, one file per family;
 //!   which feature level each needs (docs/adr/0014)
+//! - `feature`: the table of feature levels
 //! - `state`: the replicated state, one file per table; `state::check` audits all of it
 //! - `apply`: `State::apply`, the only way to change it, one file per family of commands
 //! - `detail`: text that apply produces, as stable keys and rewordable messages (docs/adr/0058)
@@ -47,6 +48,7 @@ pub mod command;
 mod detail;
 mod encoding;
 pub mod event;
+pub mod feature;
 pub mod fit;
 pub mod health;
 pub mod job;

@@ -9,6 +9,7 @@
 //!   its maximum; after a lost machine there is none. There is no jitter here: every member must
 //!   decide the same. Tasks that fail together wait in the queue's order, which spreads them.
 
+use crate::feature;
 use crate::mutant;
 use minicbor::{Decode, Encode};
 use std::num::NonZeroU16;
@@ -205,7 +206,7 @@ pub fn decide(
         // A new attempt would wait for the same end of the same job.
         (ExitCause::DependencyFailed, _) => return Verdict::End(TaskEnd::Failed),
         // It was for the good of the task itself.
-        (ExitCause::Resized, _) if level >= crate::command::RECOVERY_SINCE => {
+        (ExitCause::Resized, _) if level >= feature::RECOVERY => {
             return Verdict::Retry { after_ms: 0, tries };
         }
         (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries },
@@ -228,7 +229,7 @@ pub fn decide(
     }
     // Who lost its resources did nothing wrong, and its place in the queue is its wait. A machine
     // that is lost does not come back for a wait, and others are as good now as later.
-    let lost = cause == ExitCause::NodeLost && level > FeatureLevel(0);
+    let lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
     let after_ms = if fault == Fault::Reclaim || lost { 0 } else { backoff_ms(policy, *spent) };
     *spent = spent.saturating_add(1);
     Verdict::Retry { after_ms, tries: after }
@@ -261,7 +262,7 @@ pub(crate) fn go_elsewhere(elsewhere: Elsewhere, tries: Tries) -> Option<Verdict
 #[must_use]
 pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, tries: Tries, ran_ms: u64) -> Tries {
     let healthy_ms = policy.healthy_ms.unwrap_or(RETRY_HEALTHY_MS);
-    let healthy = level > FeatureLevel(0) && ran_ms > 0 && ran_ms >= healthy_ms;
+    let healthy = level >= feature::NODE_FAULTS && ran_ms > 0 && ran_ms >= healthy_ms;
     if healthy { Tries { infra: 0, ..tries } } else { tries }
 }
 

@@ -3,6 +3,7 @@ use super::{Reader, open, show, write};
 use crate::storage::Position;
 use std::path::PathBuf;
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, LeaderId, LogIndex, MemberId};
+use yard_core::feature;
 use yard_core::state::State;
 use yard_runtime::identity::Authority;
 use yard_runtime::passphrase::Recipe;
@@ -20,7 +21,7 @@ fn head() -> BackupHead {
         last: Position { leader, index: LogIndex(77) },
         wall_ms: 1_795_000_000_000,
         version: "0.1.0".into(),
-        feature_level: FeatureLevel(0),
+        feature_level: feature::INITIAL,
         members: vec![(MemberId(1), "a:7100".into())],
         jobs: 0,
         jobs_live: 0,

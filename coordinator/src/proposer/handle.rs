@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId, RequestId};
 use yard_common::limits::COMMAND_BYTES_MAX;
 use yard_core::command::{Actor, Cluster, Command, Raise, Rejection, Reply, rule};
+use yard_core::feature;
 use yard_core::state::State;
 
 /// Why a command was not answered by the state.
@@ -164,7 +165,7 @@ impl Handle {
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), Rejection> {
         let needed = (self.0.build.commands.requires)(command);
         // Most need nothing, and then nobody looks at the state.
-        if needed == FeatureLevel(0) {
+        if needed == feature::INITIAL {
             return Ok(());
         }
         let have = self.state().1.feature_level;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
-use yard_core::command::RECOVERY_SINCE;
+use yard_core::feature;
 use yard_core::lease::{NodeLease, Receipt, RollId, Terms};
 use yard_core::state::State;
 
@@ -66,7 +66,7 @@ type Gist = (RollId, [u64; 2], Vec<NodeLease>);
 impl TermsTold {
     /// The terms of the node, if they are to be told now.
     pub(super) fn next(&mut self, state: &State, id: NodeId, of: &Arbiters) -> Option<Terms> {
-        let node = state.nodes.get(id).filter(|_| state.feature_level >= RECOVERY_SINCE)?;
+        let node = state.nodes.get(id).filter(|_| state.feature_level >= feature::RECOVERY)?;
         let given_up = of.underway().given_up.get(&id).cloned().unwrap_or_default();
         let fences_ms = [false, true].map(|alone| state.fence_ms(node.pool, alone));
         let (gist, now) = ((state.roll_id(), fences_ms, given_up), Instant::now());

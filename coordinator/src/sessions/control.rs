@@ -26,6 +26,7 @@ use yard_core::agent::{AssignmentId, Fence, Report};
 use yard_core::command::{
     Actor, Command, Inventory, NodeCommand, PathCheck, Rejection, Reply, SetupId, capability,
 };
+use yard_core::feature;
 use yard_core::launch;
 use yard_core::lease::{MembershipId, Receipt};
 use yard_core::locality::Kept;
@@ -66,7 +67,7 @@ pub(crate) fn control(
         out: VecDeque::new(),
         agent: None,
         said: None,
-        level: FeatureLevel(0),
+        level: feature::INITIAL,
         wanted: None,
         updating: None,
         sent: Fence::NONE,

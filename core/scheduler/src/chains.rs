@@ -8,7 +8,8 @@
 //! it is work for a moment, by what tasks of the array took lately. Until one has ended, each place
 //! gets one.
 
-use yard_common::id::{FeatureLevel, TaskIndex, TaskRange};
+use yard_common::id::{TaskIndex, TaskRange};
+use yard_core::feature;
 
 use crate::Policy;
 use yard_common::limits::CHAIN_TASKS_MAX;
@@ -24,7 +25,7 @@ pub(crate) fn chain_len(queued: u32, places: u32, chain_max: u32) -> u32 {
 /// Tasks of one chain at most.
 pub(crate) fn chain_max(view: &State, job: &Job, policy: &Policy) -> u32 {
     // At first nobody noted what tasks took.
-    let is_first = view.feature_level == FeatureLevel(0);
+    let is_first = view.feature_level < feature::NODE_FAULTS;
     let by_duration = job.task_duration.map_or(1, |task_duration| task_duration.chain_max());
     policy.chain_max.min(if is_first { CHAIN_TASKS_MAX } else { by_duration })
 }

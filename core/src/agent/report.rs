@@ -3,7 +3,7 @@
 use super::chain::{Chain, ChainLink};
 use super::checkpoint::CheckpointReport;
 use super::desired::AssignmentId;
-use crate::command::{IMAGES_SINCE, RECOVERY_SINCE};
+use crate::feature;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -92,15 +92,15 @@ impl Report {
         match &self.what {
             ReportKind::Exited(exits) => {
                 let causes = exits.iter().flat_map(|exit| [Some(exit.cause), exit.status]);
-                causes.flatten().map(known_since).max().unwrap_or(FeatureLevel(0))
+                causes.flatten().map(known_since).max().unwrap_or(feature::INITIAL)
             }
             ReportKind::Ready
             | ReportKind::Started(_)
             | ReportKind::Recalled(_)
             | ReportKind::Reaped
             | ReportKind::Silent { .. }
-            | ReportKind::Active => FeatureLevel(0),
-            ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => RECOVERY_SINCE,
+            | ReportKind::Active => feature::INITIAL,
+            ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::RECOVERY,
         }
     }
 
@@ -123,10 +123,10 @@ impl Report {
 /// The feature level that a cluster must have to know a cause.
 fn known_since(cause: ExitCause) -> FeatureLevel {
     match () {
-        () if cause == ExitCause::NodeOutOfMemory => FeatureLevel(1),
-        () if matches!(cause, ExitCause::InputMissing(_)) => FeatureLevel(6),
-        () if cause == ExitCause::PrepareFailed(PrepareStep::ImageRefused) => IMAGES_SINCE,
-        () => FeatureLevel(0),
+        () if cause == ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
+        () if matches!(cause, ExitCause::InputMissing(_)) => feature::POOL_VOLUMES,
+        () if cause == ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
+        () => feature::INITIAL,
     }
 }
 
@@ -162,16 +162,16 @@ mod tests {
             what: ReportKind::Exited(vec![exit]),
         };
         let new = report(exit(ExitCause::NodeOutOfMemory, None));
-        assert_eq!(new.requires(), FeatureLevel(1));
-        assert_eq!(new.clone().at_level(FeatureLevel(1)), new);
+        assert_eq!(new.requires(), feature::NODE_FAULTS);
+        assert_eq!(new.clone().at_level(feature::NODE_FAULTS), new);
         let old = report(exit(ExitCause::OutOfMemory, None));
-        assert_eq!(new.at_level(FeatureLevel(0)), old);
-        assert_eq!(old.requires(), FeatureLevel(0));
+        assert_eq!(new.at_level(feature::INITIAL), old);
+        assert_eq!(old.requires(), feature::INITIAL);
         let missing = report(exit(ExitCause::InputMissing(2), None));
-        assert_eq!(missing.requires(), FeatureLevel(6));
+        assert_eq!(missing.requires(), feature::POOL_VOLUMES);
         let setup = report(exit(ExitCause::PrepareFailed(PrepareStep::Setup), None));
-        assert_eq!(missing.at_level(FeatureLevel(5)), setup);
+        assert_eq!(missing.at_level(feature::JOB_DATA), setup);
         let evidence = report(exit(ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory)));
-        assert_eq!(evidence.at_level(FeatureLevel(0)).requires(), FeatureLevel(0));
+        assert_eq!(evidence.at_level(feature::INITIAL).requires(), feature::INITIAL);
     }
 }

@@ -7,15 +7,13 @@ use super::Context;
 use super::validation::{at_most_bytes, between, legal_name, legal_plain_name, room};
 use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
 use crate::detail;
+use crate::feature;
 use crate::state::{Principal, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
 use yard_common::limits;
 use yard_common::name::is_user_name;
-
-/// Since this level certificates of a user can be refused as of a time.
-const CERTIFICATES_SINCE: FeatureLevel = FeatureLevel(3);
 
 /// Characters of a login, as `useradd` allows them.
 const PLAIN_LOGIN_BYTES_MAX: usize = 32;
@@ -127,7 +125,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let old = self.user(id)?;
         // Who is in already stays in, if it is enabled once more.
-        let valid_from_wall_ms = match self.feature_level >= CERTIFICATES_SINCE {
+        let valid_from_wall_ms = match self.feature_level >= feature::USER_QUOTAS {
             true if disabled || old.disabled => Some(later(old, context.wall_ms)),
             true | false => old.valid_from_wall_ms,
         };
@@ -393,7 +391,7 @@ fn later(user: &Principal, now_wall_ms: u64) -> u64 {
 
 /// Whether a user may have this name at a feature level.
 fn legal_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
-    if level == FeatureLevel(0) {
+    if level < feature::NODE_FAULTS {
         return legal_plain_name("name", name);
     }
     if is_user_name(name) {
@@ -408,7 +406,7 @@ fn legal_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 /// for a uid, an option, or `root`.
 fn legal_login(level: FeatureLevel, unix: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix else { return Ok(()) };
-    if level == FeatureLevel(0) {
+    if level < feature::NODE_FAULTS {
         return legal_plain_login(login);
     }
     let first = |b: u8| b.is_ascii_alphabetic() || b == b'_';

@@ -2,8 +2,8 @@
 
 use super::Context;
 use super::reclaim::Unstarted;
-use crate::command::RESULTS_SINCE;
 use crate::event::Event;
+use crate::feature;
 use crate::fit::model_of;
 use crate::mutant;
 use crate::retry::{TaskEnd, Tries, Verdict, decide, go_elsewhere, renewed};
@@ -12,14 +12,11 @@ use crate::state::{
 };
 use yard_common::cause::Fault;
 use yard_common::id::{
-    AllocationId, AttemptNumber, FeatureLevel, Generation, JobId, NodeId, TaskIndex, TaskRange,
+    AllocationId, AttemptNumber, Generation, JobId, NodeId, TaskIndex, TaskRange,
 };
 use yard_common::limits::AHEAD_MS;
 use yard_common::state::{AssignmentState, AttemptState};
 use yard_common::{Amounts, ExitCause};
-
-/// Since this level nodes hear that what stops already was cancelled.
-const TOLD_SINCE: FeatureLevel = FeatureLevel(6);
 
 impl State {
     /// Ends tasks by request: what waits is cancelled, if that is the request, and what holds
@@ -90,7 +87,8 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.cause.replace(cause) != Some(cause) {
                 // Its nodes take less time to save what it left.
-                if self.feature_level >= TOLD_SINCE {
+                // From this level on, nodes learn that an attempt that is stopping was cancelled.
+                if self.feature_level >= feature::POOL_VOLUMES {
                     self.push_desired(context, id);
                 }
             }
@@ -212,7 +210,7 @@ impl State {
         let stopped = allocation.cause.is_some() && !never_began;
         // Who died before it told of a start tells of the end alone. At first that was no start.
         let ended = allocation.shares.iter().any(|share| share.exit.is_some());
-        let began = stopped || ended && self.feature_level > FeatureLevel(0);
+        let began = stopped || ended && self.feature_level >= feature::NODE_FAULTS;
         let known = if began { known.max(1) } else { known };
         let final_cause = allocation.final_cause(self.feature_level);
         let tail = left.slice(known.min(left.len()), left.len());
@@ -363,8 +361,8 @@ impl State {
         state: AssignmentState,
     ) {
         let saves = self.saves(&self.allocations[id]);
-        let is_needed =
-            self.feature_level < RESULTS_SINCE || !self.allocations[id].is_done_with(node, saves);
+        let is_needed = self.feature_level < feature::RESULTS
+            || !self.allocations[id].is_done_with(node, saves);
         if is_needed {
             self.blame_machine(context, id, node, ExitCause::NodeLost);
         }

@@ -6,8 +6,8 @@
 
 use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
-use crate::command::RESULTS_SINCE;
 use crate::event::Event;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Checkpoint, State};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
@@ -82,7 +82,7 @@ impl State {
     ) {
         let (uri, step, at) = (report.uri.clone(), report.step, self.clock);
         let all = self.jobs[job].checkpoints.get_or_insert_default();
-        let node = (self.feature_level >= RESULTS_SINCE).then_some(node);
+        let node = (self.feature_level >= feature::RESULTS).then_some(node);
         let previous = node.and(all.get(&task)).and_then(|last| last.fallback_for(&uri, step));
         all.insert(task, Checkpoint { uri, step, attempt, at, node, previous });
         context.events.push(Event::Checkpoint { job, task, attempt, step });

@@ -1,13 +1,13 @@
 //! The cluster itself: its start, leaders, time, feature level and members.
 
 use super::Context;
-use super::user_quota;
 use super::validation::between;
 use crate::command::{
     Cluster, FEATURE_LEVEL_MAX, Grant, Object, PoolChange, QueueChange, Raise, Rejection, Reply,
     Role,
 };
 use crate::detail;
+use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
 use crate::state::State;
 use crate::table::Ordered;
@@ -160,7 +160,7 @@ impl State {
         }
         self.feature_level = *level;
         self.level_version = version.as_str().into();
-        if have < user_quota::SINCE && user_quota::SINCE <= *level {
+        if have < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
             self.begin_user_quotas();
         }
         let pools: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();

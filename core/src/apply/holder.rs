@@ -12,10 +12,11 @@ use crate::command::{
     Scope, Setup, SetupId, capability, check_needs,
 };
 use crate::detail;
+use crate::feature;
 use crate::launch::{MountSpec, overlap, stored_volume};
 use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
 use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
-use yard_common::id::{FeatureLevel, MountId, PoolId, QueueId, WorkspaceId};
+use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
 use yard_common::limits::{
     DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
     HOLDERS_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
@@ -110,7 +111,7 @@ impl State {
             floor: None,
             setup: None,
             setup_id: SetupId::default(),
-            sizes: (self.feature_level > FeatureLevel(0)).then(Vec::new),
+            sizes: (self.feature_level >= feature::NODE_FAULTS).then(Vec::new),
         };
         Ok(made(context, Object::Pool(self.pools.push(name, pool))))
     }

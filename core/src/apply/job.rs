@@ -4,10 +4,11 @@ use super::Context;
 use super::validation::at_most_bytes;
 use crate::command::{Actor, Adjust, Envelope, JobCommand, Object, Rejection, Reply, Stamp};
 use crate::detail;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Cancel, Phase, State, TaskStatus};
 use yard_common::ExitCause;
-use yard_common::id::{FeatureLevel, JobId, LeaderId, MemberId, TaskIndex, TaskRange};
+use yard_common::id::{JobId, LeaderId, MemberId, TaskIndex, TaskRange};
 use yard_common::limits::REASON_BYTES_MAX;
 
 impl State {
@@ -111,7 +112,7 @@ impl State {
         running.dedup();
         for allocation in running {
             self.shift_time_limit(allocation, old_ms, limit_ms);
-            if self.feature_level > FeatureLevel(0) {
+            if self.feature_level >= feature::NODE_FAULTS {
                 // Its nodes keep to the limit as well.
                 self.push_desired(context, allocation);
             }

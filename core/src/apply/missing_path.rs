@@ -1,17 +1,15 @@
 //! Missing paths: whether the node or the job is at fault, and which other nodes are asked.
 
 use super::Context;
+use crate::feature;
 use crate::retry::{Elsewhere, Tries, decide};
 use crate::state::{Allocation, PathStatus, Phase, State, TaskStatus, Timer, Verdict};
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::limits::{
     MISSING_ASKED, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, MISSING_WAITS_MAX,
 };
 use yard_common::state::NodeState;
-
-/// Before this one, what a job did not find was its own fault wherever it was.
-const SINCE: FeatureLevel = FeatureLevel(2);
 
 impl State {
     /// Tasks ended. If they did not find something, says whether to try them elsewhere; none: the
@@ -24,7 +22,8 @@ impl State {
         allocation: AllocationId,
         cause: ExitCause,
     ) -> Option<Elsewhere> {
-        let job = self.jobs.get(id).filter(|_| self.feature_level >= SINCE)?;
+        // Below this level, a missing path is always the job's fault.
+        let job = self.jobs.get(id).filter(|_| self.feature_level >= feature::REQUIRED_PATHS)?;
         let path = job.plan.needs.as_ref()?.missed(cause)?.to_string();
         let node = node_of(self.allocations.get(allocation)?, cause)?;
         let login = self.principals.get(job.owner).and_then(|owner| owner.unix.clone());

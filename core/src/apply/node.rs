@@ -4,17 +4,18 @@ use super::Context;
 use super::health::check_conditions;
 use super::validation::{legal_name, room};
 use crate::command::{
-    Actor, DrainPlan, Inventory, NodeCommand, Object, RECOVERY_SINCE, Rejection, Reply, Scope,
-    check_capabilities, check_path_results,
+    Actor, DrainPlan, Inventory, NodeCommand, Object, Rejection, Reply, Scope, check_capabilities,
+    check_path_results,
 };
 use crate::detail;
 use crate::event::Event;
+use crate::feature;
 use crate::job::{Floor, IsolationClass, Size};
 use crate::lease::{Lift, Lost};
 use crate::mutant;
 use crate::state::{Allocation, Drain, Node, State, Timer};
 use crate::table::{Ordered, Shared};
-use yard_common::id::{FeatureLevel, Generation, LeaseId, NodeId, PoolId, Sequence, TokenId};
+use yard_common::id::{Generation, LeaseId, NodeId, PoolId, Sequence, TokenId};
 use yard_common::limits;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, ExitCause};
@@ -168,7 +169,7 @@ impl State {
 
     /// Measures the nodes of a pool anew.
     pub(super) fn measure_pool(&mut self, pool: PoolId) {
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let (mut floor, mut sizes) = (None, Vec::new());
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
             let gpus = node.facts.devices.len() as u32;
@@ -236,7 +237,7 @@ impl State {
         self.give_up_shares(context, id, gone);
         self.confirm_notice(context, id);
         if !self.nodes[id].allocations.is_empty() {
-            if self.feature_level >= RECOVERY_SINCE {
+            if self.feature_level >= feature::RECOVERY {
                 self.forget_tolerance(id);
             }
             let until_ms = context.in_ms(limits::TOLERANCE_MS);
@@ -393,7 +394,7 @@ impl State {
         }
         if node.state == NodeState::Suspect {
             self.step_node(context, id, NodeState::Lost)?;
-            if self.feature_level >= RECOVERY_SINCE {
+            if self.feature_level >= feature::RECOVERY {
                 // Members may have promised this one away: it could never come back under it.
                 self.nodes[id].lease.0 += 1;
             }

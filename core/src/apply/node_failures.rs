@@ -5,6 +5,7 @@ use super::Context;
 use crate::agent::ChainLink;
 use crate::command::{Condition, Inventory, Object};
 use crate::detail::cordon;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Allocation, Cordon, Failure, Node, State};
 use yard_common::ExitCause;
@@ -28,7 +29,7 @@ impl State {
         link: &ChainLink,
         cause: ExitCause,
     ) {
-        if self.feature_level > FeatureLevel(0) {
+        if self.feature_level >= feature::NODE_FAULTS {
             if cause.is_success() {
                 self.nodes[node].failing_ms = None;
                 self.note_success(context, node, job, link);
@@ -132,7 +133,7 @@ impl State {
                 lost.extend(allocation.left().0.first().map(|link| (allocation.job, one(link))));
             }
         }
-        if self.feature_level == FeatureLevel(0) || lost.is_empty() {
+        if self.feature_level < feature::NODE_FAULTS || lost.is_empty() {
             return;
         }
         for (job, link) in &lost {
@@ -159,7 +160,7 @@ impl State {
     pub(super) fn note_boot(&mut self, context: &mut Context, id: NodeId, now: &Inventory) {
         let node = &mut self.nodes[id];
         let last = &node.facts;
-        if self.feature_level == FeatureLevel(0) || last.boot.is_same_boot(now.boot) {
+        if self.feature_level < feature::NODE_FAULTS || last.boot.is_same_boot(now.boot) {
             return;
         }
         let before = node.boot_before.replace((last.boot, last.address.as_str().into()));
@@ -198,7 +199,7 @@ impl State {
             }
             return;
         }
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let blamed = if is_first { counted_at_first(cause) } else { cause.blames_machine() };
         // The bug: a program that is misspelt is held against the machines that were to run it.
         let is_told =
@@ -258,7 +259,7 @@ fn is_of_its_own(cause: ExitCause) -> bool {
 /// Whether a node says by itself that it takes nothing new for this, and when that is over. What
 /// came there a moment before is no reason to keep it out for longer.
 fn is_told_by_node(level: FeatureLevel, cause: ExitCause) -> bool {
-    level >= FeatureLevel(2) && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
+    level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 
 /// Whether it takes a success elsewhere to tell the fault of a machine from that of a job. Of an

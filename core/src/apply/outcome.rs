@@ -1,6 +1,6 @@
 //! The outcome of an attempt, decided from the exits of its shares (docs/adr/0051).
 
-use crate::command::RESULTS_SINCE;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Allocation, Share};
 use yard_common::ExitCause;
@@ -16,7 +16,7 @@ impl Allocation {
             false => self.shares.iter().all(Share::has_succeeded),
         };
         if all_succeeded
-            && level >= RESULTS_SINCE
+            && level >= feature::RESULTS
             && !mutant!("stopped_is_success")
             && let Some(interruption) = self.interruption()
         {

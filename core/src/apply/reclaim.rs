@@ -8,13 +8,12 @@
 use super::Context;
 use crate::agent::Chain;
 use crate::command::LimitScope;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Allocation, Holdings, Phase, State, TaskStatus, Timer};
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
-use yard_common::id::{
-    AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, QueueId, TaskRange,
-};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskRange};
 use yard_common::limits::AHEAD_MS;
 use yard_common::state::AttemptState;
 
@@ -40,7 +39,7 @@ fn begins(allocation: &Allocation) -> bool {
 impl State {
     /// Calls back tasks of an allocation that have not started.
     pub(super) fn reclaim(&mut self, context: &mut Context, id: AllocationId, which: Unstarted) {
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         let keep = match which {
             Unstarted::All if !is_first && !begins(allocation) => allocation.started,
@@ -59,7 +58,7 @@ impl State {
         ids: impl IntoIterator<Item = AllocationId>,
         which: Unstarted,
     ) {
-        if self.feature_level == FeatureLevel(0) || mutant!("never_recalled") {
+        if self.feature_level < feature::NODE_FAULTS || mutant!("never_recalled") {
             return;
         }
         for id in ids {
@@ -107,7 +106,7 @@ impl State {
     /// goes back which would start beyond the limit.
     pub(super) fn reclaim_limited(&mut self, context: &mut Context, scope: LimitScope) {
         let Some(limit) = self.holdings.limit(scope) else { return };
-        if self.feature_level <= FeatureLevel(1) || mutant!("limit_keeps_granted") {
+        if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
             return;
         }
         let mut held = Holdings::under(scope, *limit);
@@ -143,7 +142,7 @@ impl State {
         let max = array.and_then(|array| array.running_max).map_or(usize::MAX, |max| max as usize);
         // What is being stopped may run, though nobody has told of its start. Once it did not
         // count.
-        let all_count = self.feature_level > FeatureLevel(1);
+        let all_count = self.feature_level >= feature::REQUIRED_PATHS;
         let has_begun = |id: &AllocationId| {
             let held = &self.allocations[*id];
             held.started > 0 || all_count && begins(held)
@@ -171,7 +170,7 @@ impl State {
     pub(super) fn begin_turn(&mut self, now_ms: u64, id: AllocationId) {
         let allocation = &self.allocations[id];
         let is_array = self.jobs[allocation.job].plan.array.is_some();
-        if self.feature_level == FeatureLevel(0) || !is_array || !allocation.ends_in_turn() {
+        if self.feature_level < feature::NODE_FAULTS || !is_array || !allocation.ends_in_turn() {
             return;
         }
         let has_tail = allocation.has_tail();
@@ -220,7 +219,7 @@ impl State {
     ) {
         let (job, cancelled) = (self.allocations[id].job, self.allocations[id].cancelled.clone());
         // At first each task was put back by itself, and members compare what they tell of it.
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let free = never_started && !is_first || mutant!("number_used_twice");
         for link in &tail.0 {
             if cancelled.is_empty() && !is_first {

@@ -2,7 +2,7 @@
 //! (docs/adr/0048).
 
 use super::Context;
-use crate::command::RECOVERY_SINCE;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Allocation, Phase, Repair, Share, State, Timer};
 use yard_common::ExitCause;
@@ -15,7 +15,7 @@ impl State {
     /// peer fail, or hang, seconds before anybody may say that its machine is gone.
     pub(super) fn may_follow_from(&self, allocation: &Allocation, node: NodeId) -> bool {
         let is_unheard = |share: &Share| share.node == node && !share.is_over();
-        self.feature_level >= RECOVERY_SINCE
+        self.feature_level >= feature::RECOVERY
             && allocation.shares.len() > 1
             && allocation.cause.is_some_and(may_be_for_a_peer)
             && allocation.shares.iter().any(is_unheard)
@@ -33,7 +33,7 @@ impl State {
     ) -> bool {
         let allocation = &self.allocations[id];
         let (job, was_running) = (allocation.job, allocation.cause.is_none());
-        if self.feature_level < RECOVERY_SINCE || self.jobs[job].plan.shape.is_single_node() {
+        if self.feature_level < feature::RECOVERY || self.jobs[job].plan.shape.is_single_node() {
             return was_running;
         }
         let takes_blame = self.may_follow_from(allocation, node);
@@ -84,7 +84,7 @@ impl State {
         let is_due = |allocation: &&Allocation| is_taken || has_failed && allocation.lost.is_some();
         let Some(allocation) = self.allocations.get(id).filter(is_due) else { return };
         let job = &self.jobs[allocation.job];
-        if self.feature_level < RECOVERY_SINCE
+        if self.feature_level < feature::RECOVERY
             || allocation.shares.len() + allocation.spares().len() < 2
             || self.repairs.len() >= REPAIRS_MAX
             || mutant!("survivors_not_kept")

@@ -6,11 +6,12 @@ use super::repair::is_of_machine;
 use crate::agent::{Chain, Exit, Report, ReportKind};
 use crate::command::{NodeReport, Object, Rejection, Reply};
 use crate::detail;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Phase, State, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
-use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::limits::REPORT_RANGES_MAX;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
@@ -145,7 +146,7 @@ impl State {
 
     /// So many positions of a chain have started. One that began while it was called back stays.
     fn note_started(&mut self, id: AllocationId, count: u32) {
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let allocation = &mut self.allocations[id];
         allocation.started = allocation.started.max(count);
         if !is_first {
@@ -160,7 +161,7 @@ impl State {
             return;
         }
         // A limit that comes later counts from the start all the same.
-        allocation.limit_from_ms = (self.feature_level > FeatureLevel(0)).then_some(now_ms);
+        allocation.limit_from_ms = (self.feature_level >= feature::NODE_FAULTS).then_some(now_ms);
         let limit_ms = self.jobs[allocation.job].plan.time_limit_ms;
         let old = allocation.deadline_ms;
         allocation.deadline_ms = limit_ms.map(|limit_ms| now_ms.saturating_add(limit_ms));
@@ -336,7 +337,7 @@ impl State {
         let stopped = allocation.cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
         // What had been called back before was not to start, and ended for nothing.
-        let is_first = self.feature_level == FeatureLevel(0);
+        let is_first = self.feature_level < feature::NODE_FAULTS;
         let stopped =
             stopped.filter(|_| keep == allocation.ended && (is_first || keep < allocation.keep));
         let ended = u32::from(stopped.is_some());

@@ -4,7 +4,8 @@
 //! are told how long it lasts at most, and go on by themselves then.
 
 use super::Context;
-use crate::command::{RECOVERY_SINCE, capability};
+use crate::command::capability;
+use crate::feature;
 use crate::state::{Allocation, CheckpointWait, Share, State, StopTimes, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
@@ -35,7 +36,7 @@ impl State {
         self.begin_stop(context, id, cause);
         let (old, by_ms) = (self.allocations[id].stop_times(), context.in_ms(within_ms));
         let is_sooner = old.and_then(|old| old.kill_by_ms).is_none_or(|old_ms| by_ms < old_ms);
-        if self.feature_level < RECOVERY_SINCE || !is_sooner {
+        if self.feature_level < feature::RECOVERY || !is_sooner {
             return;
         }
         let plan = &self.jobs[self.allocations[id].job].plan;

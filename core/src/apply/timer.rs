@@ -2,16 +2,14 @@
 
 use super::Context;
 use crate::command::Stamp;
+use crate::feature;
 use crate::mutant;
 use crate::state::{Share, State, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId};
+use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::limits::TIMERS_PER_APPLY_MAX;
 use yard_common::state::NodeState;
-
-/// Since this level a time limit ends with its task, and not the next one of the chain.
-const LIMIT_OF_ONE_TASK_SINCE: FeatureLevel = FeatureLevel(4);
 
 /// How far the calendar may move against the cluster's time until dates are looked at anew, in
 /// milliseconds: a leader's clocks are read one after the other.
@@ -49,7 +47,7 @@ impl State {
         let passed = |now: u64, then: u64| i128::from(now) - i128::from(then);
         let by_calendar = passed(self.clock.wall_ms, before.wall_ms);
         let apart_ms = by_calendar - passed(self.clock.cluster_ms, before.cluster_ms);
-        if self.feature_level == FeatureLevel(0)
+        if self.feature_level < feature::NODE_FAULTS
             || apart_ms.unsigned_abs() < u128::from(CALENDAR_STEP_MS)
             || mutant!("calendar_ignored")
         {
@@ -86,7 +84,7 @@ impl State {
     /// A job's `not_before` has come.
     fn begin_job(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        if self.feature_level > FeatureLevel(0) {
+        if self.feature_level >= feature::NODE_FAULTS {
             // The calendar may be slower than the cluster's time by less than what is followed.
             let until_ms = context.date_ms(job.plan.not_before_wall_ms);
             if job.waits.until_ms > 0 && until_ms > context.now_ms {
@@ -112,7 +110,8 @@ impl State {
             return;
         }
         let started = allocation.started > allocation.ended;
-        if !started && allocation.ended > 0 && self.feature_level >= LIMIT_OF_ONE_TASK_SINCE {
+        // From this level on, a task's time limit does not apply to the next task of its chain.
+        if !started && allocation.ended > 0 && self.feature_level >= feature::CAPABILITIES {
             // The limit of the task before. The start of the next has not been heard of yet.
             return;
         }

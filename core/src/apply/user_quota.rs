@@ -5,13 +5,11 @@ use super::Context;
 use super::validation::reached;
 use crate::command::{LimitScope, Object, Rejection, Reply, Submit};
 use crate::detail;
+use crate::feature;
 use crate::state::{Excess, Holding, Job, Payers, State, weight_of};
 use yard_common::amount::Bytes;
-use yard_common::id::{FeatureLevel, JobId, PrincipalId};
+use yard_common::id::{JobId, PrincipalId};
 use yard_common::limits::{ENDED_BYTES_MAX, ENDED_JOBS_MAX, ENDED_LIFE_MS, FORGET_PER_APPLY_MAX};
-
-/// Since this level what an owner has is bounded. Below it all ended jobs are alike.
-pub(super) const SINCE: FeatureLevel = FeatureLevel(3);
 
 impl State {
     /// Begins to count what there is by owner.
@@ -28,7 +26,7 @@ impl State {
     pub(super) fn bytes_of(&self, submit: &Submit) -> Option<u64> {
         let waits_for = submit.plan.after.all().filter_map(|other| self.jobs.get(other));
         let bytes = weight_of(&submit.spec) + waits_for.map(Job::weight).sum::<u64>();
-        (self.feature_level >= SINCE).then_some(bytes)
+        (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
     }
 
     /// Whether there is room for a new job. Asked before its text goes into the log, too.
@@ -49,7 +47,7 @@ impl State {
         payers: &Payers,
         after: &Holding,
     ) -> Result<(), Rejection> {
-        if self.feature_level < SINCE {
+        if self.feature_level < feature::USER_QUOTAS {
             let excess = self.holdings.excess(payers, after).filter(|_| before.is_none());
             let told = |excess: Excess| Err(reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), told);
@@ -99,7 +97,10 @@ impl State {
 
     /// Brings the list of jobs that may be forgotten up to date with one, which may have ended.
     pub(super) fn list_past(&mut self, id: JobId) {
-        let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= SINCE) else { return };
+        let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
+        else {
+            return;
+        };
         let (owner, weight) = (job.owner, job.weight_once_ended());
         let Some(ended) = job.ended else { return };
         if self.is_awaited(id) {
@@ -112,7 +113,7 @@ impl State {
     /// Forgets jobs that ended long ago, or too many: history has them. Jobs that others still
     /// look at stay.
     pub(super) fn forget_ended_jobs(&mut self, context: &mut Context) {
-        let too_many = match self.feature_level < SINCE {
+        let too_many = match self.feature_level < feature::USER_QUOTAS {
             true => self.ended.len().saturating_sub(ENDED_JOBS_MAX),
             // Whoever has most makes room, which need not be whose job ended first.
             false => 0,

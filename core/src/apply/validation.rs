@@ -2,6 +2,7 @@
 
 use crate::command::Rejection;
 use crate::detail::{self, Detail};
+use crate::feature;
 use yard_common::id::FeatureLevel;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::{is_name, is_plain_name};
@@ -43,7 +44,7 @@ pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), 
 /// Whether a name is legal at a feature level. An illegal one is not repeated in the answer: it may
 /// hold anything.
 pub(super) fn legal_name(level: FeatureLevel, field: &str, name: &str) -> Result<(), Rejection> {
-    if level == FeatureLevel(0) {
+    if level < feature::NODE_FAULTS {
         return legal_plain_name(field, name);
     }
     if is_name(name) {

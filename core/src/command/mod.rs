@@ -18,6 +18,7 @@ mod rules;
 mod setup;
 
 pub use crate::detail::Detail;
+pub use crate::feature::FEATURE_LEVEL_MAX;
 pub use access::{Access, Grant, Role, Scope};
 pub use capability::{Capability, Incapacity, check_capabilities};
 pub use cluster::{Cluster, Raise};
@@ -28,9 +29,7 @@ pub use path_check::{Lack, PathCheck, PathResult, check_needs, check_path_result
 pub use plan::{MoreNodes, Placement, Plan, Promise, ShareChoice, Stop};
 pub use reply::{Object, Rejection, Reply};
 pub(crate) use rules::Need;
-pub use rules::{
-    FEATURE_LEVEL_MAX, IMAGES_SINCE, RECOVERY_SINCE, RESULTS_SINCE, Rule, requires, rule,
-};
+pub use rules::{Rule, requires, rule};
 pub use setup::{Setup, SetupId, SetupReport, SetupStage};
 
 use crate::agent::Report;

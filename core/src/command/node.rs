@@ -1,7 +1,7 @@
 //! Commands about the life of a node.
 
-use super::rules::{CAPABILITIES_SINCE, LOOKED_SINCE, VOLUMES_SINCE};
 use super::{Capability, Incapacity, PathResult, SetupReport, capability};
+use crate::feature;
 use crate::lease::{Lift, Lost};
 use crate::notice::NoticePlan;
 use minicbor::{Decode, Encode};
@@ -262,9 +262,9 @@ impl Inventory {
     /// rest, and hold something else.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> Inventory {
-        self.looked = self.looked.filter(|_| level >= LOOKED_SINCE);
-        self.capabilities = self.capabilities.filter(|_| level >= CAPABILITIES_SINCE);
-        if level < VOLUMES_SINCE {
+        self.looked = self.looked.filter(|_| level >= feature::REQUIRED_PATHS);
+        self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
+        if level < feature::POOL_VOLUMES {
             // Nobody asks for them yet.
             let known = |all: Box<[Capability]>| {
                 let all = all.into_vec().into_iter();

@@ -10,39 +10,10 @@ use super::{
     Access, Cluster, Command, Holder, Inventory, JobCommand, NodeCommand, PoolChange, Role, Scope,
 };
 use crate::agent::Report;
+use crate::feature;
 use crate::job::JobPlan;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
-
-/// The highest feature level that this version understands.
-pub const FEATURE_LEVEL_MAX: FeatureLevel = FeatureLevel(10);
-/// What all versions understand.
-const FIRST: FeatureLevel = FeatureLevel(0);
-/// What came with level 1.
-const SECOND: FeatureLevel = FeatureLevel(1);
-/// What came with level 2.
-const THIRD: FeatureLevel = FeatureLevel(2);
-/// What came with level 3.
-const FOURTH: FeatureLevel = FeatureLevel(3);
-/// What came with level 4.
-const FIFTH: FeatureLevel = FeatureLevel(4);
-/// What came with level 5.
-const SIXTH: FeatureLevel = FeatureLevel(5);
-/// What came with level 6.
-const SEVENTH: FeatureLevel = FeatureLevel(6);
-/// What came with level 7.
-pub(super) const EIGHTH: FeatureLevel = FeatureLevel(7);
-/// What came with level 8: how jobs go on after a machine died, was taken, or was needed.
-pub const RECOVERY_SINCE: FeatureLevel = FeatureLevel(8);
-/// What came with level 9: images.
-pub const IMAGES_SINCE: FeatureLevel = FeatureLevel(9);
-/// Level 10: stricter rules for success, and the job fields that protect outputs and checkpoints.
-pub const RESULTS_SINCE: FeatureLevel = FeatureLevel(10);
-/// Since when nodes tell what they found of paths, and since when what their agents can do.
-pub(super) const LOOKED_SINCE: FeatureLevel = THIRD;
-pub(super) const CAPABILITIES_SINCE: FeatureLevel = FIFTH;
-/// Since when jobs go where their volumes answer, and pools have volumes.
-pub(super) const VOLUMES_SINCE: FeatureLevel = SEVENTH;
 
 /// What an actor must be for a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +59,7 @@ const OPERATOR: Rule = Rule::of(Need::Cluster(Role::Operator));
 
 impl Rule {
     const fn of(need: Need) -> Rule {
-        Rule { need, level: FIRST, is_new_work: false }
+        Rule { need, level: feature::INITIAL, is_new_work: false }
     }
 
     const fn since(self, level: FeatureLevel) -> Rule {
@@ -110,11 +81,13 @@ pub fn requires(command: &Command) -> FeatureLevel {
 #[must_use]
 pub fn rule(command: &Command) -> Rule {
     match command {
-        Command::Plan(plan) if plan.more_nodes.is_some() => LEADER.new_work().since(RECOVERY_SINCE),
+        Command::Plan(plan) if plan.more_nodes.is_some() => {
+            LEADER.new_work().since(feature::RECOVERY)
+        }
         Command::Plan(_) => LEADER.new_work(),
         Command::Report(report) => {
             let levels = report.reports.iter().map(Report::requires);
-            Rule::of(Need::Agent(report.node)).since(levels.max().unwrap_or(FIRST))
+            Rule::of(Need::Agent(report.node)).since(levels.max().unwrap_or(feature::INITIAL))
         }
         Command::Cluster(command) => of_cluster(command),
         Command::Access(command) => of_access(command),
@@ -136,7 +109,7 @@ fn of_cluster(command: &Cluster) -> Rule {
         | Cluster::Restored { .. }
         | Cluster::Members { .. }
         | Cluster::MemberLeft(_) => LEADER,
-        Cluster::CallRoll { .. } => LEADER.since(RECOVERY_SINCE),
+        Cluster::CallRoll { .. } => LEADER.since(feature::RECOVERY),
         Cluster::AddMember(_) | Cluster::RemoveMember(_) => ADMIN,
     }
 }
@@ -145,7 +118,7 @@ fn of_access(command: &Access) -> Rule {
     match command {
         Access::AddUser { .. } => ADMIN.new_work(),
         Access::SetUser { .. } | Access::DisableUser { .. } | Access::Revoke { .. } => ADMIN,
-        Access::RevokeUser(_) => ADMIN.since(FOURTH),
+        Access::RevokeUser(_) => ADMIN.since(feature::USER_QUOTAS),
         Access::AddToken { scope, .. } => Rule::of(Need::of_token(*scope)).new_work(),
         Access::DropToken(token) => Rule::of(Need::Token(*token)),
         // Whoever shall make room on a disk may have to log in first, or to join.
@@ -154,8 +127,8 @@ fn of_access(command: &Access) -> Rule {
             Rule::of(Need::Workspace(Role::Admin, *workspace)).new_work()
         }
         Access::DropSecret { workspace, .. } => Rule::of(Need::Workspace(Role::Admin, *workspace)),
-        Access::PutRegistryLogin { .. } => OPERATOR.new_work().since(IMAGES_SINCE),
-        Access::DropRegistryLogin(_) => OPERATOR.since(IMAGES_SINCE),
+        Access::PutRegistryLogin { .. } => OPERATOR.new_work().since(feature::IMAGES),
+        Access::DropRegistryLogin(_) => OPERATOR.since(feature::IMAGES),
     }
 }
 
@@ -183,7 +156,9 @@ fn of_holder(command: &Holder) -> Rule {
             OPERATOR.new_work().since(level_of_volume(definition))
         }
         Holder::AddQueue(..) => OPERATOR.new_work(),
-        Holder::SetLimit(_, Some(limit)) if limit.job_bytes.is_some() => OPERATOR.since(FOURTH),
+        Holder::SetLimit(_, Some(limit)) if limit.job_bytes.is_some() => {
+            OPERATOR.since(feature::USER_QUOTAS)
+        }
         Holder::SetLimit(..)
         | Holder::RemovePool(_)
         | Holder::SetQueue(..)
@@ -195,26 +170,26 @@ fn of_holder(command: &Holder) -> Rule {
 /// A leader that does not know the kind would find no volume.
 fn level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
-        Ok(volume) if volume.public || volume.kind == VolumeKind::Node => EIGHTH,
-        Ok(volume) if !volume.is_old() => SEVENTH,
-        Ok(_) | Err(_) => FIRST,
+        Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
+        Ok(volume) if !volume.is_old() => feature::POOL_VOLUMES,
+        Ok(_) | Err(_) => feature::INITIAL,
     }
 }
 
 fn level_of_pool(set: &PoolChange) -> FeatureLevel {
     if set.image.is_some() || set.preload.is_some() {
-        return IMAGES_SINCE;
+        return feature::IMAGES;
     }
     if set.fence_ms.is_some() || set.isolation.is_some() {
-        return RECOVERY_SINCE;
+        return feature::RECOVERY;
     }
     // To remove them changes nothing where nobody could set any.
     let needs = set.needs.as_ref().is_some_and(|needs| !needs.is_empty());
     let mounts = set.mounts.as_ref().is_some_and(|mounts| !mounts.is_empty());
     match (mounts, needs) {
-        (true, _) => VOLUMES_SINCE,
-        (false, true) => THIRD,
-        (false, false) => FIRST,
+        (true, _) => feature::POOL_VOLUMES,
+        (false, true) => feature::REQUIRED_PATHS,
+        (false, false) => feature::INITIAL,
     }
 }
 
@@ -227,11 +202,13 @@ fn of_node(command: &NodeCommand) -> Rule {
         NodeCommand::Maintenance { node, .. } | NodeCommand::Back(node) => {
             Rule::of(Need::AgentOrOperator(*node))
         }
-        NodeCommand::GoesDown { node, .. } => Rule::of(Need::AgentOrOperator(*node)).since(SECOND),
-        NodeCommand::Notice { node, .. } => {
-            Rule::of(Need::AgentOrOperator(*node)).since(RECOVERY_SINCE)
+        NodeCommand::GoesDown { node, .. } => {
+            Rule::of(Need::AgentOrOperator(*node)).since(feature::NODE_FAULTS)
         }
-        NodeCommand::PinImage { node, .. } => Rule::of(Need::Agent(*node)).since(IMAGES_SINCE),
+        NodeCommand::Notice { node, .. } => {
+            Rule::of(Need::AgentOrOperator(*node)).since(feature::RECOVERY)
+        }
+        NodeCommand::PinImage { node, .. } => Rule::of(Need::Agent(*node)).since(feature::IMAGES),
         NodeCommand::Suspect { .. }
         | NodeCommand::Lost(_)
         | NodeCommand::Returned { .. }
@@ -248,9 +225,9 @@ fn of_node(command: &NodeCommand) -> Rule {
 
 fn level_of_facts(inventory: &Inventory) -> FeatureLevel {
     match (&inventory.capabilities, &inventory.looked) {
-        (Some(_), _) => CAPABILITIES_SINCE,
-        (None, Some(_)) => LOOKED_SINCE,
-        (None, None) => FIRST,
+        (Some(_), _) => feature::CAPABILITIES,
+        (None, Some(_)) => feature::REQUIRED_PATHS,
+        (None, None) => feature::INITIAL,
     }
 }
 
@@ -271,7 +248,7 @@ fn of_job(command: &JobCommand) -> Rule {
         | JobCommand::Hold { job, .. }
         | JobCommand::Release(job)
         | JobCommand::Suspend { job, .. } => Rule::of(Need::Job(*job)),
-        JobCommand::Remove(job) => Rule::of(Need::Job(*job)).since(SEVENTH),
+        JobCommand::Remove(job) => Rule::of(Need::Job(*job)).since(feature::POOL_VOLUMES),
         JobCommand::Interact { job, .. } => Rule::of(Need::Interact(*job)).new_work(),
     }
 }
@@ -279,37 +256,37 @@ fn of_job(command: &JobCommand) -> Rule {
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
     let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
     if needs().any(|name| capability::OF_RESULTS.contains(&name)) {
-        return RESULTS_SINCE;
+        return feature::RESULTS;
     }
     // An earlier leader would tell nodes of the job without it.
     if plan.has_image() {
-        return IMAGES_SINCE;
+        return feature::IMAGES;
     }
     // An earlier leader would not wait the lease out, nor for a checkpoint, nor know spares.
     if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() || plan.sizing.is_some() {
-        return RECOVERY_SINCE;
+        return feature::RECOVERY;
     }
     if plan.locality.is_some() {
-        return EIGHTH;
+        return feature::FILE_SERVERS;
     }
     if plan.needs.as_ref().is_some_and(|needs| needs.inputs.is_some()) {
-        return SEVENTH;
+        return feature::POOL_VOLUMES;
     }
     if needs().any(capability::is_volume) {
-        return VOLUMES_SINCE;
+        return feature::POOL_VOLUMES;
     }
     if plan.code.is_some() || needs().any(capability::is_of_data) {
-        return SIXTH;
+        return feature::JOB_DATA;
     }
     // Alternatives have the same place.
     if plan.shape.place.needs.is_some() {
-        CAPABILITIES_SINCE
+        feature::CAPABILITIES
     } else if plan.needs.is_some() {
-        THIRD
+        feature::REQUIRED_PATHS
     } else if plan.retry.healthy_ms.is_some() {
-        SECOND
+        feature::NODE_FAULTS
     } else {
-        FIRST
+        feature::INITIAL
     }
 }
 
@@ -318,21 +295,21 @@ impl JobPlan {
     /// rest, or decide otherwise.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> JobPlan {
-        self.needs = self.needs.filter(|_| level >= THIRD);
-        self.locality = self.locality.filter(|_| level >= EIGHTH);
+        self.needs = self.needs.filter(|_| level >= feature::REQUIRED_PATHS);
+        self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
         // A job that cannot do without is refused for it.
         let mut needs = self.shape.place.needs.iter().flatten();
-        if level < RECOVERY_SINCE && !needs.any(|name| **name == *capability::CHECKPOINT) {
+        if level < feature::RECOVERY && !needs.any(|name| **name == *capability::CHECKPOINT) {
             self.checkpoint = None;
         }
-        if let Some(needs) = self.needs.as_mut().filter(|_| level < SEVENTH) {
+        if let Some(needs) = self.needs.as_mut().filter(|_| level < feature::POOL_VOLUMES) {
             needs.inputs = None;
         }
         let is_known = |name: &str| {
-            (level >= VOLUMES_SINCE || !capability::is_volume(name))
+            (level >= feature::POOL_VOLUMES || !capability::is_volume(name))
                 && name != capability::CHECKPOINT_TASKS
         };
-        if level < RESULTS_SINCE {
+        if level < feature::RESULTS {
             for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
                 let needs = shape.place.needs.take();
                 let known = needs.into_iter().flatten().filter(|name| is_known(name));

@@ -2,7 +2,8 @@
 //! roll may be called.
 
 use super::arbiter::{NodeLease, Receipt, covers};
-use crate::command::{Cluster, RECOVERY_SINCE};
+use crate::command::Cluster;
+use crate::feature;
 use crate::mutant;
 use crate::state::State;
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ impl Outvoting {
 
     /// The command for the next roll, if one is due. It takes two to be rid of an old one.
     pub(super) fn next_roll(&mut self, state: &State, now_ms: u64) -> Option<Cluster> {
-        if state.feature_level < RECOVERY_SINCE || now_ms < self.roll_at_ms {
+        if state.feature_level < feature::RECOVERY || now_ms < self.roll_at_ms {
             return None;
         }
         self.roll_at_ms = now_ms + ROLL_MS_PER_NODE * state.nodes.len() as u64;

@@ -2,10 +2,11 @@
 
 use super::{Allocation, Leftover, Share, State};
 use crate::agent::{AssignmentId, Desired, DesiredAssignment, DesiredPhase, Fence};
+use crate::feature;
 use crate::job::IsolationClass;
 use crate::mutant;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, FeatureLevel, NodeId, PoolId};
+use yard_common::id::{AllocationId, NodeId, PoolId};
 use yard_common::limits::LEASE_MS;
 use yard_common::state::{AssignmentState, AttemptState};
 
@@ -71,9 +72,9 @@ impl State {
             phase,
             isolation: plan.isolation.class,
             // At first a new limit brought no new set, so a node would keep to an old one.
-            time_limit_ms: plan
-                .time_limit_ms
-                .filter(|_| self.feature_level > FeatureLevel(0) && !mutant!("limit_not_told")),
+            time_limit_ms: plan.time_limit_ms.filter(|_| {
+                self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
+            }),
             lease_extra_ms: Some(plan.isolation.extra_ms(lease_ms)).filter(|ms| *ms > 0),
             checkpoint_ms: times.and_then(|times| times.wait_ms()),
         })

@@ -56,6 +56,7 @@ pub use usage::{Held, Integral, Usage, UsageKey, UsageTable};
 
 use crate::command::{Promise, Stamp};
 use crate::encoding::bytes_of;
+use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
 use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
@@ -213,7 +214,7 @@ impl Default for State {
         State {
             cluster: None,
             incarnation: Incarnation(1),
-            feature_level: FeatureLevel(0),
+            feature_level: feature::INITIAL,
             leader: None,
             membership: Membership::of(MembershipId(LogIndex(0)), []),
             applied: LogIndex(0),

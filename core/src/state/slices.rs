@@ -12,6 +12,7 @@
 
 use super::State;
 use crate::encoding::hash_on;
+use crate::feature;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Dense, FeatureLevel};
 
@@ -51,17 +52,17 @@ fields! {
 /// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
 /// only ever added, at the end: a later schema goes on where the one before it ends.
 const SCHEMAS: &[(FeatureLevel, u16)] = &[
-    (FeatureLevel(0), 35),
-    (FeatureLevel(1), 35),
-    (FeatureLevel(2), 36),
-    (FeatureLevel(3), 37),
-    (FeatureLevel(4), 37),
-    (FeatureLevel(5), 37),
-    (FeatureLevel(6), 37),
-    (FeatureLevel(7), 37),
-    (FeatureLevel(8), 40),
-    (FeatureLevel(9), 40),
-    (FeatureLevel(10), 40),
+    (feature::INITIAL, 35),
+    (feature::NODE_FAULTS, 35),
+    (feature::REQUIRED_PATHS, 36),
+    (feature::USER_QUOTAS, 37),
+    (feature::CAPABILITIES, 37),
+    (feature::JOB_DATA, 37),
+    (feature::POOL_VOLUMES, 37),
+    (feature::FILE_SERVERS, 37),
+    (feature::RECOVERY, 40),
+    (feature::IMAGES, 40),
+    (feature::RESULTS, 40),
 ];
 
 /// How the state is hashed at a feature level.
@@ -150,7 +151,7 @@ mod tests {
         let mut other = state.clone();
         other.applied = LogIndex(7);
         assert_eq!(differ(&state, &other), ["applied"]);
-        other = State { feature_level: FeatureLevel(3), ..state.clone() };
+        other = State { feature_level: feature::USER_QUOTAS, ..state.clone() };
         assert_eq!(differ(&state, &other), ["feature_level"]);
         let mut other = state.clone();
         other.settings.insert("a".into(), "b".into());
@@ -165,7 +166,7 @@ mod tests {
         assert_eq!(usize::from(*fields), FIELDS.len(), "a new field needs a schema of its own");
         let grows = |pair: &[(FeatureLevel, u16)]| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1;
         assert!(SCHEMAS.windows(2).all(grows));
-        assert_eq!(SCHEMAS[0].0, FeatureLevel(0));
+        assert_eq!(SCHEMAS[0].0, feature::INITIAL);
         assert_eq!(Schema::of(FeatureLevel(99)).number, SCHEMAS.len() as u16);
     }
 }

@@ -7,6 +7,7 @@ use yard_common::id::*;
 use yard_common::limits;
 use yard_common::state::{JobState, NodeState};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::state::{SecretName, State};
 
 const SECRET: [u8; 32] = [3; 32];
@@ -112,7 +113,7 @@ fn the_log_tells_its_members_before_there_is_a_cluster() {
 
 #[test]
 fn feature_levels_rise_one_by_one() {
-    let mut lab = Lab::at_level(FeatureLevel(0));
+    let mut lab = Lab::at_level(feature::INITIAL);
     let raise = |level| Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level)));
     let skipped = lab.refused(Actor::Leader, raise(2));
     assert!(skipped.to_string().contains("needs feature level 1, but the cluster is at level 0"));
@@ -227,7 +228,7 @@ fn accounts_of_a_domain_are_ordinary_ones_and_members_of_before_agree_below_the_
         unix: Some(unix.into()),
         grants: Vec::new(),
     };
-    let (mut now, mut before) = (Lab::new(), Lab::at_level(FeatureLevel(0)));
+    let (mut now, mut before) = (Lab::new(), Lab::at_level(feature::INITIAL));
     for (nth, unix) in accounts.iter().chain(&domain).enumerate() {
         let name = format!("user-{nth}");
         admin(&mut now, add(&name, unix));
@@ -245,7 +246,7 @@ fn accounts_of_a_domain_are_ordinary_ones_and_members_of_before_agree_below_the_
 
 #[test]
 fn names_have_underscores_from_level_1_on() {
-    let (mut now, mut before) = (Lab::new(), Lab::at_level(FeatureLevel(0)));
+    let (mut now, mut before) = (Lab::new(), Lab::at_level(feature::INITIAL));
     let named = |lab: &Lab, name: &str| {
         let mut new = lab.submission(single());
         new.plan.name = name.into();
@@ -254,7 +255,7 @@ fn names_have_underscores_from_level_1_on() {
     for lab in [&mut now, &mut before] {
         let (request, command) = (lab.request(), named(lab, "train_v2"));
         let reply = lab.apply(lab.user(), Some(request), command).reply;
-        assert_eq!(reply.is_ok(), lab.state.feature_level > FeatureLevel(0), "{reply:?}");
+        assert_eq!(reply.is_ok(), lab.state.feature_level >= feature::NODE_FAULTS, "{reply:?}");
     }
 }
 
@@ -419,7 +420,7 @@ fn certificates_of_before_a_user_was_shut_out_count_no_more() {
 
 #[test]
 fn certificates_count_as_before_until_all_members_know_better() {
-    let mut lab = Lab::at_level(FeatureLevel(2));
+    let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
     let user = user_of(lab.add_user("bob", vec![]));
     for disabled in [true, false] {
         admin(&mut lab, Access::DisableUser { user, disabled });

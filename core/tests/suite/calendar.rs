@@ -3,13 +3,14 @@
 use crate::support::*;
 use yard_common::id::{FeatureLevel, LogIndex, TaskRange};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::JobPlan;
 
 const ALL: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_new_time_limit_reaches_the_nodes_that_keep_it() {
-    for level in [FeatureLevel(0), FEATURE_LEVEL_MAX] {
+    for level in [feature::INITIAL, FEATURE_LEVEL_MAX] {
         let mut lab = Lab::at_level(level);
         let node = lab.join("a", 4, &[]);
         let job = lab.submit(JobPlan { time_limit_ms: Some(50_000), ..single() });
@@ -25,7 +26,7 @@ fn a_new_time_limit_reaches_the_nodes_that_keep_it() {
         let after = told(&lab);
         match level {
             // Members of before make no new set of it.
-            FeatureLevel(0) => assert_eq!((before.1, before), (None, after)),
+            feature::INITIAL => assert_eq!((before.1, before), (None, after)),
             _ => {
                 assert_eq!((before.1, after.1), (Some(50_000), Some(90_000)));
                 assert!(after.0 > before.0);
@@ -54,5 +55,5 @@ fn starts_by_the_calendar(level: FeatureLevel) -> bool {
 #[test]
 fn a_date_follows_the_calendar_however_long_nobody_led() {
     assert!(starts_by_the_calendar(FEATURE_LEVEL_MAX));
-    assert!(!starts_by_the_calendar(FeatureLevel(0)), "members of before wait on");
+    assert!(!starts_by_the_calendar(feature::INITIAL), "members of before wait on");
 }

@@ -8,6 +8,7 @@ use yard_common::state::JobState;
 use yard_core::agent::{CheckpointReport, DesiredPhase, Exit, ReportKind};
 use yard_core::command::*;
 use yard_core::event::Event;
+use yard_core::feature;
 use yard_core::job::{CheckpointPolicy, JobPlan};
 use yard_core::state::pending_of;
 
@@ -299,20 +300,20 @@ fn each_task_of_an_array_has_its_own_and_few_outlive_their_task() {
 
 #[test]
 fn below_its_level_a_job_does_without_or_is_refused() {
-    let level = FeatureLevel(RECOVERY_SINCE.0 - 1);
+    let level = FeatureLevel(feature::RECOVERY.0 - 1);
     let mut plan = saving(single());
     assert_eq!(plan.clone().at_level(level), single());
     plan.shape.place.needs = Some(vec![capability::CHECKPOINT.into()]);
     let mut lab = Lab::at_level(level);
     let submit = JobCommand::Submit(Box::new(lab.submission(plan.at_level(level))));
-    assert_eq!(requires(&Command::Job(submit)), RECOVERY_SINCE);
+    assert_eq!(requires(&Command::Job(submit)), feature::RECOVERY);
     let report = lab.report_of(NodeId(0), AllocationId(0), checkpoint(1, false));
-    assert_eq!(requires(&report), RECOVERY_SINCE);
+    assert_eq!(requires(&report), feature::RECOVERY);
 }
 
 #[test]
 fn the_previous_checkpoint_and_the_node_are_kept_from_level_10() {
-    for level in [IMAGES_SINCE, RESULTS_SINCE] {
+    for level in [feature::IMAGES, feature::RESULTS] {
         let mut gang = Gang::of(Lab::at_level(level), saving(gang(2, 1)));
         for step in [3, 5, 5] {
             gang.lab.report(gang.nodes[1], gang.id, checkpoint(step, false));
@@ -320,7 +321,7 @@ fn the_previous_checkpoint_and_the_node_are_kept_from_level_10() {
         let last = gang.lab.state.jobs[gang.job].checkpoint_of(0).unwrap();
         let step = |found: Option<(Box<str>, u64)>| found.map(|(_, step)| step);
         let kept = (last.node, step(last.previous.clone()));
-        if level < RESULTS_SINCE {
+        if level < feature::RESULTS {
             assert_eq!(kept, (None, None));
             continue;
         }

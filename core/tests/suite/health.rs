@@ -9,6 +9,7 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
 use yard_common::limits::{CONDITION_BYTES_MAX, CORDON_MS, HELD_BACK_MAX, REASON_BYTES_MAX};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::RequestedAmount;
 
 const BROKEN: ExitCause = ExitCause::PrepareFailed(PrepareStep::GpuCheck);
@@ -250,7 +251,7 @@ fn a_node_is_cordoned_for_what_is_blamed_on_the_machine_and_for_nothing_else() {
         (ExitCause::Lost(LostReason::LeaseExpired), true, false),
         (ExitCause::Exited(1), false, false),
     ] {
-        assert_eq!(is_cordoned_by(FeatureLevel(0), cause), at_first, "{cause}");
+        assert_eq!(is_cordoned_by(feature::INITIAL, cause), at_first, "{cause}");
         assert_eq!(is_cordoned_by(FEATURE_LEVEL_MAX, cause), now, "{cause}");
     }
 }

@@ -6,6 +6,7 @@ use yard_common::limits;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ErrorCode};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::launch::{
     Gang, GangNode, Sources, compile, is_beside, pool_volumes, volume, with_pool,
 };
@@ -329,7 +330,7 @@ fn machines_of_a_pool_take_work_when_they_can_mount_its_volumes() {
     operator(&mut lab, Holder::RemoveMount(volume));
     assert_eq!((lab.state.pools[pool].able.clone(), lab.state.check()), (None, vec![]));
 
-    let mut before = Lab::at_level(FeatureLevel(5));
+    let mut before = Lab::at_level(feature::JOB_DATA);
     let (pool, workspace) = (before.pool, before.workspace);
     operator(&mut before, add("nas:/sets"));
     let mounts = Some(vec![PoolMount { workspace, name: "sets".into(), path: "/data".into() }]);
@@ -422,7 +423,7 @@ fn a_volume_has_one_name_for_jobs_of_all_workspaces() {
 
 #[test]
 fn kinds_of_volumes_that_older_coordinators_do_not_know_wait_for_them() {
-    let mut lab = Lab::at_level(FeatureLevel(5));
+    let mut lab = Lab::at_level(feature::JOB_DATA);
     let add = |name: &str, definition: &str| Holder::AddMount {
         workspace: WorkspaceId(0),
         name: name.into(),
@@ -436,7 +437,7 @@ fn kinds_of_volumes_that_older_coordinators_do_not_know_wait_for_them() {
         let rejection = refused(&mut lab, command);
         assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");
     }
-    let mut later = Lab::at_level(FeatureLevel(6));
+    let mut later = Lab::at_level(feature::POOL_VOLUMES);
     made(&mut later, add("new", cloud));
     let rejection = refused(&mut later, add("own", r#"{"kind":"node","source":"n1:/srv/data"}"#));
     assert_eq!(rejection.code(), ErrorCode::FeatureLevelTooLow, "{rejection:?}");

@@ -6,6 +6,7 @@ use yard_common::id::*;
 use yard_common::image::Digest;
 use yard_common::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::JobPlan;
 use yard_core::state::SecretName;
 
@@ -112,8 +113,8 @@ fn the_login_of_a_registry_is_the_secret_of_no_workspace() {
 
 #[test]
 fn a_cluster_with_earlier_members_takes_no_job_in_an_image() {
-    let lab = Lab::at_level(FeatureLevel(IMAGES_SINCE.0 - 1));
+    let lab = Lab::at_level(FeatureLevel(feature::IMAGES.0 - 1));
     let plan = in_image(single()).at_level(lab.state.feature_level);
     let submit = Command::Job(JobCommand::Submit(Box::new(lab.submission(plan))));
-    assert_eq!(requires(&submit), IMAGES_SINCE);
+    assert_eq!(requires(&submit), feature::IMAGES);
 }

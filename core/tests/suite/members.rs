@@ -6,6 +6,7 @@ use yard_common::ErrorCode;
 use yard_common::id::*;
 use yard_common::limits::MEMBERS_MAX;
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::state::State;
 
 const SECRET: [u8; 32] = [3; 32];
@@ -196,7 +197,7 @@ fn members_vote_and_leave_as_asked_and_the_last_voter_stays() {
 
 #[test]
 fn the_level_rises_only_with_every_member_and_who_joins_then_must_understand_it() {
-    let mut lab = Lab::at_level(FeatureLevel(0));
+    let mut lab = Lab::at_level(feature::INITIAL);
     let voters: std::collections::BTreeSet<_> = [MemberId(1), MemberId(2)].into();
     let members = Cluster::Members { voters: voters.clone(), joint: None };
     lab.ok(Actor::Leader, Command::Cluster(members));

@@ -2,9 +2,10 @@
 
 use crate::support::*;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::fit::{self, Unfit};
 use yard_core::job::IsolationClass;
 use yard_core::notice::{KEPT_MS, NoticeKind, NoticePlan};
@@ -132,7 +133,7 @@ fn a_notice_has_bounds_and_a_level() {
         let command = Command::Node(NodeCommand::Notice { node, plan: Some(plan) });
         lab.refused(Actor::Node(node), command);
     }
-    let mut lab = Lab::at_level(FeatureLevel(7));
+    let mut lab = Lab::at_level(feature::FILE_SERVERS);
     let node = lab.join("a", 4, &[]);
     let command = Command::Node(NodeCommand::Notice { node, plan: None });
     let refused = lab.refused(Actor::Node(node), command);

@@ -14,6 +14,7 @@ use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{AssignmentId, Chain, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::lease::{Lift, Lost};
 use yard_core::notice::{NoticeKind, NoticePlan};
@@ -50,7 +51,7 @@ impl World {
         let mut lab = Lab::at_level(level);
         for (nth, gpus) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
             let node = lab.join(&format!("n{nth}"), 4, gpus);
-            if level >= RECOVERY_SINCE {
+            if level >= feature::RECOVERY {
                 lab.enable(node, capability::CHECKPOINT);
             }
         }

@@ -4,11 +4,12 @@ use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::{GpuCount, GpuGrant};
-use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskRange};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskRange};
 use yard_common::limits::AHEAD_MS;
 use yard_common::state::TaskState;
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::IsolationClass;
 use yard_core::state::TaskStatus;
 
@@ -302,7 +303,7 @@ fn each_task_of_a_chain_has_its_time() {
 #[test]
 fn the_time_limit_of_a_task_does_not_end_the_next_of_its_chain() {
     let barrier = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    for (level, ended) in [(FeatureLevel(3), Some(barrier)), (FEATURE_LEVEL_MAX, None)] {
+    for (level, ended) in [(feature::USER_QUOTAS, Some(barrier)), (FEATURE_LEVEL_MAX, None)] {
         let mut lab = Lab::at_level(level);
         let node = lab.join("a", 4, &[]);
         let mut plan = array(2);
@@ -322,7 +323,7 @@ fn the_time_limit_of_a_task_does_not_end_the_next_of_its_chain() {
 
 #[test]
 fn a_cluster_of_before_leaves_work_where_it_is() {
-    let mut lab = Lab::at_level(FeatureLevel(0));
+    let mut lab = Lab::at_level(feature::INITIAL);
     let (node, job, allocation) = six_of_ten(&mut lab);
     hold(&mut lab, job);
     drain(&mut lab, node, 0);
@@ -336,7 +337,7 @@ fn a_cluster_of_before_leaves_work_where_it_is() {
 
 #[test]
 fn limits_call_nothing_back_before_their_level() {
-    let mut lab = Lab::at_level(FeatureLevel(1));
+    let mut lab = Lab::at_level(feature::NODE_FAULTS);
     let (node, ..) = six_of_ten(&mut lab);
     let limit = HolderLimit { tasks: Some(0), ..HolderLimit::default() };
     let set = Holder::SetLimit(LimitScope::Queue(lab.queue), Some(limit));

@@ -15,6 +15,7 @@ use yard_common::id::*;
 use yard_common::image::Digest;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths, Sizing};
 use yard_core::launch::CodeRef;
 use yard_core::locality::{LocalityKey, LocalityKeys};
@@ -27,18 +28,18 @@ fn story(level: FeatureLevel) -> State {
     let (voters, joint) = ([MemberId(1), MemberId(2)].into(), Some([MemberId(1)].into()));
     lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint }));
     holders(&mut lab);
-    if level >= FeatureLevel(6) {
+    if level >= feature::POOL_VOLUMES {
         pool_volumes(&mut lab);
     }
     jobs(&mut lab);
-    if level >= FeatureLevel(4) {
+    if level >= feature::CAPABILITIES {
         capabilities(&mut lab);
     }
-    if level >= FeatureLevel(5) {
+    if level >= feature::JOB_DATA {
         let code = CodeRef { tree: [8; 32], bytes: 9, files: 1, revision: None };
         lab.submit(JobPlan { code: Some(Box::new(code)), ..single() });
     }
-    if level >= FeatureLevel(7) {
+    if level >= feature::FILE_SERVERS {
         let keys = LocalityKeys {
             inputs: vec![LocalityKey(3)],
             packages: Some(LocalityKey(4)),
@@ -46,7 +47,7 @@ fn story(level: FeatureLevel) -> State {
         };
         lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
     }
-    if level >= RECOVERY_SINCE {
+    if level >= feature::RECOVERY {
         fencing(&mut lab);
         checkpoints(&mut lab);
         let (node, kind) = (lab.join("spot", 4, &[]), NoticeKind::Down);
@@ -54,7 +55,7 @@ fn story(level: FeatureLevel) -> State {
         lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
         repairs(&mut lab);
     }
-    if level >= IMAGES_SINCE {
+    if level >= feature::IMAGES {
         images(&mut lab);
     }
     people(&mut lab);
@@ -199,7 +200,7 @@ fn jobs(lab: &mut Lab) {
     let mut waits = single();
     waits.after.any = vec![running];
     lab.submit(waits);
-    if lab.state.feature_level >= FeatureLevel(2) {
+    if lab.state.feature_level >= feature::REQUIRED_PATHS {
         let needs = RequiredPaths { workdir: Some("/share".into()), program: None, inputs: None };
         let lost = lab.submit(JobPlan { needs: Some(needs), ..single() });
         let allocation = lab.place(lost, TaskRange::one(0), &[a]);

@@ -6,6 +6,7 @@ use yard_common::cause::LostReason;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::Decides;
 
 const DONE: ExitCause = ExitCause::Exited(0);
@@ -32,7 +33,7 @@ fn a_stop_that_reached_a_worker_overrides_exit_code_0_of_the_chief_in_either_ord
     let fenced = ExitCause::Lost(LostReason::LeaseExpired);
     for stop in [ExitCause::Drained, ExitCause::PlannedEvent, ExitCause::TimedOut, fenced] {
         for chief_first in [true, false] {
-            let (mut lab, [chief, worker], job, id) = running(RESULTS_SINCE, Decides::FirstRank);
+            let (mut lab, [chief, worker], job, id) = running(feature::RESULTS, Decides::FirstRank);
             let mut exits = [(chief, DONE), (worker, stop)];
             exits.rotate_left(usize::from(!chief_first));
             exits.into_iter().for_each(|(node, exit)| lab.exit(node, id, exit));
@@ -43,7 +44,7 @@ fn a_stop_that_reached_a_worker_overrides_exit_code_0_of_the_chief_in_either_ord
 
 #[test]
 fn a_worker_that_is_lost_without_an_exit_may_have_stopped_the_chief() {
-    let (mut lab, [chief, worker], job, id) = running(RESULTS_SINCE, Decides::FirstRank);
+    let (mut lab, [chief, worker], job, id) = running(feature::RESULTS, Decides::FirstRank);
     lab.exit(chief, id, DONE);
     lab.lose(worker);
     assert_eq!(cause(&lab, job), Some(ExitCause::NodeLost));
@@ -55,7 +56,7 @@ fn workers_that_exit_because_the_chief_is_done_do_not_change_its_success() {
     // An agent reports the cause of the stop, here the chief's exit, for ranks that it stopped.
     for exit in [DONE, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for chief_first in [true, false] {
-            let (mut lab, [chief, worker], job, id) = running(RESULTS_SINCE, Decides::FirstRank);
+            let (mut lab, [chief, worker], job, id) = running(feature::RESULTS, Decides::FirstRank);
             let mut exits = [(chief, DONE), (worker, exit)];
             exits.rotate_left(usize::from(!chief_first));
             exits.into_iter().for_each(|(node, exit)| lab.exit(node, id, exit));
@@ -66,7 +67,7 @@ fn workers_that_exit_because_the_chief_is_done_do_not_change_its_success() {
 
 #[test]
 fn losing_a_node_whose_ranks_have_succeeded_does_not_stop_the_others() {
-    let (mut lab, [slow, finished], job, id) = running(RESULTS_SINCE, Decides::EveryRank);
+    let (mut lab, [slow, finished], job, id) = running(feature::RESULTS, Decides::EveryRank);
     lab.exit(finished, id, DONE);
     lab.lose(finished);
     assert_eq!(lab.states(job), "0:Running");
@@ -76,11 +77,11 @@ fn losing_a_node_whose_ranks_have_succeeded_does_not_stop_the_others() {
 
 #[test]
 fn below_the_feature_level_coordinators_decide_as_the_previous_version_does() {
-    let (mut lab, [chief, worker], job, id) = running(IMAGES_SINCE, Decides::FirstRank);
+    let (mut lab, [chief, worker], job, id) = running(feature::IMAGES, Decides::FirstRank);
     lab.exit(worker, id, ExitCause::Drained);
     lab.exit(chief, id, DONE);
     assert_eq!(lab.states(job), "0:Succeeded");
-    let (mut lab, [_, finished], job, id) = running(IMAGES_SINCE, Decides::EveryRank);
+    let (mut lab, [_, finished], job, id) = running(feature::IMAGES, Decides::EveryRank);
     lab.exit(finished, id, DONE);
     lab.lose(finished);
     assert_eq!(lab.states(job), "0:Stopping");

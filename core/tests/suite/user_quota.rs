@@ -8,6 +8,7 @@ use yard_common::limits::{
 };
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::{Dependencies, JobPlan};
 use yard_core::state::HoldingKey;
 
@@ -176,7 +177,7 @@ fn a_long_file_among_many_short_ones_stays_when_its_job_ends() {
 
 #[test]
 fn what_there_is_counts_once_the_level_rises() {
-    let mut lab = Lab::at_level(FeatureLevel(2));
+    let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
     let (old, awaited) = (lab.submit(single()), lab.submit(single()));
     let runs = lab.submit(after(&[awaited]));
     lab.cancel(old, None);
@@ -191,7 +192,7 @@ fn what_there_is_counts_once_the_level_rises() {
 
 #[test]
 fn what_was_accepted_before_stays_however_much_it_is() {
-    let mut lab = Lab::at_level(FeatureLevel(2));
+    let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
     let (ann, owner) = (lab.user(), LimitScope::Owner(lab.admin));
     let mut jobs = Vec::new();
     for _ in 0..3 {

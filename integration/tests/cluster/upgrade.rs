@@ -62,7 +62,7 @@ fn restart(cluster: &Cluster, part: &str) {
 }
 
 fn version(program: &Path, cluster: &Cluster) -> String {
-    let told = cluster.home.yard_of(program, &["--version"]).ok().out;
+    let told = cluster.home.yard_of(program, &["-V"]).ok().out;
     told.trim().strip_prefix("yard ").expect("it says what it is").to_string()
 }
 

@@ -9,10 +9,11 @@ use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
-use yard_common::id::{FeatureLevel, MemberId, NodeId};
+use yard_common::id::{MemberId, NodeId};
 use yard_convert::LinkCall;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Reply};
+use yard_core::feature;
 use yard_core::lease::Renewal;
 use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
@@ -200,7 +201,7 @@ impl Api {
         let PresentedToken { token, secret_sha256 } = shown;
         // What it can do is told again by the agent that starts there. Here it would depend on the
         // feature level, and a retry after a raise would be another request.
-        let inventory = Inventory::from_payload(&request.inventory)?.at_level(FeatureLevel(0));
+        let inventory = Inventory::from_payload(&request.inventory)?.at_level(feature::INITIAL);
         let names = names(&inventory);
         // A request that cannot be signed must not cost the token.
         self.issue(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;

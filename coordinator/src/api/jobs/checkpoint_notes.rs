@@ -223,7 +223,7 @@ fn shared_outputs(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
 mod tests {
     use super::*;
     use yard_common::id::FeatureLevel;
-    use yard_core::command::RESULTS_SINCE;
+    use yard_core::feature;
     use yard_core::job::{Context, compile};
 
     fn fixes(yaml: &str, level: FeatureLevel) -> String {
@@ -256,10 +256,10 @@ mod tests {
             (flag, "command: |\n  cd a\n  t", "\"$@\""),
             (flag, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
-            let found = fixes(&format!("{head}{rest}"), RESULTS_SINCE);
+            let found = fixes(&format!("{head}{rest}"), feature::RESULTS);
             assert!(found.contains(fix) && found.is_empty() == fix.is_empty(), "{rest}: {found}");
         }
-        let before = fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), FeatureLevel(9));
+        let before = fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
         assert!(before.contains("$YARD_TASK_INDEX"), "{before}");
     }
 }

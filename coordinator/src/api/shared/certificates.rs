@@ -8,9 +8,10 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{FeatureLevel, LogIndex, RequestId, TokenId};
+use yard_common::id::{LogIndex, RequestId, TokenId};
 use yard_common::limits::TOKEN_LIFE_MS_MAX;
 use yard_core::command::{Access, Actor, Command, Scope};
+use yard_core::feature;
 use yard_core::state::State;
 use yard_proto::v1::Secret;
 use yard_proto::{convert, internal, v1};
@@ -157,7 +158,7 @@ pub(crate) fn request_of_key(
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
     let request = convert::request_id(request_id)?;
-    if state.feature_level < FeatureLevel(3) {
+    if state.feature_level < feature::USER_QUOTAS {
         return Ok(request_id.clone());
     }
     let mut hash = Sha256::default();

@@ -5,6 +5,7 @@ use yard_common::PendingReason;
 use yard_common::id::*;
 use yard_core::command::capability::LAUNCH;
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::JobPlan;
 use yard_scheduler::{Budget, Cache, Constraint, Policy, explain, lint, plan};
 
@@ -95,11 +96,11 @@ fn a_job_goes_where_its_volumes_answer() {
     let name = capability::of_volume(7);
     let mut plan = single();
     plan.shape.place.needs = Some(vec![name.clone()]);
-    assert_eq!(plan.clone().at_level(FeatureLevel(5)).shape.place.needs, None);
+    assert_eq!(plan.clone().at_level(feature::JOB_DATA).shape.place.needs, None);
     let hung = Capability { name: name.clone(), found: "".into(), lacks: Some("x".into()) };
     let told = Inventory { capabilities: Some([hung].into()), ..inventory("a", 1, &[], 1) };
-    assert_eq!(told.clone().at_level(FeatureLevel(5)).capabilities, Some([].into()));
-    assert_eq!(told.clone().at_level(FeatureLevel(6)), told);
+    assert_eq!(told.clone().at_level(feature::JOB_DATA).capabilities, Some([].into()));
+    assert_eq!(told.clone().at_level(feature::POOL_VOLUMES), told);
     let say = |lab: &mut Lab, node: NodeId, lacks: Option<&str>| {
         let found =
             Capability { name: name.clone(), found: "".into(), lacks: lacks.map(Into::into) };
@@ -127,7 +128,7 @@ fn a_job_goes_where_its_volumes_answer() {
 
 #[test]
 fn below_the_level_nobody_reports_and_nobody_asks() {
-    let mut lab = Lab::at_level(FeatureLevel(3));
+    let mut lab = Lab::at_level(feature::USER_QUOTAS);
     let node = lab.join("n1", 1, &[]);
     let request = lab.request();
     let new = Box::new(lab.submission(needy()));
@@ -135,14 +136,14 @@ fn below_the_level_nobody_reports_and_nobody_asks() {
     assert!(matches!(asked.reply, Err(Rejection::FeatureLevelTooLow { .. })), "{:?}", asked.reply);
     let mut inventory = (*lab.state.nodes[node].facts).clone();
     inventory.capabilities = Some([].into());
-    assert_eq!(inventory.clone().at_level(FeatureLevel(3)).capabilities, None);
+    assert_eq!(inventory.clone().at_level(feature::USER_QUOTAS).capabilities, None);
     let update = Command::Node(NodeCommand::Update { node, inventory });
     assert!(matches!(lab.refused(Actor::Node(node), update), Rejection::FeatureLevelTooLow { .. }));
 }
 
 #[test]
 fn what_brings_data_waits_until_all_coordinators_know_of_it() {
-    let mut lab = Lab::at_level(FeatureLevel(4));
+    let mut lab = Lab::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
         let mut plan = needy();
         plan.shape.place.needs = Some(vec![name.into()]);
@@ -155,7 +156,7 @@ fn what_brings_data_waits_until_all_coordinators_know_of_it() {
 
 #[test]
 fn python_options_and_conda_wait_until_all_coordinators_can_read_them() {
-    let mut lab = Lab::at_level(FeatureLevel(9));
+    let mut lab = Lab::at_level(feature::IMAGES);
     for (python, is_new) in [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]
     {
         let yaml = format!("command: a\ncode: .\npython: {python}");

@@ -11,6 +11,7 @@ use yard_common::limits::{
 use yard_core::command::{
     Actor, Command, Holder, Lack, NodeCommand, PathResult, PoolChange, Rejection,
 };
+use yard_core::feature;
 use yard_core::job::{JobPlan, RequiredPaths};
 use yard_scheduler::{Budget, Cache, Policy, explain, lint, plan};
 
@@ -269,7 +270,7 @@ fn a_program_that_is_there_and_does_not_start_is_given_up() {
 
 #[test]
 fn an_earlier_level_decides_as_before() {
-    let mut lab = Lab::at_level(FeatureLevel(1));
+    let mut lab = Lab::at_level(feature::NODE_FAULTS);
     let [a, _] = ["a", "b"].map(|name| lab.join(name, 4, &[]));
     let refused = lab.submission(in_directory("/share"));
     let command = Command::Job(yard_core::command::JobCommand::Submit(Box::new(refused)));
@@ -283,7 +284,7 @@ fn an_earlier_level_decides_as_before() {
 
 #[test]
 fn an_earlier_level_keeps_what_a_task_had_spent_when_it_ends() {
-    let mut lab = Lab::at_level(FeatureLevel(1));
+    let mut lab = Lab::at_level(feature::NODE_FAULTS);
     let node = lab.join("a", 4, &[]);
     let job = lab.submit(single());
     let allocation = lab.place(job, TaskRange::one(0), &[node]);

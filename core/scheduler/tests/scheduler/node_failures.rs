@@ -7,6 +7,7 @@ use yard_common::condition::ConditionKind;
 use yard_common::id::*;
 use yard_common::limits::{CORDON_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
 use yard_core::command::{Actor, Command, Condition, Grant, Inventory, NodeCommand, Role};
+use yard_core::feature;
 use yard_core::job::JobPlan;
 use yard_scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
 
@@ -156,7 +157,7 @@ fn a_full_disk_takes_no_machine_out_that_says_so_itself() {
 #[test]
 fn a_full_disk_that_a_node_does_not_see_takes_it_out() {
     for is_seen in [true, false] {
-        let mut lab = Lab::at_level(FeatureLevel(2));
+        let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
         let node = lab.join("n0", 8, &[]);
         let jobs: Vec<_> = (0..4).map(|_| lab.submit(single())).collect();
         let place = |job: &JobId| lab.place(*job, TaskRange::one(0), &[node]);

@@ -8,6 +8,7 @@ use yard_common::id::*;
 use yard_common::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
+use yard_core::feature;
 use yard_core::job::{JobPlan, Sizing};
 use yard_core::state::{HoldingKey, Phase};
 use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
@@ -73,7 +74,8 @@ fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
 
 #[test]
 fn below_the_feature_level_all_is_as_it_was() {
-    let (mut lab, [a, b, c, ..], job, id) = running(Lab::at_level(FeatureLevel(7)), gang(3, 4));
+    let (mut lab, [a, b, c, ..], job, id) =
+        running(Lab::at_level(feature::FILE_SERVERS), gang(3, 4));
     lab.exit(a, id, ExitCause::Exited(1));
     lab.lose(c);
     assert_eq!(grace_ms(&lab, b), 30_000);
@@ -81,7 +83,7 @@ fn below_the_feature_level_all_is_as_it_was() {
     assert_eq!(lab.states(job), "0:Failed");
     assert_eq!(
         requires(&Command::Job(JobCommand::Submit(lab.submission(with_spare()).into()))),
-        RECOVERY_SINCE
+        feature::RECOVERY
     );
 }
 

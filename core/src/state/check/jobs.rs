@@ -2,9 +2,10 @@
 
 use super::{Findings, Rule};
 use crate::command::Actor;
+use crate::feature;
 use crate::state::{Job, Made, PendingKey, Phase, State, Timer, Waits};
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::id::{FeatureLevel, JobId, TaskIndex};
+use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::TaskState;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
@@ -133,7 +134,7 @@ fn check_ended(state: &State, findings: &mut Findings) {
 
 /// Ended jobs that nobody waits for, by owner.
 fn check_past(state: &State, findings: &mut Findings) {
-    let counted = state.feature_level >= FeatureLevel(3);
+    let counted = state.feature_level >= feature::USER_QUOTAS;
     let awaited: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let past = state.jobs.iter().filter(|(id, _)| counted && !awaited.contains(id));
     let key = |(id, job): (JobId, &Job)| {

@@ -1,12 +1,13 @@
 //! Nodes and pools: what machines list, and what they hold.
 
 use super::{Findings, Rule};
+use crate::feature;
 use crate::job::{Floor, Size};
 use crate::state::{Node, State};
 use std::collections::BTreeSet;
 use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuGrant};
-use yard_common::id::{AllocationId, FeatureLevel, NodeId};
+use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
@@ -97,7 +98,7 @@ fn check_pools(state: &State, findings: &mut Findings) {
         for (_, node) in &nodes {
             Size::add(&mut sizes, &node.facts.amounts, &node.facts.devices);
         }
-        let sizes = (state.feature_level > FeatureLevel(0)).then_some(sizes);
+        let sizes = (state.feature_level >= feature::NODE_FAULTS).then_some(sizes);
         findings.same(Rule::Pools, || format!("pool {id}, sizes"), &pool.sizes, &sizes);
     }
     for (id, node) in state.nodes.iter() {

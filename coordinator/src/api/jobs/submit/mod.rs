@@ -19,7 +19,7 @@ use std::sync::Arc;
 use unknown_names::ProblemCollector;
 use yard_common::PendingReason;
 use yard_common::gpu::GpuCount;
-use yard_common::id::{FeatureLevel, JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
+use yard_common::id::{JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::limits::JOB_FILE_SMALL_BYTES;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::each::Each;
@@ -30,6 +30,7 @@ use yard_convert::ToProto;
 use yard_core::command::{
     Actor, Command, Envelope, Incapacity, JobCommand, Rejection, Reply, Role, Submit,
 };
+use yard_core::feature;
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Context, Group, Isolation, IsolationClass, Shape, compile};
 use yard_core::launch::{self, CodeRef, Sources};
@@ -323,7 +324,7 @@ impl Api {
     ) -> Result<(), Refusal> {
         match &read.code {
             // Earlier members know of none, and apply refuses the job.
-            Some(_) if state.feature_level < FeatureLevel(5) => Ok(()),
+            Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
             Some(code) => self.hold_code(owner, code).await,
             None if read.spec.code.is_none() => Ok(()),
             None => {

@@ -1,0 +1,89 @@
+//! Feature levels: their names, what each adds, and the version that introduced it.
+//!
+//! Code compares the cluster's level with these names, never with numbers. docs/adr/0014 describes
+//! how to add a level.
+
+use yard_common::id::FeatureLevel;
+
+/// One row of [`LEVELS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Level {
+    /// The number that the cluster stores.
+    pub number: FeatureLevel,
+    /// The name of its constant.
+    pub name: &'static str,
+    /// The first version that supports it.
+    pub version: &'static str,
+    /// What it adds.
+    pub adds: &'static str,
+}
+
+/// Defines a constant per level, and the table of all levels.
+macro_rules! levels {
+    ($($number:literal $name:ident $version:literal $adds:literal,)*) => {
+        $(#[doc = $adds]
+        pub const $name: FeatureLevel = FeatureLevel($number);)*
+
+        /// All levels, in ascending order.
+        pub const LEVELS: &[Level] = &[
+            $(Level { number: $name, name: stringify!($name), version: $version, adds: $adds }),*
+        ];
+    };
+}
+
+levels! {
+    0 INITIAL "0.1.0" "The commands of the first release.",
+    1 NODE_FAULTS "0.1.0" "Cordons for node faults only, recall of unstarted tasks, wider names.",
+    2 REQUIRED_PATHS "0.1.0" "Jobs avoid nodes that lack a path; quotas count unstarted tasks.",
+    3 USER_QUOTAS "0.1.0" "Per-user quotas on jobs and requests; revocation of users.",
+    4 CAPABILITIES "0.1.0" "Agents report capabilities, and jobs can require them.",
+    5 JOB_DATA "0.2.0" "Jobs with uploaded code, secrets and volumes.",
+    6 POOL_VOLUMES "0.2.0" "Cloud and pool volumes, placement by inputs, removal of jobs.",
+    7 FILE_SERVERS "0.2.0" "File servers, public volumes, placement by cached data.",
+    8 RECOVERY "0.2.0" "Fencing, checkpoints, gang repair, spares, elastic jobs, cloud notices.",
+    9 IMAGES "0.2.0" "Container images and registry credentials.",
+    10 RESULTS "0.3.0" "Stricter rules for success; fields that protect outputs and checkpoints.",
+}
+
+/// The highest feature level that this version supports.
+pub const FEATURE_LEVEL_MAX: FeatureLevel = LEVELS[LEVELS.len() - 1].number;
+
+/// The number of the stored data format of a feature level, as docs/operating/upgrade.md lists it.
+#[must_use]
+pub const fn data_format(level: FeatureLevel) -> u32 {
+    level.0 + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Schema;
+
+    /// Major and minor number. A patch release keeps the level of its minor version.
+    fn release(version: &str) -> (u32, u32) {
+        let mut numbers = version.split('.').map(|number| number.parse().unwrap());
+        (numbers.next().unwrap(), numbers.next().unwrap())
+    }
+
+    #[test]
+    fn every_new_level_has_its_own_version() {
+        // Versions before 0.3.0 covered several levels each.
+        for pair in LEVELS[IMAGES.0 as usize..].windows(2) {
+            let is_newer = release(pair[0].version) < release(pair[1].version);
+            assert!(is_newer, "level {} needs a new minor version", pair[1].name);
+        }
+        let newest = LEVELS.last().unwrap();
+        let current = env!("CARGO_PKG_VERSION");
+        assert!(release(current) >= release(newest.version), "raise the version in Cargo.toml");
+        let changelog = include_str!("../../CHANGELOG.md");
+        assert!(changelog.contains(&format!("\n## {current}\n")), "add {current} to CHANGELOG.md");
+    }
+
+    #[test]
+    fn levels_are_consecutive_and_each_has_a_data_format() {
+        for (number, level) in (0..).zip(LEVELS) {
+            assert_eq!(level.number, FeatureLevel(number));
+            assert_eq!(data_format(level.number), u32::from(Schema::of(level.number).number));
+        }
+    }
+}
