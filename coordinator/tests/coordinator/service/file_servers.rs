@@ -1,9 +1,9 @@
 //! Directories that nodes serve to the others: made ready first, told with who may come, and kept
 //! while jobs have them.
 
-use crate::agent::{Agent, Stream};
-use crate::cluster::{Cluster, request_id};
-use crate::data::{called, data, dial};
+use crate::service::agent::{Agent, Stream};
+use crate::service::cluster::{Cluster, request_id};
+use crate::service::data::{called, data, dial};
 use tonic::{Code, Status};
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;

@@ -1,7 +1,7 @@
 //! A program, and a later version of it that knows one more command: what the earlier one makes of
 //! what the later one left.
 
-use crate::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
 use minicbor::decode::Error;
 use minicbor::{Decoder, Encoder};
 use std::sync::Arc;

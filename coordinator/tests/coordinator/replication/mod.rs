@@ -1,5 +1,4 @@
 //! Whole members in one thread: restarts, crashes at any step, changes of the leader.
-#![allow(clippy::unwrap_used)]
 
 mod cluster;
 mod consistency;

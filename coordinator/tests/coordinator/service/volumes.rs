@@ -1,7 +1,7 @@
 //! Volumes that operators describe, and jobs name.
 
-use crate::agent::Agent;
-use crate::cluster::{Cluster, request_id};
+use crate::service::agent::Agent;
+use crate::service::cluster::{Cluster, request_id};
 use tonic::Code;
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;

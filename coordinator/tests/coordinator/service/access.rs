@@ -1,7 +1,7 @@
 //! Who gets in, and how far.
 
-use crate::agent::{self, Agent};
-use crate::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::agent::{self, Agent};
+use crate::service::cluster::{Cluster, PATIENCE, request_id};
 use std::pin::Pin;
 use std::task::Poll;
 use tokio::time::timeout;

@@ -1,6 +1,8 @@
 //! One member: what it acked is there after every kind of end.
 
-use crate::support::{ADMIN, Member, Net, Replica, add_user, has_user, replay, request};
+use crate::replication::support::{
+    ADMIN, Member, Net, Replica, add_user, has_user, replay, request,
+};
 use yard_common::id::{ClusterId, LogIndex};
 use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::proposer::{Leadership, ProposeError};

@@ -1,7 +1,7 @@
 //! Logs and files come from the agent, on a stream that it opens itself.
 
-use crate::agent::{Agent, Stream};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::service::agent::{Agent, Stream};
+use crate::service::cluster::{Cluster, PATIENCE};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

@@ -1,5 +1,4 @@
 //! A whole member over real TLS on loopback, with users and agents that speak the protocol.
-#![allow(clippy::unwrap_used)]
 
 mod access;
 mod agent;

@@ -1,6 +1,6 @@
 //! Three members: elections, changes of the leader, and members that come late.
 
-use crate::support::{ADMIN, Member, Net, add_user, has_user, request};
+use crate::replication::support::{ADMIN, Member, Net, add_user, has_user, request};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::MemberId;

@@ -1,7 +1,7 @@
 //! Folders of coordinators that a fault of an earlier version had stopped for good: this one goes
 //! on from them.
 
-use crate::support::{ADMIN, Member, Net, add_user, request};
+use crate::replication::support::{ADMIN, Member, Net, add_user, request};
 use std::sync::Arc;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId, NodeId};
 use yard_common::state::JobState;

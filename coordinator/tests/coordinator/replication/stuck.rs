@@ -1,7 +1,7 @@
 //! Disks that do not answer. In real time and with real threads: a flush that hangs holds a thread.
 
-use crate::cluster::{ids, leader_of};
-use crate::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::cluster::{ids, leader_of};
+use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! What makes no sense gets a clear status, and harms nobody.
 
-use crate::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::cluster::{Cluster, PATIENCE, request_id};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::time::timeout;
@@ -247,7 +247,7 @@ async fn the_same_request_makes_one_token() {
     let text = |secret: &Option<v1::Secret>| secret.as_ref().unwrap().text.clone();
     assert_eq!((&first.token_id, text(&first.token)), (&again.token_id, text(&again.token)));
     let token = text(&first.token).parse().unwrap();
-    crate::agent::join(&cluster, &token, "n1").await.unwrap();
+    crate::service::agent::join(&cluster, &token, "n1").await.unwrap();
     let other = v1::CreateJoinTokenRequest { life_ms: 60_000, ..join.clone() };
     let refused = admin.nodes.create_join_token(other).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists, "{refused}");

@@ -1,7 +1,7 @@
 //! Members that differ, and members that come back with less than they had.
 
-use crate::cluster::{ids, leader_of, three};
-use crate::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::cluster::{ids, leader_of, three};
+use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};

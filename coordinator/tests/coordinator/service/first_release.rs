@@ -1,7 +1,7 @@
 //! An agent of the first release in a cluster of this version.
 
-use crate::agent::join_telling;
-use crate::cluster::{Cluster, request_id};
+use crate::service::agent::join_telling;
+use crate::service::cluster::{Cluster, request_id};
 use bytes::Bytes;
 use minicbor::Encode;
 use yard_common::gpu::GpuDevice;

@@ -1,7 +1,7 @@
 //! Lives of jobs, from the submit to the exit.
 
-use crate::agent::Agent;
-use crate::cluster::{Cluster, PATIENCE};
+use crate::service::agent::Agent;
+use crate::service::cluster::{Cluster, PATIENCE};
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, BootId, LeaseId, Sequence, TaskRange};
@@ -280,7 +280,7 @@ async fn tasks_of_an_array_are_called_as_people_call_them() {
         assert_eq!(ranges, shown, "{array}");
         let tasks = Some(v1::TaskRange { first: 8, len: 1 });
         let cancel = v1::CancelRequest {
-            request_id: crate::cluster::request_id(),
+            request_id: crate::service::cluster::request_id(),
             job_id,
             tasks,
             reason: String::new(),

@@ -1,7 +1,7 @@
 //! Pools with a setup, and machines that tell how they are.
 
-use crate::agent::Agent;
-use crate::cluster::{Cluster, request_id};
+use crate::service::agent::Agent;
+use crate::service::cluster::{Cluster, request_id};
 use tonic::Code;
 use yard_convert::setup_told;
 use yard_core::command::{SetupId, SetupReport, SetupStage};
@@ -20,7 +20,7 @@ fn setup(command: &str) -> v1::SetPoolSetupRequest {
 }
 
 /// What the next word about a setup says.
-async fn told(stream: &mut crate::agent::Stream) -> PoolSetup {
+async fn told(stream: &mut crate::service::agent::Stream) -> PoolSetup {
     loop {
         match stream.next().await {
             Some(What::Setup(setup)) => return setup,

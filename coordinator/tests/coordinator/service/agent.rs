@@ -1,6 +1,6 @@
 //! An agent that speaks the protocol and runs nothing.
 
-use crate::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::cluster::{Cluster, PATIENCE, request_id};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -1,8 +1,8 @@
 //! The feature level: who holds it up, who may join then, and what people see of it.
 
-use crate::agent::{Agent, inventory};
-use crate::cluster::{Cluster, PATIENCE, request_id};
-use crate::members::{ask_to_join, member_token};
+use crate::service::agent::{Agent, inventory};
+use crate::service::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::members::{ask_to_join, member_token};
 use tokio::time::timeout;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, NodeId};

@@ -1,7 +1,7 @@
 //! What one user asks for at once, and what the same user gets meanwhile.
 
-use crate::bad_input::begin;
-use crate::cluster::{Cluster, PATIENCE};
+use crate::service::bad_input::begin;
+use crate::service::cluster::{Cluster, PATIENCE};
 use futures_util::future::{Either, select, select_all};
 use tokio::time::timeout;
 use tonic::Code;

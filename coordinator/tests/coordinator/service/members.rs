@@ -1,7 +1,7 @@
 //! Members join, vote, take over, and leave: over real connections, in one process.
 
-use crate::agent::Agent;
-use crate::cluster::{Cluster, PATIENCE, User, request_id};
+use crate::service::agent::Agent;
+use crate::service::cluster::{Cluster, PATIENCE, User, request_id};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

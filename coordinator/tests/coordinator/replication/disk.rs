@@ -1,7 +1,7 @@
 //! Disks that are full.
 
-use crate::cluster::{leader_of, three};
-use crate::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::cluster::{leader_of, three};
+use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use yard_common::id::JobId;

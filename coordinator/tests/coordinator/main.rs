@@ -1,0 +1,5 @@
+//! Integration tests of the coordinator, in one binary.
+#![allow(clippy::unwrap_used)]
+
+mod replication;
+mod service;
