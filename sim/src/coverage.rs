@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// Every point, by name. A run of `FULL_SEEDS` seeds or more fails if one was never reached.
+/// Every point, by name. [`Coverage::missing`] says which ones a run must reach.
 pub const POINTS: &[&str] = &[
     "agent came back from maintenance",
     "agent died between writing and starting",
@@ -68,7 +68,14 @@ pub const COMMON: &[&str] = &[
     "fewer tasks at a time than ran",
 ];
 
-/// Seeds from which on every point must have been reached.
+/// Points that the first [`CI_SEEDS`] seeds do not reach. Keep this list short: CI does not cover
+/// them.
+pub const RARE: &[&str] = &[];
+
+/// CI runs the seeds from 1 to this number. They must reach every point that is not [`RARE`].
+pub const CI_SEEDS: u64 = 400;
+
+/// Any run of this many seeds must reach every point.
 pub const FULL_SEEDS: u64 = 1_000;
 
 /// In how many runs each point was reached.
@@ -98,13 +105,40 @@ impl Coverage {
         }
     }
 
-    /// The points that none of so many runs reached, or too few of them.
+    /// The points that a run of these seeds must reach, and reached never or too rarely.
     #[must_use]
-    pub fn missing(&self, runs: u64) -> Vec<&'static str> {
+    pub fn missing(&self, seeds: &[u64]) -> Vec<&'static str> {
+        let runs = seeds.len() as u64;
+        // A few hundred other seeds may miss a point by chance.
+        let has_ci_seeds = (1..=CI_SEEDS).all(|seed| seeds.contains(&seed));
+        let required = |point: &str| runs >= FULL_SEEDS || has_ci_seeds && !RARE.contains(&point);
         let enough = |point: &str| match COMMON.contains(&point) {
             true => 3 * self.count(point) > runs,
             false => self.count(point) > 0,
         };
-        POINTS.iter().copied().filter(|point| !enough(point)).collect()
+        POINTS.iter().copied().filter(|point| required(point) && !enough(point)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gate_applies_to_the_ci_seeds_and_to_long_runs() {
+        let missing = |first: u64, count: u64| {
+            Coverage::default().missing(&(first..first + count).collect::<Vec<_>>()).len()
+        };
+        assert_eq!(missing(1, CI_SEEDS), POINTS.len() - RARE.len());
+        assert_eq!(missing(5_000, FULL_SEEDS), POINTS.len());
+        assert_eq!((missing(1, CI_SEEDS - 1), missing(5_000, CI_SEEDS)), (0, 0));
+    }
+
+    #[test]
+    fn common_points_need_more_than_a_third_of_the_seeds() {
+        let seeds: Vec<u64> = (1..=CI_SEEDS).collect();
+        let all = |runs| Coverage(POINTS.iter().map(|point| (*point, runs)).collect());
+        assert_eq!(all(CI_SEEDS / 3).missing(&seeds).len(), COMMON.len());
+        assert!(all(CI_SEEDS / 3 + 1).missing(&seeds).is_empty());
     }
 }

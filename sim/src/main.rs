@@ -6,7 +6,7 @@ use std::io::IsTerminal as _;
 use std::io::Read as _;
 use std::process::ExitCode;
 use std::time::Instant;
-use yard_sim::coverage::{FULL_SEEDS, POINTS};
+use yard_sim::coverage::{Coverage, POINTS};
 use yard_sim::cuts;
 use yard_sim::mutants::{self, MUTANTS, Verdict};
 use yard_sim::runner::{Totals, catch_panics, run_seed, run_seeds};
@@ -155,11 +155,12 @@ fn run_many(seeds: &[u64], threads: usize) -> bool {
     if terminal {
         eprintln!();
     }
-    report(&totals, begin.elapsed().as_millis())
+    report(&totals, begin.elapsed().as_millis());
+    totals.violations.is_empty() && check_coverage(&totals.coverage, seeds)
 }
 
-/// Prints the figures, one per line as `name value unit`; returns whether all is well.
-fn report(totals: &Totals, elapsed_ms: u128) -> bool {
+/// Prints the figures, one per line as `name value unit`.
+fn report(totals: &Totals, elapsed_ms: u128) {
     let (stats, coverage) = (&totals.stats, &totals.coverage);
     println!("seeds {} runs", totals.seeds);
     println!("applied_commands {} commands", stats.commands);
@@ -185,12 +186,22 @@ fn report(totals: &Totals, elapsed_ms: u128) -> bool {
         println!("broken {} seed {seed}: {}", violation.rule, violation.what);
         println!("replay: cargo run --profile sim -p yard-sim -- run --seed {seed} --trace");
     }
-    let missing = coverage.missing(totals.seeds);
-    let full = totals.seeds >= FULL_SEEDS && totals.violations.is_empty();
-    for point in missing.iter().filter(|_| full) {
-        println!("never reached, or too seldom: {point}");
+}
+
+/// Prints each coverage point that the seeds failed to reach; returns whether there is none.
+fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
+    let missing = coverage.missing(seeds);
+    for point in &missing {
+        let (reached, runs) = (coverage.count(point), seeds.len());
+        println!("coverage gate failed: \"{point}\" was reached by {reached} of {runs} seeds");
     }
-    totals.violations.is_empty() && (!full || missing.is_empty())
+    if !missing.is_empty() {
+        println!(
+            "make the scenarios reach these points, or add those that only long runs reach to \
+             RARE in sim/src/coverage.rs"
+        );
+    }
+    missing.is_empty()
 }
 
 fn meta(seeds: u64) -> bool {
