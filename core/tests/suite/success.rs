@@ -5,7 +5,6 @@ use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
-use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::Decides;
 

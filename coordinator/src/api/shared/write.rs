@@ -11,7 +11,7 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, RequestId};
 use yard_common::limits::{COMMAND_BYTES_MAX, FORWARD_TRIES_MAX};
-use yard_convert::wire::{Forward, Forwarded};
+use yard_convert::wire::Forward;
 use yard_core::command::{Actor, Command, Rejection, Reply};
 use yard_proto::convert;
 use yard_proto::convert::error::Refused;
