@@ -1,53 +1,35 @@
-//! The program `yard`, as a library: a test makes a later version of it.
+//! The program `yard`: the commands of `yard-cli`, and those that need a daemon's code. It is a
+//! library so that tests can build a later version of it.
 //!
-//! - `args` is the command line, `verb` has a function for each verb.
-//! - `session` is a cluster to ask; `context` says which, and as whom.
-//! - `draft` makes jobs of files, scripts, commands and flags, and checks them here.
-//! - `code` finds the files that travel with a job, and uploads them.
-//! - `daemon` runs coordinators and agents; `dev` a cluster of one's own.
-//! - `install` makes them services of a machine.
-//! - `view` turns answers into rows and text, `output` writes them in every form.
-//! - `output_writer` writes what comes of ranks, for as long as its reader takes.
-//! - `failure` is what went wrong, with the exit code.
-//!
-//! Data goes to standard output, talk to standard error.
+//! - `dispatch` runs a command here, or passes it to `yard-cli`.
+//! - `daemon` runs coordinators and agents; `dev` runs a local cluster; `install` makes services.
+//! - `backup` saves and checks backups; `report` is the command that runs inside a job.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
-mod args;
-mod code;
-mod context;
+mod backup;
 mod daemon;
 mod dev;
-mod draft;
-mod error_pages;
-mod failure;
-mod input;
+mod dispatch;
 mod install;
-mod members;
-mod outcome;
-mod output;
-mod output_writer;
-mod problems;
-mod secret_value;
-mod select;
-mod session;
-mod submit_context;
-mod terminal;
-mod text;
-mod verb;
-mod view;
+mod report;
 
-use args::{Cli, typos};
-use failure::{Failure, exit};
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
+use yard_cli::args::{Cli, typos};
+use yard_cli::failure::{Failure, exit};
 use yard_coordinator::Build;
 
 /// Runs the program: reads its words, does what they say, and returns how it ends.
 #[must_use]
 pub fn main(build: Build) -> ExitCode {
+    main_with_settings(build, &[])
+}
+
+/// Runs a version of the program whose `yard config set` accepts these names.
+#[must_use]
+pub fn main_with_settings(build: Build, settings: &'static [&'static str]) -> ExitCode {
     if let Some(code) = helper() {
         return code;
     }
@@ -67,7 +49,7 @@ pub fn main(build: Build) -> ExitCode {
             return if error.use_stderr() { exit::USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
-    let mut builder = match cli.verb.is_daemon() {
+    let mut builder = match cli.command.is_daemon() {
         true => tokio::runtime::Builder::new_multi_thread(),
         false => tokio::runtime::Builder::new_current_thread(),
     };
@@ -75,8 +57,8 @@ pub fn main(build: Build) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report(&Failure::local(&error, "")),
     };
-    let is_daemon = cli.verb.is_daemon();
-    let ended = runtime.block_on(verb::run(cli, build));
+    let is_daemon = cli.command.is_daemon();
+    let ended = runtime.block_on(dispatch::run(cli, build, settings));
     if !is_daemon {
         // Somebody may have been asked something that is of no interest any more; nobody waits
         // until there is an answer.

@@ -5,5 +5,5 @@ use std::process::ExitCode;
 use yard_coordinator::Build;
 
 fn main() -> ExitCode {
-    yard_cli::main(Build::CURRENT)
+    yard_program::main(Build::CURRENT)
 }

@@ -1,9 +1,9 @@
 //! `report`: what a job says of itself. It speaks to the socket of its own attempt, and to no
 //! coordinator: a job needs no token.
 
-use crate::args::ReportArgs;
-use crate::failure::Failure;
 use yard_agent::helper::call::{self, Refusal, Report};
+use yard_cli::args::ReportArgs;
+use yard_cli::failure::Failure;
 
 pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
     let checkpoint = args.checkpoint.as_deref().zip(args.step);

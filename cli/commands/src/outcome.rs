@@ -6,14 +6,6 @@ use yard_proto::v1;
 /// The highest signal of Linux.
 const SIGNAL_MAX: i64 = 64;
 
-/// Whether a job has ended.
-pub(crate) fn has_ended(job: &v1::Job) -> bool {
-    matches!(
-        v1::JobState::try_from(job.state),
-        Ok(v1::JobState::Succeeded | v1::JobState::Failed | v1::JobState::Cancelled)
-    )
-}
-
 /// The exit code of `run` and `wait` for a job that has ended.
 pub(crate) fn exit_code(job: &v1::Job) -> u8 {
     if v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded) {
@@ -64,12 +56,5 @@ mod tests {
             assert_eq!(exit_code(&job(state, kind, number)), code, "{kind:?} {number}");
         }
         assert_eq!(exit_code(&v1::Job::default()), 125);
-    }
-
-    #[test]
-    fn only_terminal_states_have_ended() {
-        assert!(!has_ended(&job(v1::JobState::Stopping, v1::ExitKind::Exited, 0)));
-        assert!(has_ended(&job(v1::JobState::Cancelled, v1::ExitKind::Exited, 0)));
-        assert!(!has_ended(&v1::Job { state: 99, ..v1::Job::default() }));
     }
 }

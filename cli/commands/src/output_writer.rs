@@ -58,11 +58,11 @@ impl OutputWriter {
 
     fn to(files: [File; 2]) -> io::Result<OutputWriter> {
         let (queue, queued) = mpsc::channel();
-        let (told, written) = watch::channel(Written::default());
+        let (progress, written) = watch::channel(Written::default());
         // It ends with the process: nothing else could give a write up that nobody reads.
         std::thread::Builder::new()
             .name("outlet".into())
-            .spawn(move || write(&files, &queued, &told))?;
+            .spawn(move || write(&files, &queued, &progress))?;
         Ok(OutputWriter { queue, sent: 0, written })
     }
 
@@ -105,16 +105,20 @@ impl OutputWriter {
     }
 }
 
-fn write(files: &[File; 2], queued: &mpsc::Receiver<(Pipe, Bytes)>, told: &watch::Sender<Written>) {
+fn write(
+    files: &[File; 2],
+    queued: &mpsc::Receiver<(Pipe, Bytes)>,
+    progress: &watch::Sender<Written>,
+) {
     for (pipe, bytes) in queued {
         let at = pipe as usize;
         // Bound first: nobody may hold it while a reader is waited for.
-        let closed = told.borrow().closed[at];
+        let closed = progress.borrow().closed[at];
         let written = match closed {
             true => Ok(()),
             false => write_all(&files[at], &bytes),
         };
-        told.send_modify(|all| {
+        progress.send_modify(|all| {
             all.bytes += bytes.len() as u64;
             if let Err(error) = written {
                 all.closed[at] = true;
@@ -168,9 +172,9 @@ mod tests {
         writer.flush().await.unwrap();
         drop(writer);
         assert!(reads.join().unwrap().unwrap() == much);
-        let mut told = String::new();
-        err.read_to_string(&mut told).unwrap();
-        assert_eq!(told, "first");
+        let mut progress = String::new();
+        err.read_to_string(&mut progress).unwrap();
+        assert_eq!(progress, "first");
     }
 
     #[tokio::test]

@@ -1,13 +1,15 @@
 //! Backups: the state of the cluster and the keys of its CAs in a file.
 
-use crate::args::Global;
-use crate::failure::{Failure, chain, exit};
-use crate::output::{put, render_one, say};
-use crate::session::Session;
-use crate::view;
+pub(crate) mod view;
+
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
+use yard_cli::args::{Global, SnapshotCommand};
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::new_passphrase;
+use yard_cli::output::{put, say};
+use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_coordinator::backup::{self, BackupError, BackupHead, Reader};
 use yard_proto::v1;
@@ -15,10 +17,26 @@ use yard_runtime::atomic_file::AtomicFile;
 use yard_runtime::files;
 use yard_runtime::passphrase::Recipe;
 use yard_runtime::shutdown::{Signal, Signals};
+use yard_sdk::error::chain;
 use zeroize::Zeroizing;
 
+/// Runs a subcommand of `yard cluster snapshot`.
+pub(crate) async fn run(global: &Global, command: &SnapshotCommand) -> Result<u8, Failure> {
+    match command {
+        SnapshotCommand::Show { file } => show(global, file),
+        SnapshotCommand::Save { file, no_code, keys, passphrase_file } => {
+            let session = Session::open(global).await?;
+            let passphrase =
+                keys.then(|| new_passphrase(passphrase_file.as_deref())).transpose()?;
+            let code = save(&session, file, !no_code, passphrase).await;
+            session.remember_members();
+            code
+        }
+    }
+}
+
 /// Writes a backup. It has its name when all of it is checked and on the disk.
-pub(super) async fn save(
+async fn save(
     session: &Session,
     file: &Path,
     with_code: bool,
@@ -47,7 +65,7 @@ pub(super) async fn save(
         },
     };
     fresh.put(file).map_err(failed)?;
-    say(&view::backup::line(&head, file));
+    say(&view::line(&head, file));
     say("it holds the keys of the cluster's CAs: whoever can read it can be anybody there");
     if passphrase.is_some() && !head.has_secret_keys {
         let hint = "upgrade the coordinators; until then copy their keys: docs/secrets.md";
@@ -95,10 +113,9 @@ async fn receive(
 }
 
 /// Checks a backup and shows what it is of.
-pub(super) fn show(global: &Global, file: &Path) -> Result<u8, Failure> {
+fn show(global: &Global, file: &Path) -> Result<u8, Failure> {
     let head = backup::show(file).map_err(|error| refused(&error))?;
-    let (row, text) = view::backup::backup(&head);
-    put(&render_one("Backup", &row, &text, global.output.unwrap_or_default()))?;
+    put(&view::backup(&head).render(global.output.unwrap_or_default()))?;
     Ok(0)
 }
 

@@ -1,11 +1,11 @@
 //! What a backup says of itself.
 
-use super::facts;
-use crate::output::Row;
-use crate::text;
 use serde_json::{Value, json};
 use std::path::Path;
 use yard_coordinator::backup::BackupHead;
+use yard_present::output::Item;
+use yard_present::text;
+use yard_present::view::facts;
 
 /// A backup that was written, in one line.
 pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
@@ -15,7 +15,7 @@ pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
 }
 
 /// A backup: one row, with its text.
-pub(crate) fn backup(head: &BackupHead) -> (Row, String) {
+pub(crate) fn backup(head: &BackupHead) -> Item {
     let id = head.cluster.to_string();
     let members = head.members.iter();
     let places: Vec<String> = members.map(|(id, at)| format!("{id} at {at}")).collect();
@@ -49,5 +49,5 @@ pub(crate) fn backup(head: &BackupHead) -> (Row, String) {
         "version": head.version,
         "feature_level": head.feature_level.0,
     });
-    (Row { cells: Vec::new(), value, name: id, tones: Vec::new() }, text)
+    Item::new("Backup", id, value, text)
 }

@@ -1,15 +1,16 @@
 //! `yard coordinator address`: the coordinators have new addresses, and none finds the others.
 
 use super::coordinator::{UNIT, options};
-use crate::args::CoordinatorAddressArgs;
-use crate::failure::{Failure, chain, exit};
-use crate::output::say;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use yard_cli::args::CoordinatorAddressArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
 use yard_common::id::MemberId;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, OfflineError};
+use yard_sdk::error::chain;
 
 /// Shows where the coordinators are, or writes down where they are now.
 pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Result<u8, Failure> {

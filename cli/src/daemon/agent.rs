@@ -1,15 +1,16 @@
 //! `yard agent`: a machine becomes a node, and the process of one node.
 
 use super::{absolute, log, settings};
-use crate::args::{AgentJoinArgs, AgentRunArgs};
-use crate::failure::{Failure, chain, exit};
-use crate::input::all_of_standard_input;
-use crate::output::say;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_agent::{join, service};
+use yard_cli::args::{AgentJoinArgs, AgentRunArgs};
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::all_of_standard_input;
+use yard_cli::output::say;
 use yard_coordinator::Build;
 use yard_runtime::identity::{Token, TokenKind};
+use yard_sdk::error::chain;
 
 /// Where the settings are unless the command line says otherwise.
 pub(crate) const SETTINGS: &str = "/etc/yard/agent.toml";

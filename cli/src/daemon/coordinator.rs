@@ -1,18 +1,17 @@
 //! `yard coordinator`: a new cluster, and the process of one coordinator.
 
 use super::{absolute, log, settings};
-use crate::args::{
-    CoordinatorInitArgs, CoordinatorJoinArgs, CoordinatorResetArgs, CoordinatorRunArgs, PlaceArgs,
-    SettingsArgs,
-};
-use crate::context::{Contexts, Environment, check_name};
-use crate::failure::{Failure, chain, exit};
-use crate::input::{all_of_standard_input, confirm};
 use crate::install::account::{self, Account};
-use crate::output::say;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use yard_cli::args::{
+    CoordinatorInitArgs, CoordinatorJoinArgs, CoordinatorResetArgs, CoordinatorRunArgs, PlaceArgs,
+    SettingsArgs,
+};
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::{all_of_standard_input, confirm};
+use yard_cli::output::say;
 use yard_common::ErrorCode;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
@@ -22,6 +21,8 @@ use yard_coordinator::{
 use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::{Signal, Signals};
+use yard_sdk::context::{Contexts, Environment, check_name};
+use yard_sdk::error::chain;
 
 /// Where the settings are unless the command line says otherwise.
 pub(crate) const SETTINGS: &str = "/etc/yard/coordinator.toml";
@@ -31,7 +32,7 @@ pub(super) const UNIT: &str = "yard-coordinator";
 pub(super) fn options(args: &SettingsArgs) -> Result<Options, Failure> {
     let options = match settings(args.config.as_deref(), SETTINGS) {
         Some(file) => Options::read(&file)
-            .map_err(|error| Failure::new(exit::USAGE, crate::failure::chain(&error), ""))?,
+            .map_err(|error| Failure::new(exit::USAGE, yard_sdk::error::chain(&error), ""))?,
         None => Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN),
     };
     match &args.folder {
@@ -255,7 +256,7 @@ pub(crate) fn remember(
 ) -> Result<(), Failure> {
     let own = contexts.add(folder, name, vec![made.address.clone()]);
     made.admin.save(&own).map_err(|error| Failure::local(&error, ""))?;
-    contexts.save(folder)
+    Ok(contexts.save(folder)?)
 }
 
 /// Runs until a signal says stop, or something breaks.
@@ -322,7 +323,7 @@ fn failure(error: &ServeError) -> Failure {
         }
         _ => "",
     };
-    let mut failure = Failure::new(code, crate::failure::chain(error), hint);
+    let mut failure = Failure::new(code, yard_sdk::error::chain(error), hint);
     failure.code = error.code().map(|code| code.to_string());
     failure
 }

@@ -2,12 +2,11 @@
 //! login that is good any more.
 
 use super::coordinator::options;
-use crate::args::CoordinatorLoginArgs;
-use crate::context::{Contexts, Environment, check_name};
-use crate::failure::{Failure, chain, exit};
-use crate::output::say;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use yard_cli::args::CoordinatorLoginArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
 use yard_client::{Client, ClientError};
 use yard_common::id::PrincipalId;
 use yard_coordinator::env::SystemEnv;
@@ -16,6 +15,8 @@ use yard_proto::v1;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_sdk::context::{Contexts, Environment, check_name};
+use yard_sdk::error::chain;
 
 /// Users that are looked at: administrators are among the first.
 const USERS_MAX: u32 = 256;

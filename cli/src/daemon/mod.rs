@@ -6,8 +6,8 @@ pub(crate) mod coordinator;
 pub(crate) mod login;
 pub(crate) mod restore;
 
-use crate::failure::Failure;
 use std::path::{Path, PathBuf};
+use yard_cli::failure::Failure;
 use yard_runtime::telemetry::{self, Format, Telemetry};
 
 /// Starts the log of this process.
@@ -24,11 +24,11 @@ fn settings(named: Option<&Path>, usual: &str) -> Option<PathBuf> {
     named.or_else(|| usual.exists().then_some(usual)).map(Path::to_path_buf)
 }
 
-/// What starts a daemon: its service if it is installed, else its verb.
-fn next(unit: &str, verb: &str) -> String {
+/// What starts a daemon: its service if it is installed, else its command.
+fn next(unit: &str, command: &str) -> String {
     match Path::new("/etc/systemd/system").join(format!("{unit}.service")).exists() {
         true => format!("systemctl start {unit}"),
-        false => verb.to_string(),
+        false => command.to_string(),
     }
 }
 

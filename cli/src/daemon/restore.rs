@@ -2,19 +2,19 @@
 //! coordinators has.
 
 use super::coordinator::{above, hand_over, hand_over_keys, heir, place};
-use crate::args::CoordinatorRestoreArgs;
-use crate::failure::{Failure, chain, exit};
-use crate::input::{confirm_word, passphrase};
-use crate::output::say;
-use crate::session::now_wall_ms;
-use crate::text;
-use crate::view;
 use std::path::Path;
 use std::sync::Arc;
+use yard_cli::args::CoordinatorRestoreArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::{confirm_word, passphrase};
+use yard_cli::output::say;
 use yard_coordinator::backup::{self, Contents};
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, RestoreError, RestoreOptions};
+use yard_present::text;
 use yard_runtime::seal::SealingKey;
+use yard_sdk::error::chain;
+use yard_sdk::now_wall_ms;
 
 /// Jobs that are named one by one.
 const JOBS_SHOWN: usize = 10;
@@ -24,8 +24,9 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     let (options, address) = place(&args.place)?;
     let backup = match args.file.is_dir() {
         true => left_by_a_member(&args.file, build).await?,
-        false => backup::open(&args.file, &build)
-            .map_err(|error| crate::verb::backup::refused(&error))?,
+        false => {
+            backup::open(&args.file, &build).map_err(|error| crate::backup::refused(&error))?
+        }
     };
     let heir = heir(&options)?;
     let (folder, keys) = (options.folder, options.keys);
@@ -79,7 +80,7 @@ async fn left_by_a_member(folder: &Path, build: Build) -> Result<Contents, Failu
 
 fn explain(backup: &Contents, address: &str) {
     let head = &backup.head;
-    let (_, facts) = view::backup::backup(head);
+    let facts = crate::backup::view::backup(head).text;
     say(facts.trim_end());
     let age_ms = now_wall_ms().saturating_sub(head.wall_ms);
     let running: Vec<String> =

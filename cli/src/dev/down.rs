@@ -2,14 +2,14 @@
 
 use super::layout::Layout;
 use super::{CONTEXT, process};
-use crate::context::{Contexts, Environment};
-use crate::failure::Failure;
-use crate::output::say;
 use futures_util::future::try_join_all;
 use std::path::PathBuf;
 use std::time::Duration;
 use yard_agent::cgroup::Support;
+use yard_cli::failure::Failure;
+use yard_cli::output::say;
 use yard_runtime::files::FolderLock;
+use yard_sdk::context::{Contexts, Environment};
 
 /// How long a process may take to end.
 const PATIENCE: Duration = Duration::from_secs(10);

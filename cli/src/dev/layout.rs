@@ -8,12 +8,12 @@
 //! | `gang/` | where shims of nodes on one machine meet |
 //! | `NAME.log`, `NAME.pid` | the log and the process of each |
 
-use crate::context::Environment;
-use crate::failure::Failure;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
+use yard_cli::failure::Failure;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_runtime::files;
+use yard_sdk::context::Environment;
 
 /// The name of the first coordinator among the parts.
 pub(super) const COORDINATOR: &str = "coordinator";

@@ -6,18 +6,19 @@ mod layout;
 mod process;
 mod up;
 
-use crate::args::{DevArgs, DevVerb, Global};
-use crate::context::Environment;
-use crate::failure::{Failure, exit};
-use crate::input::confirm;
-use crate::output::{Listing, Row, column, put, say};
 use layout::{COORDINATOR, Layout};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::sleep;
+use yard_cli::args::{DevArgs, DevCommand, Global};
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::confirm;
+use yard_cli::output::{put, say};
 use yard_coordinator::Build;
+use yard_present::output::{Listing, Row, column};
 use yard_runtime::files::{self, FolderLock};
 use yard_runtime::shutdown::{Signal, Signals};
+use yard_sdk::context::Environment;
 
 /// The name of the context.
 const CONTEXT: &str = "dev";
@@ -27,15 +28,15 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Does what the command line says.
 pub(crate) async fn dev(args: &DevArgs, global: &Global, build: Build) -> Result<u8, Failure> {
     let layout = Layout::of_user(&Environment::of_process())?;
-    match &args.verb {
+    match &args.command {
         None => run(&layout, args, build).await,
-        Some(DevVerb::Status) => status(&layout, global),
-        Some(DevVerb::Stop) => {
+        Some(DevCommand::Status) => status(&layout, global),
+        Some(DevCommand::Stop) => {
             let _lock = lock(&layout)?;
             down::stop(&layout).await?;
             Ok(0)
         }
-        Some(DevVerb::Reset { yes }) => {
+        Some(DevCommand::Reset { yes }) => {
             if !layout.root().exists() {
                 say("there is no development cluster");
                 return Ok(0);

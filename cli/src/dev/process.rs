@@ -3,7 +3,6 @@
 
 use super::layout::Layout;
 use crate::daemon::agent::program;
-use crate::failure::Failure;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs::OpenOptions;
 use std::io;
@@ -14,6 +13,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use yard_agent::process::{ProcessStat, boot_id, stat};
+use yard_cli::failure::Failure;
 use yard_runtime::files;
 
 /// A file with the id of a process.

@@ -2,21 +2,22 @@
 
 use super::layout::{COORDINATOR, Layout, coordinator, write_settings};
 use super::{CONTEXT, process};
-use crate::args::DevArgs;
-use crate::context::{Contexts, Environment};
 use crate::daemon::{agent, coordinator as daemon};
-use crate::failure::{Failure, exit};
-use crate::output::say;
-use crate::text;
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_cli::args::DevArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
+use yard_cli::session::on_wait;
 use yard_client::Client;
 use yard_common::name::is_user_name;
 use yard_coordinator::Build;
+use yard_present::text;
 use yard_proto::v1;
+use yard_sdk::context::{Contexts, Environment};
 
 /// Nodes of a new cluster.
 const NODES: u16 = 2;
@@ -68,7 +69,7 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
         contexts.save(&folder)?;
     }
     let context = contexts.contexts[CONTEXT].clone();
-    let client = Client::connect(&context.options(context.load_identity()?, false))?;
+    let client = Client::connect(&context.options(context.load_identity()?, false, on_wait))?;
     lead(layout, &client).await?;
     grow(layout, args.coordinators.unwrap_or(1), &client, build).await?;
     let addresses = layout.addresses()?;

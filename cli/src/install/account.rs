@@ -1,13 +1,13 @@
 //! The account of a daemon, and what is handed to it.
 
 use super::plan::StepOutcome;
-use crate::failure::{Failure, exit};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, lchown};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use yard_cli::failure::{Failure, exit};
 
 /// Names of accounts are no longer.
 const NAME_BYTES_MAX: usize = 32;

@@ -16,13 +16,13 @@ mod unit;
 
 pub(crate) use remove::{uninstall_agent, uninstall_coordinator};
 
-use crate::args::InstallArgs;
 use crate::daemon::{agent, coordinator};
-use crate::failure::{Failure, exit};
-use crate::output::{put, say};
 use plan::{Plan, Step, StepOutcome};
 use std::path::{Path, PathBuf};
 use unit::UnitPaths;
+use yard_cli::args::InstallArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::output::{put, say};
 use yard_runtime::config::template;
 
 /// Where the program goes.

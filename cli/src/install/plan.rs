@@ -4,13 +4,13 @@
 //! written once and then left alone. A file is whole or not there.
 
 use super::account;
-use crate::failure::Failure;
-use crate::output::say;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use yard_cli::failure::Failure;
+use yard_cli::output::say;
 use yard_runtime::files;
 
 /// The mode of what everybody may run.

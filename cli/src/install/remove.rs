@@ -4,14 +4,13 @@
 //! cannot be made again (certificates, output of jobs, the log) goes only with `--purge`.
 
 use super::{Daemon, check_root, settings_in, systemd};
-use crate::args::UninstallArgs;
 use crate::daemon::{agent, coordinator};
-use crate::failure::{Failure, exit};
-use crate::input::confirm;
-use crate::output::say;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
+use yard_cli::args::UninstallArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::input::confirm;
+use yard_cli::output::say;
 
 /// Removes an agent from this machine.
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {

@@ -1,8 +1,8 @@
 //! The service manager of this machine, through its own command.
 
-use crate::failure::{Failure, exit};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use yard_cli::failure::{Failure, exit};
 
 /// There while systemd runs the machine.
 const RUNS: &str = "/run/systemd/system";

@@ -1,7 +1,7 @@
 //! The units of systemd.
 
-use crate::failure::Failure;
 use std::path::Path;
+use yard_cli::failure::Failure;
 
 /// Ports below this one are for those that may.
 const PORT_FREE: u16 = 1024;

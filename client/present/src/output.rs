@@ -1,18 +1,16 @@
 //! How results are written: tables for people, and forms for machines that carry a version.
 
-use crate::failure::Failure;
 use crate::text::harmless;
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 use std::fmt::Write as _;
-use std::io::{self, Write};
 
 /// Version of what machines read. Fields are only ever added.
-pub(crate) const API_VERSION: &str = "yard/v1";
+pub const API_VERSION: &str = "yard/v1";
 
 /// A form of results.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
     /// Columns for people
     #[default]
     Table,
@@ -32,12 +30,17 @@ pub(crate) enum Format {
 
 /// How a cell looks on a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Tone {
+pub enum Tone {
+    /// No colour.
     #[default]
     Plain,
+    /// Succeeded or healthy.
     Good,
+    /// In progress.
     Busy,
+    /// Failed or unhealthy.
     Bad,
+    /// Of little interest.
     Dim,
 }
 
@@ -55,54 +58,56 @@ impl Tone {
 
 /// A column of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Column {
+pub struct Column {
     title: Cow<'static, str>,
     wide: bool,
     right: bool,
 }
 
 /// A column that is always shown.
-pub(crate) fn column(title: impl Into<Cow<'static, str>>) -> Column {
+pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
     Column { title: title.into(), wide: false, right: false }
 }
 
 impl Column {
     /// Shown with `-o wide` only.
-    pub(crate) fn wide(self) -> Column {
+    pub fn wide(self) -> Column {
         Column { wide: true, ..self }
     }
 
     /// Numbers, which end at one place.
-    pub(crate) fn right(self) -> Column {
+    pub fn right(self) -> Column {
         Column { right: true, ..self }
     }
 }
 
 /// One row.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Row {
+pub struct Row {
     /// A text for each column.
-    pub(crate) cells: Vec<String>,
+    pub cells: Vec<String>,
     /// What machines read of it: an object.
-    pub(crate) value: Value,
+    pub value: Value,
     /// What names it.
-    pub(crate) name: String,
+    pub name: String,
     /// Looks of single cells, by column.
-    pub(crate) tones: Vec<(usize, Tone)>,
+    pub tones: Vec<(usize, Tone)>,
 }
 
 /// A list of things of one kind.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Listing {
+pub struct Listing {
     /// What one of them is: `Job`.
-    pub(crate) kind: &'static str,
-    pub(crate) columns: Vec<Column>,
-    pub(crate) rows: Vec<Row>,
+    pub kind: &'static str,
+    /// Its columns.
+    pub columns: Vec<Column>,
+    /// Its rows.
+    pub rows: Vec<Row>,
 }
 
 impl Listing {
     /// The whole, in one form. Tables carry colours: whoever writes them strips those if need be.
-    pub(crate) fn render(&self, format: Format) -> String {
+    pub fn render(&self, format: Format) -> String {
         match format {
             Format::Table => self.table(false),
             Format::Wide => self.table(true),
@@ -190,8 +195,31 @@ fn one_line(text: &str) -> String {
     harmless(text).replace(['\n', '\t'], " ")
 }
 
-/// One thing on its own.
-pub(crate) fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> String {
+/// One object, with its text for people.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Item {
+    /// The `kind` of its JSON, such as `Job`.
+    pub kind: &'static str,
+    /// Its name and JSON value.
+    pub row: Row,
+    /// What the table formats print.
+    pub text: String,
+}
+
+impl Item {
+    /// An object with this name and JSON value.
+    pub fn new(kind: &'static str, name: String, value: Value, text: String) -> Item {
+        Item { kind, row: Row { value, name, ..Row::default() }, text }
+    }
+
+    /// The object in one format.
+    pub fn render(&self, format: Format) -> String {
+        render_one(self.kind, &self.row, &self.text, format)
+    }
+}
+
+/// Renders one object; the table formats print `text`.
+pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> String {
     match format {
         Format::Table | Format::Wide => text.to_string(),
         Format::Json => pretty(&marked(kind, &row.value)),
@@ -237,7 +265,7 @@ fn csv_line(cells: &[String]) -> String {
 }
 
 /// YAML of a value. Scalars are written as in JSON, which YAML reads in one way only.
-pub(crate) fn yaml(value: &Value) -> String {
+pub fn yaml(value: &Value) -> String {
     let mut out = String::new();
     yaml_into(&mut out, value, 0);
     out
@@ -278,23 +306,12 @@ fn yaml_below(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
-/// Writes results to standard output, without colours unless it is a terminal.
-///
-/// # Errors
-/// If it cannot be written. A reader that has gone away (`| head`) is no error.
-pub(crate) fn put(text: &str) -> Result<(), Failure> {
-    let mut out = anstream::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::local(&error, "is the disk full?"))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
-}
-
-/// Says something to the user, on standard error. Nobody fails because nobody listens.
-pub(crate) fn say(text: &str) {
-    let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
+/// Removes the colours of a table.
+#[cfg(test)]
+pub(crate) fn plain(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next().unwrap_or_default().to_string();
+    parts.fold(first, |plain, part| plain + part.split_once('m').map_or(part, |(_, rest)| rest))
 }
 
 #[cfg(test)]
@@ -321,10 +338,6 @@ mod tests {
                 row(812, "llama-ft", "Failed", Tone::Bad),
             ],
         }
-    }
-
-    fn plain(text: &str) -> String {
-        anstream::adapter::strip_str(text).to_string()
     }
 
     #[test]

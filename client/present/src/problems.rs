@@ -1,9 +1,8 @@
 //! Problems of a job file, each with its line, a caret, and the fix.
 
 use std::fmt::Write;
-use yard_common::spec::Problems;
-use yard_common::spec::problem;
 use yard_common::spec::tree::Origin;
+use yard_common::spec::{Problems, problem};
 use yard_proto::v1;
 
 /// Characters of a source line that are shown.
@@ -11,29 +10,36 @@ const LINE_CHARS_MAX: usize = 120;
 
 /// One problem, wherever it was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Shown {
-    code: String,
-    /// From 1; 0: no line.
-    line: usize,
-    column: usize,
+pub struct Problem {
+    /// The stable code, such as `Y1002`.
+    pub code: String,
+    /// The line in the job file, from 1; 0 if there is none.
+    pub line: usize,
+    /// The column in that line, from 1.
+    pub column: usize,
     /// The flag that it is about, or the file of parameters and its line.
-    flag: Option<String>,
-    field: String,
-    value: String,
-    message: String,
-    nearest: Option<String>,
-    fix: String,
+    pub flag: Option<String>,
+    /// The path of the field, such as `resources.memory`.
+    pub field: String,
+    /// The value that was refused.
+    pub value: String,
+    /// What is wrong.
+    pub message: String,
+    /// The closest valid spelling.
+    pub nearest: Option<String>,
+    /// What to do.
+    pub fix: String,
 }
 
 /// Problems that were found here.
-pub(crate) fn of_here(problems: &Problems) -> Vec<Shown> {
+pub fn from_parser(problems: &Problems) -> Vec<Problem> {
     let shown = |problem: &problem::Problem| {
         let flag = match &problem.at.origin {
             Origin::Flag(flag) => Some(flag.to_string()),
             Origin::Rows(_) => Some(problem.at.to_string()),
             Origin::File | Origin::Directive => None,
         };
-        Shown {
+        Problem {
             code: problem.code.to_string(),
             // The line of another file is none of the source.
             line: if flag.is_some() { 0 } else { problem.at.line as usize },
@@ -51,9 +57,9 @@ pub(crate) fn of_here(problems: &Problems) -> Vec<Shown> {
 
 /// Problems that the server found. The lines are those of the text that was sent, which is the
 /// canonical form: they would mislead, so the field says where.
-pub(crate) fn of_server(list: &v1::ProblemList) -> Vec<Shown> {
+pub fn from_server(list: &v1::ProblemList) -> Vec<Problem> {
     let some = |text: &str| (!text.is_empty()).then(|| text.to_string());
-    let shown = |problem: &v1::Problem| Shown {
+    let shown = |problem: &v1::Problem| Problem {
         code: problem.code.clone(),
         line: 0,
         column: 0,
@@ -68,7 +74,7 @@ pub(crate) fn of_server(list: &v1::ProblemList) -> Vec<Shown> {
 }
 
 /// All problems, with lines of the source where it is at hand.
-pub(crate) fn render(list: &[Shown], file: Option<&str>, source: Option<&str>) -> String {
+pub fn render(list: &[Problem], file: Option<&str>, source: Option<&str>) -> String {
     let mut out = String::new();
     for problem in list {
         if !out.is_empty() {
@@ -79,7 +85,7 @@ pub(crate) fn render(list: &[Shown], file: Option<&str>, source: Option<&str>) -
     out
 }
 
-fn one(out: &mut String, problem: &Shown, file: Option<&str>, source: Option<&str>) {
+fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&str>) {
     let mut head = Vec::new();
     match (&problem.flag, file) {
         (Some(flag), _) => head.push(flag.clone()),
@@ -110,7 +116,7 @@ fn one(out: &mut String, problem: &Shown, file: Option<&str>, source: Option<&st
 }
 
 /// The line with a mark under the column.
-fn caret(out: &mut String, problem: &Shown, line: &str) {
+fn caret(out: &mut String, problem: &Problem, line: &str) {
     // What could move the cursor is shown as one replacement, so that columns stay.
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     let text: String = line.chars().take(LINE_CHARS_MAX).map(plain).collect();
@@ -132,7 +138,7 @@ mod tests {
         let mut draft = Draft::read(source.as_bytes(), Some("job.yaml"));
         draft.set("priority", "urgent", "--priority");
         let problems = draft.validate(&Features::all()).unwrap_err();
-        let text = render(&of_here(&problems), Some("job.yaml"), Some(source));
+        let text = render(&from_parser(&problems), Some("job.yaml"), Some(source));
         assert!(text.contains("job.yaml:2:1  ndoes"), "{text}");
         assert!(text.contains("  2 | ndoes: 4\n    | ^\n"), "{text}");
         assert!(text.contains("  did you mean nodes?\n"), "{text}");
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_line_cannot_move_the_cursor() {
-        let problem = Shown { line: 1, column: 2, ..Shown::default() };
+        let problem = Problem { line: 1, column: 2, ..Problem::default() };
         let text = render(&[problem], None, Some("a\x1b[2Jb"));
         assert!(text.contains("  1 | a [2Jb\n    |  ^\n"), "{text:?}");
     }
@@ -160,7 +166,7 @@ mod tests {
         };
         let list = v1::ProblemList { problems: vec![problem], left_out: 0 };
         assert_eq!(
-            render(&of_server(&list), None, None),
+            render(&from_server(&list), None, None),
             "image  [Y1014]\n  images are not in this version\n  fix: remove it\n"
         );
     }

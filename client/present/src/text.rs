@@ -11,17 +11,17 @@ const MILLI: u64 = 1_000;
 const PARTS: u64 = yard_common::gpu::GPU_PARTS as u64;
 
 /// What is shown where there is nothing.
-pub(crate) const NONE: &str = "-";
+pub const NONE: &str = "-";
 
 /// A text without what could move the cursor, hide, or change colours: it may come from anybody.
 /// Line breaks stay.
-pub(crate) fn harmless(text: &str) -> String {
+pub fn harmless(text: &str) -> String {
     let plain = |c: char| if c.is_control() && !matches!(c, '\t' | '\n') { '\u{fffd}' } else { c };
     text.chars().map(plain).collect()
 }
 
 /// A word as bash and zsh take it, in a command that is printed: `'8[6]'`.
-pub(crate) fn quoted(word: &str) -> String {
+pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
     match !word.is_empty() && word.chars().all(plain) && !word.starts_with('=') {
         true => word.into(),
@@ -30,7 +30,7 @@ pub(crate) fn quoted(word: &str) -> String {
 }
 
 /// A duration in its two largest units: `3d4h`, `12m5s`, `0s`.
-pub(crate) fn duration(ms: u64) -> String {
+pub fn duration(ms: u64) -> String {
     let seconds = ms / 1_000;
     let units = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)];
     let first = units.iter().position(|(_, size)| seconds >= *size);
@@ -47,7 +47,7 @@ pub(crate) fn duration(ms: u64) -> String {
 }
 
 /// A duration to the hundredth or tenth of a second while it is short: `0.04s`, `12.3s`, `2m5s`.
-pub(crate) fn span(ms: u64) -> String {
+pub fn span(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{}.{:02}s", ms / 1_000, ms % 1_000 / 10),
         10_000..60_000 => format!("{}.{}s", ms / 1_000, ms % 1_000 / 100),
@@ -56,12 +56,12 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// A moment in UTC, to the second.
-pub(crate) fn moment(wall_ms: u64) -> String {
+pub fn moment(wall_ms: u64) -> String {
     format_rfc3339(wall_ms / 1_000 * 1_000)
 }
 
 /// Bytes in the largest unit that leaves a readable number: `64GiB`, `1.5TiB`.
-pub(crate) fn bytes(count: u64) -> String {
+pub fn bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut unit = 0;
     while unit + 1 < units.len() && count >> (10 * (unit + 1)) > 0 {
@@ -77,12 +77,12 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// CPUs: `8`, `0.5`.
-pub(crate) fn cpus(milli: u64) -> String {
+pub fn cpus(milli: u64) -> String {
     fraction(milli, MILLI, 3)
 }
 
 /// GPUs: `8`, `0.5`.
-pub(crate) fn gpus(parts: u64) -> String {
+pub fn gpus(parts: u64) -> String {
     fraction(parts, PARTS, 4)
 }
 
@@ -96,7 +96,7 @@ fn fraction(value: u64, one: u64, places: usize) -> String {
 }
 
 /// `NODE_STATE_UP` as `Up`; what this version does not know keeps its number.
-pub(crate) fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
+pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
     let Some(name) = name.and_then(|name| name.strip_prefix(prefix)) else {
         return format!("Unknown({number})");
     };
@@ -113,7 +113,7 @@ pub(crate) fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
 macro_rules! words {
     ($($(#[$doc:meta])* $name:ident($type:ident, $prefix:literal);)+) => {$(
         $(#[$doc])*
-        pub(crate) fn $name(number: i32) -> String {
+        pub fn $name(number: i32) -> String {
             let known = v1::$type::try_from(number).ok();
             word(known.as_ref().map(v1::$type::as_str_name), number, $prefix)
         }
@@ -151,16 +151,20 @@ words! {
     member_role(MemberRole, "MEMBER_ROLE_");
     /// How attempts are kept apart.
     isolation(IsolationClass, "ISOLATION_CLASS_");
+    /// What a lost attempt waits for.
     loss_wait(LossWait, "LOSS_WAIT_");
     /// What changed.
     object_kind(ObjectKind, "OBJECT_KIND_");
+    /// How an attempt ended.
     exit_kind(ExitKind, "EXIT_KIND_");
+    /// A step of preparation.
     prepare_step(PrepareStep, "PREPARE_STEP_");
+    /// Why an attempt was lost.
     lost_reason(LostReason, "LOST_REASON_");
 }
 
 /// A cause with its number or step: `Exited(1)`, `PrepareFailed(Workdir)`.
-pub(crate) fn cause(cause: &v1::ExitCause) -> String {
+pub fn cause(cause: &v1::ExitCause) -> String {
     let kind = exit_kind(cause.kind);
     match v1::ExitKind::try_from(cause.kind) {
         Ok(v1::ExitKind::Exited | v1::ExitKind::Signaled | v1::ExitKind::GpuFault) => {
@@ -179,7 +183,7 @@ pub(crate) fn cause(cause: &v1::ExitCause) -> String {
 }
 
 /// Whose fault an end was, for people.
-pub(crate) fn whose_fault(cause: &v1::ExitCause) -> &'static str {
+pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "that of what it waited for";
     }

@@ -1,78 +1,130 @@
-//! The session of a verb with a cluster: client, context, and form of the output.
+//! A connection to a cluster: its context, its client, and the renewal of the user's certificate.
 
-use crate::args::Global;
-use crate::context::{Context, Contexts, Environment};
-use crate::failure::Failure;
+use crate::context::{Context, Contexts, Environment, SelectedContext};
+use crate::error::Error;
 use crate::members;
-use crate::output::{Format, Listing, Row, put, render_one, say};
-use std::future::Future;
+use crate::notice::Notice;
+use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::task::JoinSet;
 use yard_client::{Client, ClientError};
 use yard_proto::v1;
 use yard_runtime::identity::{Identity, KeyRequest};
 
-/// How often a command that goes on looks at its certificate.
-const LOOK: Duration = Duration::from_secs(600);
-/// Rows of one page.
-const PAGE_SIZE: u32 = 1_000;
-/// Rows of one list.
-const ROWS_MAX: usize = 200_000;
+/// How often a connection checks whether its certificate needs renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A cluster to ask, and how to answer.
-pub(crate) struct Session {
-    pub(crate) client: Client,
-    pub(crate) format: Format,
-    /// Where members that are learnt are kept. Also those that an address led to which was given
-    /// once: when all coordinators have moved, that is how the context finds them again.
-    members: Option<PathBuf>,
+/// Which cluster to connect to, and how the SDK calls back. The default uses the current context
+/// and discards notices.
+#[derive(Clone)]
+pub struct ConnectOptions {
+    /// The name of the context; by default `YARD_CONTEXT`, or else the current one.
+    pub context: Option<String>,
+    /// `HOST:PORT,...` in place of the addresses of the context; by default `YARD_ADDR`.
+    pub address: Option<String>,
+    /// Receives progress, notes and warnings.
+    pub on_notice: Arc<dyn Fn(Notice) + Send + Sync>,
+    /// Receives the reason, once per call, when a call has waited a second for a coordinator.
+    pub on_wait: fn(&str),
+    /// Supplies the list of jobs that the selector `-` stands for.
+    pub job_list: fn() -> Result<String, Error>,
 }
 
-impl Session {
-    /// Opens the cluster that flags and environment ask for.
-    pub(crate) async fn open(global: &Global) -> Result<Session, Failure> {
-        let environment = Environment::of_process();
-        let folder = environment.folder()?;
-        let contexts = Contexts::load(&folder)?;
-        let (flag, address) = (global.context.as_deref(), global.address.as_deref());
-        let (_, context) = contexts.choose(flag, address, &environment)?;
-        let identity = context.load_identity()?;
-        let given = address.is_some() || environment.address.is_some();
-        let client = Client::connect(&context.options(identity.clone(), given))?;
-        let own_folder = context.identity.parent();
-        let mut login = Login { client: client.clone(), context: context.clone(), identity };
-        if let Err(failure) = login.keep().await {
-            // The old one is still good, or the verb itself will say that it is not.
-            say(&format!("note: the certificate could not be renewed: {}", failure.message));
+impl Default for ConnectOptions {
+    fn default() -> ConnectOptions {
+        ConnectOptions {
+            context: None,
+            address: None,
+            on_notice: Arc::new(|_| {}),
+            on_wait: |_| {},
+            job_list: || {
+                Err(Error::invalid("\"-\" names no job", "write an id, `last`, or a name"))
+            },
         }
-        // A command may run for weeks.
-        tokio::spawn(async move {
+    }
+}
+
+impl fmt::Debug for ConnectOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectOptions")
+            .field("context", &self.context)
+            .field("address", &self.address)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A connection to a cluster. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    /// The client, with a method for each call of the API.
+    pub client: Client,
+    pub(crate) options: ConnectOptions,
+    /// Where the list of members is cached. That includes members found through an address
+    /// override: when all coordinators have moved, that is how the context finds them again.
+    members: Option<PathBuf>,
+    /// The task that renews the certificate. It is aborted when the last clone is dropped.
+    _renewal: Arc<JoinSet<()>>,
+}
+
+impl Cluster {
+    /// Connects to the cluster that `yard` would use.
+    ///
+    /// # Errors
+    /// If no context is configured, or its certificate cannot be read.
+    pub async fn connect() -> Result<Cluster, Error> {
+        Cluster::connect_with(ConnectOptions::default()).await
+    }
+
+    /// Connects to a cluster, and renews the user's certificate whenever that is due.
+    ///
+    /// # Errors
+    /// If no context is configured, or its certificate cannot be read.
+    pub async fn connect_with(options: ConnectOptions) -> Result<Cluster, Error> {
+        let environment = Environment::of_process();
+        let contexts = Contexts::load(&environment.folder()?)?;
+        let SelectedContext { context, addresses_only, .. } = contexts.choose(
+            options.context.as_deref(),
+            options.address.as_deref(),
+            &environment,
+        )?;
+        let identity = context.load_identity()?;
+        let client =
+            Client::connect(&context.options(identity.clone(), addresses_only, options.on_wait))?;
+        let members = context.identity.parent().map(Path::to_path_buf);
+        let mut login = Login { client: client.clone(), context, identity };
+        if let Err(error) = login.renew_if_due().await {
+            // The old certificate is still valid, or the next call reports that it is not.
+            let note = format!("the certificate could not be renewed: {}", error.message);
+            (options.on_notice)(Notice::Note(note));
+        }
+        // A connection may be open for weeks.
+        let mut renewal = JoinSet::new();
+        renewal.spawn(async move {
             loop {
-                tokio::time::sleep(LOOK).await;
-                // It is tried again, and whatever needs it says what is wrong.
-                let _ = login.keep().await;
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
+                // It is tried again, and a call that needs the certificate reports the error.
+                let _ = login.renew_if_due().await;
             }
         });
-        let members = own_folder.map(Path::to_path_buf);
-        Ok(Session { client, format: global.output.unwrap_or_default(), members })
+        Ok(Cluster { client, options, members, _renewal: Arc::new(renewal) })
     }
 
-    /// Keeps the members that were learnt meanwhile, for the next command.
-    pub(crate) fn remember_members(&self) {
+    /// Caches the members that the client has discovered, for the next connection.
+    pub fn remember_members(&self) {
         let (Some(folder), Some(roster)) = (&self.members, self.client.learnt()) else { return };
-        if let Err(failure) = members::save(folder, &roster) {
-            say(&format!("note: the members cannot be kept: {}", failure.message));
+        if let Err(error) = members::save(folder, &roster) {
+            self.note(format!("the members cannot be kept: {}", error.message));
         }
     }
 
-    /// Writes a list.
-    pub(crate) fn list(&self, listing: &Listing) -> Result<(), Failure> {
-        put(&listing.render(self.format))
+    pub(crate) fn notify(&self, notice: Notice) {
+        (self.options.on_notice)(notice);
     }
 
-    /// Writes one thing: `text` for people.
-    pub(crate) fn one(&self, kind: &'static str, row: &Row, text: &str) -> Result<(), Failure> {
-        put(&render_one(kind, row, text, self.format))
+    pub(crate) fn note(&self, text: String) {
+        self.notify(Notice::Note(text));
     }
 }
 
@@ -84,9 +136,8 @@ struct Login {
 }
 
 impl Login {
-    /// Sees to it that it is good for some time: by one that another command got meanwhile, or by a
-    /// new one.
-    async fn keep(&mut self) -> Result<(), Failure> {
+    /// Replaces a certificate that is due by one that another process has saved, or by a new one.
+    async fn renew_if_due(&mut self) -> Result<(), Error> {
         let now_ms = now_wall_ms();
         let is_due = |identity: &Identity| identity.peer().asks(now_ms, 0);
         if !is_due(&self.identity) {
@@ -104,8 +155,8 @@ impl Login {
     }
 
     /// Gets a new certificate, for a new key, and puts it in the place of the old one.
-    async fn renew(&self, folder: &Path) -> Result<Identity, Failure> {
-        let failed = |error: &dyn std::error::Error| Failure::local(error, "");
+    async fn renew(&self, folder: &Path) -> Result<Identity, Error> {
+        let failed = |error: &dyn std::error::Error| Error::local(error, "");
         let key = KeyRequest::new().map_err(|error| failed(&error))?;
         let request = v1::RenewCertificateRequest { csr_der: key.der().to_vec().into() };
         let answer = self.client.renew_certificate(request).await?;
@@ -114,41 +165,15 @@ impl Login {
         let renewed = key.complete(leaf, trust).map_err(|error| failed(&error))?;
         if !renewed.peer().may_follow(self.identity.peer(), now_wall_ms()) {
             let message = "the new one is not valid now: the clock here or there is wrong";
-            return Err(Failure::usage(message, "compare `date` here and on the coordinators"));
+            return Err(Error::invalid(message, "compare `date` here and on the coordinators"));
         }
         renewed.save(folder).map_err(|error| failed(&error))?;
         Ok(renewed)
     }
 }
 
-/// The wall clock of this machine.
-pub(crate) fn now_wall_ms() -> u64 {
+/// The wall clock of this machine, in milliseconds since 1970.
+pub fn now_wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// All rows of a list that comes in pages. `page` asks for one; the rows stop at a bound.
-pub(crate) async fn all_pages<T, F>(
-    mut page: impl FnMut(v1::Page) -> F,
-) -> Result<(Vec<T>, v1::Stamp), Failure>
-where
-    F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
-{
-    let mut rows = Vec::new();
-    let mut next = v1::Page { size: PAGE_SIZE, ..v1::Page::default() };
-    loop {
-        let (more, info) = page(next.clone()).await?;
-        rows.extend(more);
-        let info = info.unwrap_or_default();
-        let now = info.now.unwrap_or_default();
-        if info.next_key.is_empty() {
-            return Ok((rows, now));
-        }
-        if rows.len() >= ROWS_MAX {
-            say(&format!("note: only the first {} rows are shown", rows.len()));
-            return Ok((rows, now));
-        }
-        next.after_key = info.next_key;
-        next.applied_index = info.applied_index;
-    }
 }

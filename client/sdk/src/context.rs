@@ -3,11 +3,9 @@
 //! They stand in `~/.config/yard/config.toml`. Keys lie beside it in a folder of each context,
 //! closed to others.
 
-use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::error::{Error, ErrorKind};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use yard_client::Options;
 use yard_common::limits::VOTERS_MAX;
@@ -21,17 +19,22 @@ const CONTEXTS_MAX: usize = 1_000;
 
 /// What of the environment matters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Environment {
-    pub(crate) home: Option<PathBuf>,
-    pub(crate) config_home: Option<PathBuf>,
-    pub(crate) data_home: Option<PathBuf>,
-    pub(crate) context: Option<String>,
-    pub(crate) address: Option<String>,
+pub struct Environment {
+    /// `HOME`.
+    pub home: Option<PathBuf>,
+    /// `XDG_CONFIG_HOME`.
+    pub config_home: Option<PathBuf>,
+    /// `XDG_DATA_HOME`.
+    pub data_home: Option<PathBuf>,
+    /// `YARD_CONTEXT`.
+    pub context: Option<String>,
+    /// `YARD_ADDR`.
+    pub address: Option<String>,
 }
 
 impl Environment {
     /// That of this process.
-    pub(crate) fn of_process() -> Environment {
+    pub fn of_process() -> Environment {
         let text = |name| std::env::var(name).ok().filter(|text| !text.is_empty());
         Environment {
             home: text("HOME").map(PathBuf::from),
@@ -43,64 +46,78 @@ impl Environment {
     }
 
     /// The folder with everything that `yard` keeps for its user.
-    pub(crate) fn folder(&self) -> Result<PathBuf, Failure> {
+    ///
+    /// # Errors
+    /// If neither `HOME` nor `XDG_CONFIG_HOME` is set.
+    pub fn folder(&self) -> Result<PathBuf, Error> {
         let base = self.config_home.clone();
         let base = base.or_else(|| self.home.as_ref().map(|home| home.join(".config")));
-        let hint = "set HOME, or XDG_CONFIG_HOME";
-        Ok(base.ok_or_else(|| Failure::usage("there is no home directory", hint))?.join("yard"))
+        let fix = "set HOME, or XDG_CONFIG_HOME";
+        Ok(base.ok_or_else(|| Error::invalid("there is no home directory", fix))?.join("yard"))
     }
 }
 
 /// A cluster, and who the user is there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Context {
+pub struct Context {
     /// `HOST:PORT` of coordinators.
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
     /// The CAs of the cluster.
-    pub(crate) ca: PathBuf,
+    pub ca: PathBuf,
     /// Certificate and key of the user, in one file that is closed to others.
-    pub(crate) identity: PathBuf,
-}
-
-/// Says that nobody answers yet, to people.
-fn on_wait(why: &str) {
-    if std::io::stderr().is_terminal() {
-        say(&format!("note: waiting for a coordinator ({why})"));
-    }
+    pub identity: PathBuf,
 }
 
 impl Context {
     /// Reads who the user is.
-    pub(crate) fn load_identity(&self) -> Result<Identity, Failure> {
-        let hint = "log in again: an administrator makes a token with `yard user invite`";
-        Identity::load_files(&self.ca, &self.identity).map_err(|error| Failure::local(&error, hint))
+    ///
+    /// # Errors
+    /// If the certificate, the key or the CAs cannot be read.
+    pub fn load_identity(&self) -> Result<Identity, Error> {
+        let fix = "log in again: an administrator makes a token with `yard user invite`";
+        Identity::load_files(&self.ca, &self.identity).map_err(|error| Error::local(&error, fix))
     }
 
-    /// Its cluster, as who the user is. Members that were learnt are asked before those that the
-    /// file names; `given` ones alone.
-    pub(crate) fn options(&self, identity: Identity, given: bool) -> Options {
+    /// Options for a client of its cluster. Cached members are tried before the addresses of the
+    /// context, unless `addresses_only` is set. For `on_wait`, see [`Options::on_wait`].
+    pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
         let roster = self.identity.parent().and_then(crate::members::load);
         // Whoever is named may be of a life that is over.
         let life = roster.as_ref().map_or(0, |roster| roster.life);
         let members_index = roster.as_ref().map_or(0, |roster| roster.index);
-        let roster = roster.filter(|_| !given);
+        let roster = roster.filter(|_| !addresses_only);
         let addresses = crate::members::merged(roster.as_ref(), &self.addresses);
         Options { members_index, life, on_wait, ..Options::new(addresses, identity) }
     }
 }
 
+/// The context that [`Contexts::choose`] selected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SelectedContext {
+    /// Its name.
+    pub name: String,
+    /// The context, with the addresses that the caller or `YARD_ADDR` gave, if any.
+    pub context: Context,
+    /// Whether addresses were given, so that cached members are not tried.
+    pub addresses_only: bool,
+}
+
 /// All contexts of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Contexts {
+pub struct Contexts {
     /// The one that is used when nobody says otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) current: Option<String>,
-    pub(crate) contexts: BTreeMap<String, Context>,
+    pub current: Option<String>,
+    /// The contexts by name.
+    pub contexts: BTreeMap<String, Context>,
 }
 
 impl Contexts {
     /// Reads the contexts below a folder; none when there is no file.
-    pub(crate) fn load(folder: &Path) -> Result<Contexts, Failure> {
+    ///
+    /// # Errors
+    /// If the file cannot be read or is invalid.
+    pub fn load(folder: &Path) -> Result<Contexts, Error> {
         let path = folder.join("config.toml");
         if !path.exists() {
             return Ok(Contexts::default());
@@ -117,13 +134,20 @@ impl Contexts {
             Some(Contexts { current, contexts: contexts? })
         };
         config::read(&path, read).map_err(|error: ConfigError| {
-            Failure::new(exit::USAGE, crate::failure::chain(&error), "edit the file, or remove it")
+            Error::new(
+                ErrorKind::Invalid,
+                crate::error::chain(&error),
+                "edit the file, or remove it",
+            )
         })
     }
 
     /// Writes the contexts below a folder.
-    pub(crate) fn save(&self, folder: &Path) -> Result<(), Failure> {
-        let failed = |error: &dyn std::error::Error| Failure::local(error, "");
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save(&self, folder: &Path) -> Result<(), Error> {
+        let failed = |error: &dyn std::error::Error| Error::local(error, "");
         files::private_folder(folder).map_err(|error| failed(&error))?;
         let text = toml::to_string(self).map_err(|error| failed(&error))?;
         let path = folder.join("config.toml");
@@ -132,28 +156,32 @@ impl Contexts {
 
     /// The context that flags and environment ask for, with its name. Addresses that are given
     /// replace its own.
-    pub(crate) fn choose(
+    ///
+    /// # Errors
+    /// If no context is selected, or the selected one does not exist.
+    pub fn choose(
         &self,
         flag: Option<&str>,
         address_flag: Option<&str>,
         environment: &Environment,
-    ) -> Result<(String, Context), Failure> {
+    ) -> Result<SelectedContext, Error> {
         let name = flag.or(environment.context.as_deref()).or(self.current.as_deref());
-        let hint = "log in with `yard login HOST:PORT TOKEN`, or start a cluster of your own with \
+        let fix = "log in with `yard login HOST:PORT TOKEN`, or start a cluster of your own with \
                     `yard dev`";
-        let nowhere = || Failure::new(exit::UNREACHABLE, "this machine knows no cluster", hint);
+        let nowhere = || Error::new(ErrorKind::Unreachable, "this machine knows no cluster", fix);
         let name = name.ok_or_else(nowhere)?;
         let mut context = self.contexts.get(name).cloned().ok_or_else(|| self.unknown(name))?;
-        if let Some(addresses) = address_flag.or(environment.address.as_deref()) {
+        let addresses = address_flag.or(environment.address.as_deref());
+        if let Some(addresses) = addresses {
             let listed = addresses.split(',').map(|one| one.trim().to_string());
             context.addresses = listed.filter(|one| !one.is_empty()).collect();
         }
-        Ok((name.to_string(), context))
+        Ok(SelectedContext { name: name.into(), context, addresses_only: addresses.is_some() })
     }
 
     /// Adds or replaces a context, whose identity lies in its folder, and makes it the current
     /// one.
-    pub(crate) fn add(&mut self, folder: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
+    pub fn add(&mut self, folder: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
         let own = folder.join("contexts").join(name);
         crate::members::forget(&own);
         let (ca, identity) = (own.join(TRUST_FILE), own.join(IDENTITY_FILE));
@@ -163,7 +191,7 @@ impl Contexts {
     }
 
     /// Forgets a context.
-    pub(crate) fn remove(&mut self, name: &str) -> Option<Context> {
+    pub fn remove(&mut self, name: &str) -> Option<Context> {
         if self.current.as_deref() == Some(name) {
             self.current = None;
         }
@@ -171,7 +199,10 @@ impl Contexts {
     }
 
     /// Makes a context the current one.
-    pub(crate) fn switch(&mut self, name: &str) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// If there is no such context.
+    pub fn switch(&mut self, name: &str) -> Result<(), Error> {
         if !self.contexts.contains_key(name) {
             return Err(self.unknown(name));
         }
@@ -179,25 +210,28 @@ impl Contexts {
         Ok(())
     }
 
-    fn unknown(&self, name: &str) -> Failure {
+    fn unknown(&self, name: &str) -> Error {
         let known: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
         let nearest = yard_common::spec::nearest(name, known.iter().copied());
-        let hint = match (nearest, known.is_empty()) {
+        let fix = match (nearest, known.is_empty()) {
             (Some(nearest), _) => format!("did you mean {nearest}?"),
             (None, false) => format!("there are {}", known.join(", ")),
             (None, true) => "log in with `yard login HOST:PORT TOKEN`".into(),
         };
-        Failure::new(exit::NOT_FOUND, format!("there is no context {name:?}"), hint)
+        Error::new(ErrorKind::NotFound, format!("there is no context {name:?}"), fix)
     }
 }
 
 /// Checks the name of a new context: it becomes a folder.
-pub(crate) fn check_name(name: &str) -> Result<(), Failure> {
+///
+/// # Errors
+/// If the name is invalid.
+pub fn check_name(name: &str) -> Result<(), Error> {
     if is_name(name) {
         return Ok(());
     }
-    let hint = "use lower-case letters, digits, - and _, and begin with a letter or digit";
-    Err(Failure::usage(format!("{name:?} is no name of a context"), hint))
+    let fix = "use lower-case letters, digits, - and _, and begin with a letter or digit";
+    Err(Error::invalid(format!("{name:?} is no name of a context"), fix))
 }
 
 #[cfg(test)]
@@ -233,28 +267,29 @@ mod tests {
         let folder = Path::new("/x");
         let contexts = contexts(folder);
         let mut environment = Environment::default();
-        let name =
-            |flag, environment: &Environment| contexts.choose(flag, None, environment).unwrap().0;
+        let name = |flag, environment: &Environment| {
+            contexts.choose(flag, None, environment).unwrap().name
+        };
         assert_eq!(name(None, &environment), "dev");
         environment.context = Some("prod".into());
         assert_eq!(name(None, &environment), "prod");
         assert_eq!(name(Some("dev"), &environment), "dev");
         environment.address = Some("a:1, b:2,".into());
-        let (_, context) = contexts.choose(None, None, &environment).unwrap();
+        let context = contexts.choose(None, None, &environment).unwrap().context;
         assert_eq!(context.addresses, ["a:1", "b:2"]);
         assert_eq!(context.ca, folder.join("contexts/prod/ca.pem"));
-        let (_, context) = contexts.choose(None, Some("c:3"), &environment).unwrap();
+        let context = contexts.choose(None, Some("c:3"), &environment).unwrap().context;
         assert_eq!(context.addresses, ["c:3"]);
     }
 
     #[test]
     fn what_is_not_there_gets_a_fix() {
         let contexts = contexts(Path::new("/x"));
-        let failure = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
-        assert_eq!((failure.exit, failure.hint.as_str()), (66, "did you mean prod?"));
+        let error = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
+        assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::NotFound, "did you mean prod?"));
         let none = Contexts::default().choose(None, None, &Environment::default()).unwrap_err();
-        assert_eq!(none.exit, 69);
-        assert!(none.hint.contains("yard login"), "{none:?}");
+        assert_eq!(none.kind, ErrorKind::Unreachable);
+        assert!(none.fix.contains("yard login"), "{none:?}");
         assert!(check_name("../x").is_err() && check_name("prod").is_ok());
     }
 
@@ -263,8 +298,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let text = "curent = \"a\"\n[contexts.a]\naddresses = [\"h:1\"]\nca = \"/c\"\n";
         std::fs::write(home.path().join("config.toml"), text).unwrap();
-        let failure = Contexts::load(home.path()).unwrap_err();
-        assert!(failure.message.contains("did you mean current?"), "{}", failure.message);
-        assert!(failure.message.contains("contexts.a.identity"), "{}", failure.message);
+        let error = Contexts::load(home.path()).unwrap_err();
+        assert!(error.message.contains("did you mean current?"), "{}", error.message);
+        assert!(error.message.contains("contexts.a.identity"), "{}", error.message);
     }
 }

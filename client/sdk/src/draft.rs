@@ -4,12 +4,12 @@
 //! lines, and nothing is sent. What is sent is the canonical form. What a cluster can do, only the
 //! cluster knows: so a job is read once, and may be checked twice.
 
-use crate::args::JobSource;
-use crate::code::Generated;
-use crate::failure::Failure;
+use crate::code::GeneratedFiles;
+use crate::error::Error;
 use crate::input;
-use crate::problems;
 use crate::submit_context::SubmitContext;
+use flags::{apply_flags, split};
+use inherit::Inherited;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
@@ -19,17 +19,18 @@ use yard_common::spec::gang::Nodes;
 use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
+use yard_present::problems;
 
 mod advice;
 mod flags;
 mod inherit;
 mod rows;
 mod script;
+mod source;
 mod terminal;
 
-use flags::{apply_flags, split};
-use inherit::Inherited;
-pub(crate) use rows::ROWS_DIRECTORY;
+pub use rows::ROWS_DIRECTORY;
+pub use source::{JobFields, JobSource};
 
 /// What sets the fields that a job takes along from where it is submitted.
 const HERE: &str = "where it is submitted";
@@ -47,7 +48,7 @@ const OF_MACHINE: [&str; 8] = [
 
 /// A job that was read, and not checked yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Unchecked {
+pub struct UncheckedJob {
     draft: Draft,
     /// What was read of the file.
     text: Option<String>,
@@ -66,54 +67,64 @@ pub(crate) struct Unchecked {
 
 /// A job that is ready to be sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Prepared {
+pub struct PreparedJob {
     /// The job.
-    pub(crate) spec: JobSpec,
+    pub spec: JobSpec,
     /// The same with every default, and where each value came from.
-    pub(crate) resolved: String,
+    pub resolved: String,
     /// The name of the file, for messages.
-    pub(crate) file_name: String,
+    pub file_name: String,
     /// The directory of submission, if the job starts there.
-    pub(crate) submit_dir: String,
+    pub submit_dir: String,
     /// What the user should know.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The directory whose files travel with it; none: none do.
-    pub(crate) code: Option<PathBuf>,
+    pub code: Option<PathBuf>,
     /// Files that are added to its upload.
-    pub(crate) generated: Generated,
+    pub generated: GeneratedFiles,
     /// With `--pty`: the program that runs on the terminal.
-    pub(crate) on_terminal: Vec<String>,
+    pub on_terminal: Vec<String>,
     /// Variables that it has got here, and would not have with an image.
-    pub(crate) env_of_machine: Vec<String>,
+    pub env_of_machine: Vec<String>,
     /// What it was made of.
-    pub(crate) unchecked: Unchecked,
+    pub unchecked: UncheckedJob,
     /// Whether it says which isolation it wants.
     names_isolation: bool,
 }
 
-impl Prepared {
+impl PreparedJob {
     /// The job as it is sent.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         if self.names_isolation { self.spec.to_json_with_class() } else { self.spec.to_json() }
     }
 }
 
-/// Reads a job.
-pub(crate) fn read(source: &JobSource) -> Result<Unchecked, Failure> {
-    let content = match &source.file {
-        Some(path) => Some(input::read(path, JOB_FILE_BYTES_MAX)?),
-        None => None,
-    };
-    let read = assemble(source, content.as_deref(), |path| input::read(path, JOB_FILE_BYTES_MAX))?;
-    read.within(SubmitContext::here())
+/// Reads a job from its files.
+///
+/// # Errors
+/// If a file cannot be read, or the arguments are inconsistent.
+pub fn read(source: &JobSource) -> Result<UncheckedJob, Error> {
+    read_with(source, |path| input::read(path, JOB_FILE_BYTES_MAX))
+}
+
+/// Reads a job; `load` returns the content of its job file and of its file of parameters.
+///
+/// # Errors
+/// If a file cannot be read, or the arguments are inconsistent.
+pub fn read_with(
+    source: &JobSource,
+    load: impl Fn(&Path) -> Result<Vec<u8>, Error>,
+) -> Result<UncheckedJob, Error> {
+    let content = source.file.as_deref().map(&load).transpose()?;
+    assemble(source, content.as_deref(), load)?.within(SubmitContext::here())
 }
 
 /// The part without files: `content` is that of the job file; `rows` reads a file of parameters.
 fn assemble(
     source: &JobSource,
     content: Option<&[u8]>,
-    rows: impl Fn(&Path) -> Result<Vec<u8>, Failure>,
-) -> Result<Unchecked, Failure> {
+    rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
+) -> Result<UncheckedJob, Error> {
     let file_name = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
     let name = name_of(&file_name);
     // From here on it is UTF-8. What is no text stays as it is, and is refused with its place.
@@ -149,7 +160,7 @@ fn assemble(
     }
     if source.rows_per_task.is_some() && !draft.has_path("array.each") {
         let message = format!("{} needs rows to group", rows::FLAG);
-        return Err(Failure::usage(message, "add --each FILE"));
+        return Err(Error::invalid(message, "add --each FILE"));
     }
     let grouped = source.rows_per_task.map(|count| rows::group(&mut draft, count));
     let words: Vec<&str> = source.words.iter().map(String::as_str).collect();
@@ -163,7 +174,7 @@ fn assemble(
     let is_code_from_here =
         source.fields.code.is_some() || source.set.iter().any(|set| set.starts_with("code="));
     let (grouped, holder) = (grouped.unwrap_or_default(), None);
-    Ok(Unchecked {
+    Ok(UncheckedJob {
         draft,
         text,
         is_script,
@@ -187,11 +198,11 @@ fn set_command(draft: &mut Draft, words: &[&str]) {
 
 /// The file of parameters: that of the flag, else the one that the job names, which is relative to
 /// the job file.
-fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Failure> {
+fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> {
     let standard = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new("-"));
     if standard(&source.file) && standard(&source.each) {
         let message = "the job and its parameters cannot both come from standard input";
-        return Err(Failure::usage(message, "put one of them into a file"));
+        return Err(Error::invalid(message, "put one of them into a file"));
     }
     let named = || {
         let beside = source.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
@@ -200,9 +211,9 @@ fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Failure
     Ok(source.each.clone().or_else(named))
 }
 
-impl Unchecked {
+impl UncheckedJob {
     /// Takes along what counts from where it is submitted.
-    fn within(mut self, context: SubmitContext) -> Result<Unchecked, Failure> {
+    fn within(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         // A root that the job names itself: what is relative is below it.
         let fields = match self.draft.has("code") {
             true => &["checkpoint.dir", "logs.dir"][..],
@@ -247,7 +258,7 @@ impl Unchecked {
     }
 
     /// The directory whose files travel with a job: a path of a job file counts from that file.
-    fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Failure> {
+    fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
         let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = with_home(path) {
@@ -323,7 +334,10 @@ impl Unchecked {
     }
 
     /// Checks it for a cluster that has these features.
-    pub(crate) fn check(&self, features: &Features) -> Result<Prepared, Failure> {
+    ///
+    /// # Errors
+    /// If the job is invalid; the error lists every problem.
+    pub fn check(&self, features: &Features) -> Result<PreparedJob, Error> {
         // What a job inherits is sent as its own, which every cluster takes.
         let features = &features.with(Feature::InheritEnv);
         let mut draft = self.draft.clone();
@@ -371,7 +385,7 @@ impl Unchecked {
             spec = self.validated(&draft, features)?;
         }
         let warnings = found.iter().map(ToString::to_string);
-        Ok(Prepared {
+        Ok(PreparedJob {
             resolved: draft.print_resolved(&spec),
             spec,
             file_name: self.file_name.clone(),
@@ -391,16 +405,16 @@ impl Unchecked {
         self.draft.jobs_before()
     }
 
-    /// See [`Draft::notes`].
-    pub(crate) fn notes(&self) -> impl Iterator<Item = &String> {
+    /// Notes on how the files were interpreted.
+    pub fn notes(&self) -> impl Iterator<Item = &String> {
         // With groups, no task has a parameter.
         let applies = |note: &&String| self.grouped.tasks == 0 || !note.contains(PARAM_PREFIX);
         self.draft.notes().iter().filter(applies).chain(&self.grouped.note)
     }
 
-    fn validated(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Failure> {
+    fn validated(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
         let file = name_of(&self.file_name);
-        draft.validate(features).map_err(|found| told(&found, file, self.text.as_deref()))
+        draft.validate(features).map_err(|found| invalid_job(&found, file, self.text.as_deref()))
     }
 }
 
@@ -418,16 +432,17 @@ fn name_of(file: &str) -> Option<&str> {
 }
 
 /// All problems, with their lines.
-fn told(found: &Problems, file: Option<&str>, text: Option<&str>) -> Failure {
+fn invalid_job(found: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
     let count = found.list().len() + found.left_out();
     let noun = if count == 1 { "problem" } else { "problems" };
-    let list = problems::render(&problems::of_here(found), file, text);
+    let problems = problems::from_parser(found);
+    let list = problems::render(&problems, file, text);
     let more = match found.left_out() {
         0 => String::new(),
         left => format!("\nand {left} more, not shown\n"),
     };
-    let hint = "nothing was submitted; `yard schema` prints every field";
-    Failure::usage(format!("{count} {noun} in the job\n\n{list}{more}"), hint)
+    let fix = "nothing was submitted; `yard schema` prints every field";
+    Error { problems, ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{more}"), fix) }
 }
 
 #[cfg(test)]

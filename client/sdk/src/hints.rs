@@ -3,12 +3,12 @@
 //! The client adds them to the coordinator's report, because only the submitter's machine knows
 //! which files were left out of the code.
 
+use crate::cluster::Cluster;
 use crate::code::UploadRecord;
 use crate::draft::ROWS_DIRECTORY;
-use crate::session::Session;
-use crate::text::quoted;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
+use yard_present::text::quoted;
 use yard_proto::v1;
 
 /// Lines at the end of standard error that are searched.
@@ -43,9 +43,9 @@ struct Failed<'a> {
 
 /// Adds a hint to the report of a failure, if one applies. Returns a line about the job's files,
 /// for a job that waits or runs.
-pub(super) async fn add(session: &Session, answer: &mut v1::ExplainResponse) -> Option<String> {
+pub async fn add(cluster: &Cluster, answer: &mut v1::ExplainResponse) -> Option<String> {
     let (explanation, job_id) = (answer.explanation.as_mut()?, answer.job.as_ref()?.id);
-    let job = session.client.job(v1::GetJobRequest { job_id }).await.ok()?;
+    let job = cluster.client.job(v1::GetJobRequest { job_id }).await.ok()?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let is_own = |failure: &&mut v1::FailureReport| {
         use v1::ExitKind::{Exited, StartFailed};
@@ -79,7 +79,7 @@ fn about_files(spec: &JobSpec, explanation: &v1::Explanation, job: &v1::Job) -> 
 }
 
 /// The command that replaces a file in the code of a running job.
-pub(super) fn edit_command(job: u64) -> String {
+pub fn edit_command(job: u64) -> String {
     format!("yard files put FILE {job}:scratch/code/")
 }
 

@@ -3,7 +3,7 @@
 //! A file of its own: any command may write it, at the same time as others, and `config.toml` is
 //! its user's. Losing it costs nothing but a question.
 
-use crate::failure::Failure;
+use crate::error::Error;
 use std::path::Path;
 use yard_client::Roster;
 use yard_common::limits::MEMBERS_MAX;
@@ -29,12 +29,12 @@ pub(crate) fn load(folder: &Path) -> Option<Roster> {
 }
 
 /// Keeps a list.
-pub(crate) fn save(folder: &Path, roster: &Roster) -> Result<(), Failure> {
+pub(crate) fn save(folder: &Path, roster: &Roster) -> Result<(), Error> {
     let list: Vec<String> = roster.addresses.iter().map(|address| format!("{address:?}")).collect();
     let Roster { index, life, .. } = roster;
     let text = format!("index = {index}\nlife = {life}\naddresses = [{}]\n", list.join(", "));
     files::write_durably(&folder.join(FILE), text.as_bytes(), files::PRIVATE)
-        .map_err(|error| Failure::local(&error, ""))
+        .map_err(|error| Error::local(&error, ""))
 }
 
 /// Forgets the list: the context is that of another cluster now.

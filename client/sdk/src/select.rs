@@ -1,7 +1,7 @@
-//! How jobs are named on the command line: `812`, `812[3-7]`, `last`, `@2`, a name, `-`.
+//! Job selectors: `812`, `812[3-7]`, `last`, `@2`, a name, `-`.
 
-use crate::failure::{Failure, exit};
-use crate::session::Session;
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
 use std::fmt;
 use yard_common::id::TaskRange;
 use yard_common::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
@@ -15,7 +15,7 @@ const RECENT_MAX: u32 = 1_000;
 
 /// Which job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Which {
+pub enum JobRef {
     /// By id.
     Id(u64),
     /// The user's last one is 1, the one before it 2.
@@ -26,18 +26,20 @@ pub(crate) enum Which {
 
 /// A job, or tasks of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Selector {
-    pub(crate) which: Which,
+pub struct Selector {
+    /// The job.
+    pub job: JobRef,
     /// Empty: all tasks.
-    pub(crate) tasks: Vec<TaskRange>,
+    pub tasks: Vec<TaskRange>,
 }
 
 /// A job that exists, or tasks of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SelectedJob {
-    pub(crate) job: u64,
+pub struct SelectedJob {
+    /// The id of the job.
+    pub job: u64,
     /// Empty: all tasks.
-    pub(crate) tasks: Vec<TaskRange>,
+    pub tasks: Vec<TaskRange>,
 }
 
 impl fmt::Display for SelectedJob {
@@ -52,32 +54,41 @@ impl fmt::Display for SelectedJob {
 }
 
 impl SelectedJob {
-    /// The job, for verbs that know whole jobs only.
-    pub(crate) fn whole(&self, verb: &str) -> Result<u64, Failure> {
+    /// The job, for commands that know whole jobs only.
+    ///
+    /// # Errors
+    /// If tasks are selected.
+    pub fn whole(&self, command: &str) -> Result<u64, Error> {
         match self.tasks.is_empty() {
             true => Ok(self.job),
             false => {
-                let message = format!("{verb} takes whole jobs, not {self}");
-                Err(Failure::usage(message, format!("yard {verb} {}", self.job)))
+                let message = format!("{command} takes whole jobs, not {self}");
+                Err(Error::invalid(message, format!("yard {command} {}", self.job)))
             }
         }
     }
 
     /// The one task that is meant; `None`: the job as a whole.
-    pub(crate) fn only_task(&self) -> Result<Option<u32>, Failure> {
+    ///
+    /// # Errors
+    /// If several tasks are selected.
+    pub fn only_task(&self) -> Result<Option<u32>, Error> {
         match self.tasks.as_slice() {
             [] => Ok(None),
             [range] if range.len == 1 => Ok(Some(range.first)),
-            _ => Err(Failure::usage(format!("{self} are many tasks"), "name one of them")),
+            _ => Err(Error::invalid(format!("{self} are many tasks"), "name one of them")),
         }
     }
 }
 
 /// Reads a selector.
-pub(crate) fn parse(text: &str) -> Result<Selector, Failure> {
+///
+/// # Errors
+/// If the text is not a selector.
+pub fn parse(text: &str) -> Result<Selector, Error> {
     let bad = || {
-        let hint = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
-        Failure::usage(format!("{text:?} names no job"), hint)
+        let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
+        Error::invalid(format!("{text:?} names no job"), fix)
     };
     let (head, tasks) = match text.split_once('[') {
         Some((head, rest)) => {
@@ -87,19 +98,19 @@ pub(crate) fn parse(text: &str) -> Result<Selector, Failure> {
         None => (text, Vec::new()),
     };
     let digits = !head.is_empty() && head.bytes().all(|b| b.is_ascii_digit());
-    let which = if digits {
-        Which::Id(head.parse().map_err(|_| bad())?)
+    let job = if digits {
+        JobRef::Id(head.parse().map_err(|_| bad())?)
     } else if head == "last" {
-        Which::Recent(1)
+        JobRef::Recent(1)
     } else if let Some(count) = head.strip_prefix('@') {
         let count = count.parse().ok().filter(|count| (1..=RECENT_MAX).contains(count));
-        Which::Recent(count.ok_or_else(bad)?)
+        JobRef::Recent(count.ok_or_else(bad)?)
     } else if is_name(head) {
-        Which::Name(head.into())
+        JobRef::Name(head.into())
     } else {
         return Err(bad());
     };
-    Ok(Selector { which, tasks })
+    Ok(Selector { job, tasks })
 }
 
 /// Reads `3`, `3-7`, `0,3-7`.
@@ -117,13 +128,16 @@ fn ranges(text: &str) -> Option<Vec<TaskRange>> {
     found.filter(|_| text.split(',').count() <= SPEC_ENTRIES_MAX)
 }
 
-/// Reads what a command line names; `-` stands for what standard input says.
-pub(crate) fn parse_all(
+/// Parses lists of selectors; `-` stands for the list that `job_list` returns.
+///
+/// # Errors
+/// If a selector is invalid, there are too many, or `job_list` fails.
+pub fn parse_all(
     texts: &[String],
-    standard_input: impl FnOnce() -> Result<String, Failure>,
-) -> Result<Vec<Selector>, Failure> {
+    job_list: impl FnOnce() -> Result<String, Error>,
+) -> Result<Vec<Selector>, Error> {
     let listed = match texts.iter().any(|text| text == "-") {
-        true => standard_input()?,
+        true => job_list()?,
         false => String::new(),
     };
     let mut found = Vec::new();
@@ -136,7 +150,7 @@ pub(crate) fn parse_all(
         }
     }
     if found.len() > JOBS_MAX {
-        return Err(Failure::usage(format!("more than {JOBS_MAX} jobs"), "take fewer at a time"));
+        return Err(Error::invalid(format!("more than {JOBS_MAX} jobs"), "take fewer at a time"));
     }
     Ok(found)
 }
@@ -151,50 +165,53 @@ fn names(list: &str) -> Vec<&str> {
     list.split(ends).filter(|name| !name.is_empty()).collect()
 }
 
-/// Finds the jobs that a command line names.
-pub(crate) async fn choose(
-    session: &Session,
-    texts: &[String],
-) -> Result<Vec<SelectedJob>, Failure> {
-    let selectors = parse_all(texts, crate::input::all_of_standard_input)?;
+/// Finds the jobs that selectors name.
+///
+/// # Errors
+/// If a selector is invalid, or no job matches it.
+pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<SelectedJob>, Error> {
+    let selectors = parse_all(texts, cluster.options.job_list)?;
     let mut chosen = Vec::new();
     for selector in selectors {
-        let job = match &selector.which {
-            Which::Id(id) => *id,
-            Which::Recent(count) => recent(session, *count).await?,
-            Which::Name(name) => newest_named(session, name).await?,
+        let job = match &selector.job {
+            JobRef::Id(id) => *id,
+            JobRef::Recent(count) => recent(cluster, *count).await?,
+            JobRef::Name(name) => newest_named(cluster, name).await?,
         };
         chosen.push(SelectedJob { job, tasks: selector.tasks });
     }
     Ok(chosen)
 }
 
-/// Finds the one job that a command line names.
-pub(crate) async fn choose_one(session: &Session, text: &str) -> Result<SelectedJob, Failure> {
-    let mut chosen = choose(session, &[text.to_string()]).await?;
+/// Finds the one job that a selector names.
+///
+/// # Errors
+/// If the selector is invalid, or does not match exactly one job.
+pub async fn resolve_one(cluster: &Cluster, text: &str) -> Result<SelectedJob, Error> {
+    let mut chosen = resolve(cluster, &[text.to_string()]).await?;
     match (chosen.pop(), chosen.is_empty()) {
         (Some(one), true) => Ok(one),
-        _ => Err(Failure::usage("one job is wanted here", "name it")),
+        _ => Err(Error::invalid("one job is wanted here", "name it")),
     }
 }
 
-async fn recent(session: &Session, count: u32) -> Result<u64, Failure> {
+async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
     let request = v1::ListJobsRequest {
         page: Some(v1::Page { size: count, ..v1::Page::default() }),
         mine: true,
         newest_first: true,
         ..v1::ListJobsRequest::default()
     };
-    let jobs = session.client.jobs(request).await?.jobs;
+    let jobs = cluster.client.jobs(request).await?.jobs;
     let found = usize::try_from(count).ok().and_then(|count| jobs.get(count - 1));
     let missing = || {
         let message = format!("you have submitted {} jobs that are still known", jobs.len());
-        Failure::new(exit::NOT_FOUND, message, "`yard ls --all` lists them")
+        Error::new(ErrorKind::NotFound, message, "`yard ls --all` lists them")
     };
     found.map(|job| job.id).ok_or_else(missing)
 }
 
-async fn newest_named(session: &Session, name: &str) -> Result<u64, Failure> {
+async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     // One's own job goes before one of somebody else.
     for mine in [true, false] {
         let request = v1::ListJobsRequest {
@@ -204,12 +221,12 @@ async fn newest_named(session: &Session, name: &str) -> Result<u64, Failure> {
             newest_first: true,
             ..v1::ListJobsRequest::default()
         };
-        if let Some(job) = session.client.jobs(request).await?.jobs.first() {
+        if let Some(job) = cluster.client.jobs(request).await?.jobs.first() {
             return Ok(job.id);
         }
     }
-    let hint = "`yard ls --all` lists the jobs that are known";
-    Err(Failure::new(exit::NOT_FOUND, format!("there is no job with the name {name}"), hint))
+    let fix = "`yard ls --all` lists the jobs that are known";
+    Err(Error::new(ErrorKind::NotFound, format!("there is no job with the name {name}"), fix))
 }
 
 #[cfg(test)]
@@ -218,11 +235,11 @@ mod tests {
 
     fn shown(text: &str) -> String {
         match parse(text) {
-            Ok(Selector { which, tasks }) => {
+            Ok(Selector { job, tasks }) => {
                 let tasks: Vec<String> = tasks.iter().map(TaskRange::to_string).collect();
-                format!("{which:?} {}", tasks.join(","))
+                format!("{job:?} {}", tasks.join(","))
             }
-            Err(failure) => format!("{} {}", failure.exit, failure.message),
+            Err(error) => format!("{:?} {}", error.kind, error.message),
         }
     }
 
@@ -243,9 +260,9 @@ mod tests {
         for bad in
             ["", "@0", "@x", "812[", "812[]", "812[7-3]", "812[-3]", "812]", "A b", "[3]", "-1"]
         {
-            assert!(shown(bad).starts_with("64 "), "{bad}: {}", shown(bad));
+            assert!(shown(bad).starts_with("Invalid "), "{bad}: {}", shown(bad));
         }
-        assert!(shown(&"9".repeat(30)).starts_with("64 "), "too large for an id");
+        assert!(shown(&"9".repeat(30)).starts_with("Invalid "), "too large for an id");
     }
 
     #[test]
@@ -255,8 +272,8 @@ mod tests {
         assert_eq!(found.len(), 4);
         let list = "9,10[0,3-7], 11\r\n12\t13,\n";
         let found = parse_all(&texts, || Ok(list.into())).unwrap();
-        let ids: Vec<_> = found.iter().map(|one| one.which.clone()).collect();
-        assert_eq!(ids, [8, 9, 10, 11, 12, 13].map(Which::Id));
+        let ids: Vec<_> = found.iter().map(|one| one.job.clone()).collect();
+        assert_eq!(ids, [8, 9, 10, 11, 12, 13].map(JobRef::Id));
         assert_eq!(found[2].tasks.len(), 2);
         assert_eq!(parse_all(&["8,9".to_string()], || Ok(String::new())).unwrap().len(), 2);
         assert!(parse_all(&[String::new()], || Ok(String::new())).is_err());

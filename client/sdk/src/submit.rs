@@ -1,190 +1,113 @@
-//! Submitting.
+//! Checks a job, uploads its code, and submits it.
 
-use crate::args::{Global, JobSource, SubmitArgs, typos};
-use crate::code::{self, Shipped};
-use crate::draft::{self, Prepared, Unchecked};
-use crate::failure::{Failure, exit};
-use crate::output::{Format, Row, put, render_one, say};
-use crate::select::choose_one;
-use crate::session::Session;
-use crate::{text, view};
-use serde_json::{Value, json};
+use crate::cluster::Cluster;
+use crate::code::{self, CodeBundle};
+use crate::draft::{PreparedJob, UncheckedJob};
+use crate::error::{Error, ErrorKind};
+use crate::notice::Notice;
+use crate::select::resolve_one;
 use std::ffi::OsStr;
-use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use yard_client::{ClientError, new_request_id};
-use yard_common::spec::JobSpec;
+use yard_client::new_request_id;
 use yard_common::spec::storage::Output;
-use yard_common::spec::{Feature, Features, nearest};
+use yard_common::spec::{Feature, Features, JobSpec, nearest};
+use yard_present::view;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
 use yard_runtime::archive::{Entry, Kind};
 
-/// How long a cluster may take to say what it can do, before a list of problems is told without.
+/// How long to wait for the features of a cluster before problems are reported without them.
 const FEATURES_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Reads and checks a job. If something is wrong with it, its cluster is asked what it can do, so
-/// that all problems are told at once; without one, they are told as far as they are known here.
-pub(crate) async fn prepare(global: &Global, source: &JobSource) -> Result<Prepared, Failure> {
-    check(global, read(source)?).await
-}
-
-/// The first half of [`prepare`].
-pub(super) fn read(source: &JobSource) -> Result<Unchecked, Failure> {
-    draft::read(source).map_err(|failure| match failure.exit {
-        exit::NOT_FOUND => Failure { hint: typos::missing_file(source, &failure), ..failure },
-        _ => failure,
-    })
-}
-
-/// The second half of [`prepare`].
-pub(super) async fn check(global: &Global, mut read: Unchecked) -> Result<Prepared, Failure> {
-    find_jobs(global, &mut read).await?;
-    let failure = match read.check(&Features::all()) {
-        Ok(prepared) => {
-            read.notes().for_each(|note| say(&format!("note: {note}")));
-            return Ok(prepared);
-        }
-        Err(failure) => failure,
-    };
-    let ask = async { features(&Session::open(global).await.ok()?).await };
-    match tokio::time::timeout(FEATURES_PATIENCE, ask).await {
-        Ok(Some(features)) => read.check(&features),
-        Ok(None) | Err(_) => Err(failure),
-    }
-}
-
-/// Finds the jobs that must end before this one, where they are not named by their ids.
-async fn find_jobs(global: &Global, read: &mut Unchecked) -> Result<(), Failure> {
+/// Resolves the dependencies of a job and checks it. `connect` is called only if the job names
+/// other jobs by a selector, or if it is invalid: then the cluster's features complete the list of
+/// problems.
+///
+/// # Errors
+/// If a dependency is not found, or the job is invalid.
+pub async fn prepare<F>(
+    mut job: UncheckedJob,
+    connect: impl Fn() -> F,
+) -> Result<PreparedJob, Error>
+where
+    F: Future<Output = Result<Cluster, Error>>,
+{
     let is_id =
         |name: &str| name.bytes().all(|byte| byte.is_ascii_digit() || b", ".contains(&byte));
-    let names: Vec<&mut String> =
-        read.jobs_before().into_iter().filter(|name| !is_id(name)).collect();
-    if names.is_empty() {
-        return Ok(());
+    let names: Vec<_> = job.jobs_before().into_iter().filter(|name| !is_id(name)).collect();
+    if !names.is_empty() {
+        resolve_dependencies(&connect().await?, names).await?;
     }
-    let session = Session::open(global).await?;
+    let error = match job.check(&Features::all()) {
+        Ok(prepared) => return Ok(prepared),
+        Err(error) => error,
+    };
+    let query = async { features(&connect().await.ok()?).await };
+    match tokio::time::timeout(FEATURES_PATIENCE, query).await {
+        Ok(Some(features)) => job.check(&features),
+        Ok(None) | Err(_) => Err(error),
+    }
+}
+
+/// Replaces each selector by the id of its job.
+async fn resolve_dependencies(cluster: &Cluster, names: Vec<&mut String>) -> Result<(), Error> {
     for name in names {
-        let found = choose_one(&session, name).await?;
-        if !found.tasks.is_empty() {
-            let message = format!("a job waits for whole jobs, not for {found}");
-            return Err(Failure::usage(message, format!("name {}", found.job)));
+        let selected = resolve_one(cluster, name).await?;
+        if !selected.tasks.is_empty() {
+            let message = format!("a job waits for whole jobs, not for {selected}");
+            return Err(Error::invalid(message, format!("name {}", selected.job)));
         }
-        *name = found.job.to_string();
+        *name = selected.job.to_string();
     }
     Ok(())
 }
 
 /// What the jobs of a cluster may ask for; nothing if it does not say.
-async fn features(session: &Session) -> Option<Features> {
-    let names = session.client.status(v1::StatusRequest { brief: true }).await.ok()?.features;
+async fn features(cluster: &Cluster) -> Option<Features> {
+    let names = cluster.client.status(v1::StatusRequest { brief: true }).await.ok()?.features;
     // What this program does not know, no job of it asks for.
     let known = names.iter().filter_map(|name| Feature::find(name));
     (!names.is_empty()).then(|| known.fold(Features::NONE, Features::with))
 }
 
-/// Prints the job with every default. A coordinator checks it too, if there is one.
-pub(crate) async fn dry_run(global: &Global, source: &JobSource) -> Result<u8, Failure> {
-    let prepared = prepare(global, source).await?;
-    let scanned = scan(&prepared);
-    let asked = async {
-        let session = Session::open(global).await?;
-        ask(&session, &prepared, scanned.clone()?.as_ref(), true).await
-    };
-    let warnings = match asked.await {
-        Ok(answer) => {
-            tell_isolation(&answer);
-            let there =
-                JobSpec::from_json(&answer.canonical_spec).ok().and_then(|it| it.image.clone());
-            if let Some(image) = there.filter(|_| prepared.spec.image.is_none()) {
-                let image = image.reference;
-                say(&format!(
-                    "note: it gets the image of its pool, {image}; for none: image: host"
-                ));
-            }
-            answer.warnings
-        }
-        Err(Failure { exit: exit::UNREACHABLE, message, .. }) => {
-            say(&format!("note: checked here only, by no coordinator: {message}"));
-            // A job file may be checked on a machine that does not have its code.
-            let warning = |it: Failure| v1::Warning {
-                message: it.message,
-                fix: it.hint,
-                ..Default::default()
-            };
-            scanned.clone().err().map(warning).into_iter().collect()
-        }
-        Err(failure) => return Err(failure),
-    };
-    let code = scanned.ok().flatten();
-    warn(&prepared, code.as_deref(), &warnings, source.strict)?;
-    let spec: Value = serde_json::from_str(&prepared.spec.to_json()).unwrap_or_default();
-    let value = json!({ "spec": spec, "code": code.as_deref().map(Shipped::value) });
-    let row = Row { value, name: prepared.spec.name().into(), ..Row::default() };
-    // As YAML, people read where each value came from; that is known here alone.
-    let format = match global.output.unwrap_or_default() {
-        Format::Yaml => Format::Table,
-        other => other,
-    };
-    let listing = code.as_deref().map(Shipped::listing).unwrap_or_default();
-    put(&render_one("JobSpec", &row, &format!("{}{listing}", prepared.resolved), format))?;
-    Ok(0)
-}
-
-/// Submits a job, and prints its id.
-pub(crate) async fn submit(
-    session: &Session,
-    args: &SubmitArgs,
-    prepared: &Prepared,
-) -> Result<u8, Failure> {
-    let answer = send(session, &args.submit, prepared).await?;
-    let id = answer.job_id;
-    tell_isolation(&answer);
-    let value = json!({
-        "id": id,
-        "applied_index": answer.applied_index,
-        "isolation": text::isolation(answer.isolation),
-        "cut_off_ms": answer.cut_off_ms,
-    });
-    let row = Row { value, name: id.to_string(), ..Row::default() };
-    session.one("Submitted", &row, &format!("{id}\n"))?;
-    if args.wait {
-        return super::wait::until_ended(session, &[id], false, None).await;
-    }
-    Ok(0)
-}
-
-/// Sends a job; warnings are told before.
-pub(crate) async fn send(
-    session: &Session,
-    source: &JobSource,
-    prepared: &Prepared,
-) -> Result<v1::SubmitResponse, Failure> {
+/// Uploads the code of a job and submits it. Warnings become notices; with `strict`, errors.
+///
+/// # Errors
+/// If the job is invalid, its code cannot be uploaded, or the cluster refuses it.
+pub async fn send(
+    cluster: &Cluster,
+    prepared: &PreparedJob,
+    strict: bool,
+) -> Result<v1::SubmitResponse, Error> {
     let code = scan(prepared)?;
-    if source.strict {
+    let notify = |notice| cluster.notify(notice);
+    if strict {
         // Warnings of the server are errors too, so they must be known before it is taken. A job
         // that is refused here must not upload a file that looks like credentials.
         if code.iter().any(|code| !code.warnings.is_empty()) {
-            warn(prepared, code.as_deref(), &[], true)?;
+            report_warnings(notify, prepared, code.as_deref(), &[], true)?;
         }
-        let asked = ask(session, prepared, code.as_ref(), true).await?;
-        warn(prepared, code.as_deref(), &asked.warnings, true)?;
+        let asked = send_request(cluster, prepared, code.as_ref(), true).await?;
+        report_warnings(notify, prepared, code.as_deref(), &asked.warnings, true)?;
     }
-    let answer = ask(session, prepared, code.as_ref(), false).await?;
-    code.iter().filter_map(|code| code.summary()).for_each(|line| say(&format!("note: {line}")));
-    warn(prepared, code.as_deref(), &answer.warnings, false)?;
+    let answer = send_request(cluster, prepared, code.as_ref(), false).await?;
+    code.iter().filter_map(|code| code.summary()).for_each(|line| cluster.note(line));
+    report_warnings(notify, prepared, code.as_deref(), &answer.warnings, false)?;
     Ok(answer)
 }
 
 /// The files that are uploaded with a job, if it has any.
-fn scan(prepared: &Prepared) -> Result<Option<Arc<Shipped>>, Failure> {
+///
+/// # Errors
+/// If the code cannot be scanned, or lacks the package list of the job.
+pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
     let mut code = match &prepared.code {
         Some(root) => code::scan(root, &prepared.generated)?,
         None if prepared.generated.is_empty() => return Ok(None),
-        None => code::bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
+        None => code::build_bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
     };
     check_python(&prepared.spec, &code)?;
     code.warnings.extend(stale_outputs(&prepared.spec, &code));
@@ -192,7 +115,7 @@ fn scan(prepared: &Prepared) -> Result<Option<Arc<Shipped>>, Failure> {
 }
 
 /// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
-fn stale_outputs(spec: &JobSpec, code: &Shipped) -> Vec<String> {
+fn stale_outputs(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
     let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
     let stale = spec.outputs.0.iter().filter_map(|(name, output)| {
         let Output::Workdir(path) = output else { return None };
@@ -217,27 +140,34 @@ fn stale_outputs(spec: &JobSpec, code: &Shipped) -> Vec<String> {
     stale.collect()
 }
 
-async fn ask(
-    session: &Session,
-    prepared: &Prepared,
-    code: Option<&Arc<Shipped>>,
+/// Sends a job with its scanned code. With `dry_run` the coordinator only checks it.
+///
+/// # Errors
+/// If the upload fails, or the cluster refuses the job.
+pub async fn send_request(
+    cluster: &Cluster,
+    prepared: &PreparedJob,
+    code: Option<&Arc<CodeBundle>>,
     dry_run: bool,
-) -> Result<v1::SubmitResponse, Failure> {
-    let error = match code::submit(session, request(prepared, dry_run), code).await? {
+) -> Result<v1::SubmitResponse, Error> {
+    let error = match code::submit(cluster, request(prepared, dry_run), code).await {
         Ok(answer) => return Ok(answer),
         Err(error) => error,
     };
     // The server's lines are those of the canonical form. The same problems have their own here.
-    if matches!(error, ClientError::Problems { .. })
-        && let Some(features) = features(session).await
+    if error.kind == ErrorKind::Invalid
+        && let Some(features) = features(cluster).await
     {
         prepared.unchecked.check(&features)?;
     }
-    Err(error.into())
+    Err(error)
 }
 
 /// Refuses a package list that is not uploaded, before each node fails on it.
-pub(super) fn check_python(spec: &JobSpec, code: &Shipped) -> Result<(), Failure> {
+///
+/// # Errors
+/// If the package list is not in the upload.
+pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
     let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
     let entries = code.manifest.entries().iter();
@@ -245,7 +175,7 @@ pub(super) fn check_python(spec: &JobSpec, code: &Shipped) -> Result<(), Failure
     if names.contains(&file) {
         return Ok(());
     }
-    let hint = match nearest(file, names.into_iter()) {
+    let fix = match nearest(file, names.into_iter()) {
         _ if code.root.join(file).exists() => {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
         }
@@ -256,10 +186,10 @@ pub(super) fn check_python(spec: &JobSpec, code: &Shipped) -> Result<(), Failure
         Some(near) => format!("did you mean {near}?"),
         None => format!("the file must be below {}", code.root.display()),
     };
-    Err(Failure::usage(format!("python: {file} is not among the uploaded files"), hint))
+    Err(Error::invalid(format!("python: {file} is not among the uploaded files"), fix))
 }
 
-fn request(prepared: &Prepared, dry_run: bool) -> v1::SubmitRequest {
+fn request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
     v1::SubmitRequest {
         // The same for a second try, after an upload.
         request_id: request_id_bytes(new_request_id()),
@@ -273,37 +203,25 @@ fn request(prepared: &Prepared, dry_run: bool) -> v1::SubmitRequest {
     }
 }
 
-/// Says to a person what becomes of the ranks of a machine that is cut off.
-fn tell_isolation(answer: &v1::SubmitResponse) {
-    let bound = view::isolation::bound(answer.isolation, answer.cut_off_ms);
-    if let Some(bound) = bound.filter(|_| std::io::stderr().is_terminal()) {
-        say(&format!("isolation: {bound}"));
-    }
-}
-
-/// Tells the warnings; with `strict` they are an error.
-fn warn(
-    prepared: &Prepared,
-    code: Option<&Shipped>,
+/// Passes the warnings about a job, its code and those of the coordinator to `notify`.
+///
+/// # Errors
+/// With `strict`, if there is any warning.
+pub fn report_warnings(
+    notify: impl Fn(Notice),
+    prepared: &PreparedJob,
+    code: Option<&CodeBundle>,
     of_server: &[v1::Warning],
     strict: bool,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let local = prepared.warnings.iter().chain(code.into_iter().flat_map(|code| &code.warnings));
-    local.clone().for_each(|line| say(&format!("warning: {line}")));
-    tell(of_server);
-    let count = local.count() + of_server.len();
+    let all = local.cloned().chain(of_server.iter().map(view::submission::warning));
+    let warnings: Vec<String> = all.collect();
+    let count = warnings.len();
+    warnings.into_iter().map(Notice::Warning).for_each(notify);
     if strict && count > 0 {
         let message = format!("{count} warnings, and --strict takes them as errors");
-        return Err(Failure::new(exit::USAGE, message, "nothing was submitted"));
+        return Err(Error::invalid(message, "nothing was submitted"));
     }
     Ok(())
-}
-
-/// Tells the warnings of a coordinator.
-pub(super) fn tell(warnings: &[v1::Warning]) {
-    for v1::Warning { field, message, fix } in warnings {
-        let field = if field.is_empty() { String::new() } else { format!("{field}: ") };
-        let fix = if fix.is_empty() { String::new() } else { format!("\n  fix: {fix}") };
-        say(&format!("warning: {field}{message}{fix}"));
-    }
 }

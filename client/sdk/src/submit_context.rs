@@ -2,7 +2,7 @@
 //! from which its paths count, the virtual environments that are active there, and the variables
 //! that it inherits.
 
-use crate::failure::Failure;
+use crate::error::Error;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -50,21 +50,21 @@ impl SubmitContext {
     }
 
     /// The directory, for a job that starts there.
-    pub(crate) fn directory(&self) -> Result<&str, Failure> {
+    pub(crate) fn directory(&self) -> Result<&str, Error> {
         match (self.lacks, self.directory.to_str()) {
             (None, Some(directory)) => Ok(directory),
             (lacks, _) => {
                 let lacks = lacks.unwrap_or("has a name that is not UTF-8");
                 let message =
                     format!("the directory that you are in {lacks}: no job can start there");
-                let hint = "go to another one, or name the one to start in: --workdir /path";
-                Err(Failure::usage(message, hint))
+                let fix = "go to another one, or name the one to start in: --workdir /path";
+                Err(Error::invalid(message, fix))
             }
         }
     }
 
     /// A path as it counts from here.
-    pub(crate) fn absolute(&self, path: &str) -> Result<String, Failure> {
+    pub(crate) fn absolute(&self, path: &str) -> Result<String, Error> {
         let joined = Path::new(self.directory()?).join(path);
         let up = joined.components().any(|part| part == Component::ParentDir);
         // Behind a link, `..` is not what stands before it.

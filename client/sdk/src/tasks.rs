@@ -1,31 +1,37 @@
 //! The tasks that a selector such as `812[0-5]` names, and the nodes that they ran on.
 
-use crate::failure::{Failure, exit};
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
+use crate::pages::{Rows, all_pages};
 use crate::select::SelectedJob;
-use crate::session::{Session, all_pages};
 use std::collections::BTreeMap;
 use yard_proto::v1;
 
 /// A task and its last attempt.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Task {
-    pub(super) index: u32,
+pub struct Task {
+    /// Its index in the array.
+    pub index: u32,
     /// 0: it has not run.
-    pub(super) attempt: u32,
-    pub(super) state: v1::TaskState,
+    pub attempt: u32,
+    /// Its state.
+    pub state: v1::TaskState,
 }
 
 /// The selected tasks in the order of their indices; all tasks if the selector names none.
-pub(super) async fn selected(
-    session: &Session,
-    chosen: &SelectedJob,
-) -> Result<Vec<Task>, Failure> {
+///
+/// # Errors
+/// If no such task exists, or a call fails.
+pub async fn selected(cluster: &Cluster, chosen: &SelectedJob) -> Result<Vec<Task>, Error> {
     let request =
         v1::ListTasksRequest { job_id: chosen.job, tasks: span(chosen), ..Default::default() };
-    let (runs, _) = all_pages(|page| {
-        let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
-        async move { session.client.tasks(request).await.map(|all| (all.runs, all.page)) }
-    })
+    let Rows { rows: runs, .. } = all_pages(
+        |notice| cluster.notify(notice),
+        |page| {
+            let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
+            async move { cluster.client.tasks(request).await.map(|all| (all.runs, all.page)) }
+        },
+    )
     .await?;
     let tasks = runs.iter().flat_map(|run| {
         indices(run.tasks).map(|index| Task { index, attempt: run.attempt, state: run.state() })
@@ -36,23 +42,26 @@ pub(super) async fn selected(
     let mut tasks: Vec<Task> = tasks.filter(is_named).collect();
     tasks.sort_by_key(|task| task.index);
     match tasks.is_empty() {
-        true => Err(Failure::new(exit::NOT_FOUND, format!("there is no task {chosen}"), "")),
+        true => Err(Error::new(ErrorKind::NotFound, format!("there is no task {chosen}"), "")),
         false => Ok(tasks),
     }
 }
 
 /// The nodes of the attempts of these tasks, by task and attempt: in rank order, each once.
-pub(super) async fn nodes(
-    session: &Session,
+pub(crate) async fn nodes(
+    cluster: &Cluster,
     job_id: u64,
     tasks: &[Task],
-) -> Result<BTreeMap<(u32, u32), Vec<String>>, Failure> {
+) -> Result<BTreeMap<(u32, u32), Vec<String>>, Error> {
     let range = tasks.first().zip(tasks.last());
     let range = range.map(|(a, b)| v1::TaskRange { first: a.index, len: b.index - a.index + 1 });
-    let (attempts, _) = all_pages(|page| async move {
-        let request = v1::AttemptsRequest { job_id, tasks: range, page: Some(page) };
-        session.client.attempts(request).await.map(|all| (all.attempts, all.page))
-    })
+    let Rows { rows: attempts, .. } = all_pages(
+        |notice| cluster.notify(notice),
+        |page| async move {
+            let request = v1::AttemptsRequest { job_id, tasks: range, page: Some(page) };
+            cluster.client.attempts(request).await.map(|all| (all.attempts, all.page))
+        },
+    )
     .await?;
     let mut found = BTreeMap::new();
     for attempt in attempts {

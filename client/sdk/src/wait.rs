@@ -1,54 +1,33 @@
 //! Waiting until jobs have ended.
 
-use crate::args::WaitArgs;
-use crate::failure::{Failure, exit};
-use crate::outcome::{exit_code, has_ended};
-use crate::select::choose;
-use crate::session::Session;
+use crate::cluster::Cluster;
+use crate::error::Error;
 use std::collections::BTreeMap;
-use std::time::Duration;
 use yard_client::WatchItem;
+use yard_present::view::state::has_ended;
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
-/// Waits as the command line says.
-pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Result<u8, Failure> {
-    let chosen = choose(session, &args.jobs).await?;
-    let jobs: Result<Vec<u64>, Failure> = chosen.iter().map(|one| one.whole("wait")).collect();
-    let jobs = jobs?;
-    let limit = args.timeout.map(|timeout| Duration::from_millis(timeout.ms()));
-    until_ended(session, &jobs, args.any, limit).await
-}
-
-/// Waits until all jobs have ended, or any; the exit code is that of the first in the order of
-/// the list that did not succeed.
-pub(crate) async fn until_ended(
-    session: &Session,
+/// Waits until all jobs have ended, or with `any` at least one. Returns those that have, in the
+/// order of `jobs`.
+///
+/// # Errors
+/// If the call fails.
+pub async fn until_ended(
+    cluster: &Cluster,
     jobs: &[u64],
     any: bool,
-    limit: Option<Duration>,
-) -> Result<u8, Failure> {
-    let ended = ended(session, jobs, any);
-    match limit {
-        None => ended.await,
-        Some(limit) => match tokio::time::timeout(limit, ended).await {
-            Ok(code) => code,
-            Err(_) => Ok(exit::TIMED_OUT),
-        },
-    }
-}
-
-async fn ended(session: &Session, jobs: &[u64], any: bool) -> Result<u8, Failure> {
-    let mut codes: BTreeMap<u64, u8> = BTreeMap::new();
+) -> Result<Vec<v1::Job>, Error> {
+    let mut ended: BTreeMap<u64, v1::Job> = BTreeMap::new();
     loop {
-        let from_index = look(session, jobs, &mut codes).await?;
-        if let Some(code) = verdict(jobs, &codes, any) {
-            return Ok(code);
+        let from_index = refresh(cluster, jobs, &mut ended).await?;
+        if is_done(jobs, &ended, any) {
+            return Ok(jobs.iter().filter_map(|job| ended.get(job).cloned()).collect());
         }
-        let open: Vec<u64> = jobs.iter().filter(|job| !codes.contains_key(job)).copied().collect();
+        let open: Vec<u64> = jobs.iter().filter(|job| !ended.contains_key(job)).copied().collect();
         let request =
             v1::WatchJobsRequest { from_index, job_ids: open, ..v1::WatchJobsRequest::default() };
-        let mut watch = session.client.watch_jobs(request);
+        let mut watch = cluster.client.watch_jobs(request);
         // Until one of them moves into its last state; then all are looked at again.
         while let Some(item) = watch.next().await? {
             if is_end(&item) {
@@ -73,38 +52,31 @@ fn is_end(item: &WatchItem) -> bool {
     }
 }
 
-/// Looks at the jobs that had not ended; returns the index to watch from.
-async fn look(
-    session: &Session,
+/// Reads the jobs that had not ended; returns the index to watch from.
+async fn refresh(
+    cluster: &Cluster,
     jobs: &[u64],
-    codes: &mut BTreeMap<u64, u8>,
-) -> Result<u64, Failure> {
+    ended: &mut BTreeMap<u64, v1::Job>,
+) -> Result<u64, Error> {
     let mut from_index = u64::MAX;
     for job in jobs {
-        if codes.contains_key(job) {
+        if ended.contains_key(job) {
             continue;
         }
-        let answer = session.client.job(v1::GetJobRequest { job_id: *job }).await?;
-        // The earliest look counts: what came between two looks comes again with the watch.
+        let answer = cluster.client.job(v1::GetJobRequest { job_id: *job }).await?;
+        // The earliest read counts: what came between two reads comes again with the watch.
         from_index = from_index.min(answer.applied_index + 1);
         let job_now = answer.job.unwrap_or_default();
         if has_ended(&job_now) {
-            codes.insert(*job, exit_code(&job_now));
+            ended.insert(*job, job_now);
         }
     }
     Ok(from_index)
 }
 
-/// The exit code, once enough jobs have ended.
-fn verdict(jobs: &[u64], codes: &BTreeMap<u64, u8>, any: bool) -> Option<u8> {
-    let known = jobs.iter().filter_map(|job| codes.get(job).copied());
-    if any {
-        return known.clone().next();
-    }
-    if jobs.iter().any(|job| !codes.contains_key(job)) {
-        return None;
-    }
-    Some(known.clone().find(|code| *code != 0).unwrap_or(0))
+fn is_done(jobs: &[u64], ended: &BTreeMap<u64, v1::Job>, any: bool) -> bool {
+    let mut states = jobs.iter().map(|job| ended.contains_key(job));
+    if any { states.any(|has_ended| has_ended) } else { states.all(|has_ended| has_ended) }
 }
 
 #[cfg(test)]
@@ -112,13 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_in_order_decides() {
-        let codes = BTreeMap::from([(3, 0), (1, 7), (2, 9)]);
-        assert_eq!(verdict(&[3, 2, 1], &codes, false), Some(9));
-        assert_eq!(verdict(&[3], &codes, false), Some(0));
-        assert_eq!(verdict(&[3, 4], &codes, false), None);
-        assert_eq!(verdict(&[4, 1], &codes, true), Some(7));
-        assert_eq!(verdict(&[4], &codes, true), None);
+    fn waiting_ends_with_all_jobs_or_with_any() {
+        let ended = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
+        assert!(is_done(&[3, 1], &ended, false));
+        assert!(!is_done(&[3, 4], &ended, false));
+        assert!(is_done(&[4, 1], &ended, true));
+        assert!(!is_done(&[4], &ended, true));
     }
 
     #[test]

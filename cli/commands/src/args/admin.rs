@@ -1,11 +1,11 @@
-//! Verbs for administration: nodes, pools, queues, users, settings.
+//! Commands for administration: nodes, pools, queues, users, settings.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use yard_common::spec::time::{DurationMs, read_rfc3339};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum NodeVerb {
+pub enum NodeCommand {
     /// List machines
     Ls {
         /// Only of this pool
@@ -69,32 +69,32 @@ pub(crate) enum NodeVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DrainArgs {
+pub struct DrainArgs {
     /// Their names
     #[arg(required = true)]
-    pub(crate) nodes: Vec<String>,
+    pub nodes: Vec<String>,
     /// Why, for people
     #[arg(long, default_value = "")]
-    pub(crate) reason: String,
+    pub reason: String,
     /// Only this GPU, by its UUID, and from now on; what runs on it goes on
     #[arg(long, value_name = "UUID", conflicts_with_all = ["after", "at", "deadline"])]
     #[arg(conflicts_with_all = ["evict", "wait"])]
-    pub(crate) gpu: Option<String>,
+    pub gpu: Option<String>,
     /// From when on, such as 2h; without it, now
     #[arg(long = "in", value_name = "DURATION")]
-    pub(crate) after: Option<DurationMs>,
+    pub after: Option<DurationMs>,
     /// The same as a time, such as 2027-01-31T08:00+01:00; until then only what ends before starts
     #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = moment)]
-    pub(crate) at: Option<u64>,
+    pub at: Option<u64>,
     /// How long running attempts may go on after that; without it, to their end
     #[arg(long, value_name = "DURATION")]
-    pub(crate) deadline: Option<DurationMs>,
+    pub deadline: Option<DurationMs>,
     /// Stop what runs there when the drain begins, after a checkpoint, and queue it again
     #[arg(long, conflicts_with = "deadline")]
-    pub(crate) evict: bool,
+    pub evict: bool,
     /// Return when the machines are empty
     #[arg(long)]
-    pub(crate) wait: bool,
+    pub wait: bool,
 }
 
 /// Milliseconds since 1970 of a time.
@@ -106,7 +106,7 @@ fn moment(text: &str) -> Result<u64, &'static str> {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum PoolVerb {
+pub enum PoolCommand {
     /// List pools
     Ls,
     /// Show a pool
@@ -126,63 +126,63 @@ pub(crate) enum PoolVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PoolArgs {
+pub struct PoolArgs {
     /// Its name
-    pub(crate) pool: String,
+    pub pool: String,
     /// For people
     #[arg(long)]
-    pub(crate) description: Option<String>,
+    pub description: Option<String>,
     /// Lease of its nodes; 0s: the cluster's
     #[arg(long, value_name = "DURATION")]
-    pub(crate) lease: Option<DurationMs>,
+    pub lease: Option<DurationMs>,
     /// How long fenced ranks go on when their node is cut off, 10s to 1h; 0s: as the cluster has it
     #[arg(long, value_name = "DURATION")]
-    pub(crate) fence: Option<DurationMs>,
+    pub fence: Option<DurationMs>,
     /// The isolation of its jobs that name none: fenced, strict or tolerant
     #[arg(long, value_name = "CLASS", value_parser = ["fenced", "strict", "tolerant"])]
-    pub(crate) isolation: Option<String>,
+    pub isolation: Option<String>,
     /// Where its nodes must have something mounted before they take work: /share,/home; '' takes it
     /// away
     #[arg(long, value_name = "PATH,...", value_delimiter = ',')]
-    pub(crate) needs: Option<Vec<String>>,
+    pub needs: Option<Vec<String>>,
     /// Volumes that each job finds on its nodes, in place of all that it had: sets:/data, or
     /// team/sets:/data of workspace team; '' takes them away
     #[arg(long, value_name = "VOLUME:PATH,...", value_delimiter = ',')]
-    pub(crate) mount: Option<Vec<String>>,
+    pub mount: Option<Vec<String>>,
     /// The image of its jobs that name none; '' takes it away
     #[arg(long, value_name = "REF")]
-    pub(crate) image: Option<String>,
+    pub image: Option<String>,
     /// Images that its nodes fetch before a job wants them, in place of all that it had; '' takes
     /// them away
     #[arg(long, value_name = "REF,...", value_delimiter = ',')]
-    pub(crate) preload: Option<Vec<String>>,
+    pub preload: Option<Vec<String>>,
     #[command(flatten)]
-    pub(crate) setup: SetupArgs,
+    pub setup: SetupArgs,
 }
 
 /// What machines of a pool do before they take work.
 #[derive(Debug, Default, Args)]
-pub(crate) struct SetupArgs {
+pub struct SetupArgs {
     /// A script that each machine runs before it takes work: at join, once a boot, and when it
     /// changes; an empty one takes it away
     #[arg(long, value_name = "FILE", conflicts_with = "setup_command")]
-    pub(crate) setup: Option<PathBuf>,
+    pub setup: Option<PathBuf>,
     /// The same as a line for bash
     #[arg(long, value_name = "LINE")]
-    pub(crate) setup_command: Option<String>,
+    pub setup_command: Option<String>,
     /// How long it may take [default: 15m]
     #[arg(long, value_name = "DURATION")]
-    pub(crate) setup_timeout: Option<DurationMs>,
+    pub setup_timeout: Option<DurationMs>,
     /// A variable for it, in place of all that it had; not for secrets
     #[arg(long, value_name = "NAME=VALUE")]
-    pub(crate) setup_env: Vec<String>,
+    pub setup_env: Vec<String>,
     /// Take it away
     #[arg(long, conflicts_with_all = ["setup", "setup_command", "setup_timeout", "setup_env"])]
-    pub(crate) no_setup: bool,
+    pub no_setup: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum QueueVerb {
+pub enum QueueCommand {
     /// List queues
     Ls,
     /// Show a queue
@@ -210,52 +210,52 @@ pub(crate) enum QueueVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct QueueArgs {
+pub struct QueueArgs {
     /// Its name
-    pub(crate) queue: String,
+    pub queue: String,
     /// Queues of higher priority are planned first
     #[arg(long, allow_hyphen_values = true)]
-    pub(crate) priority: Option<i32>,
+    pub priority: Option<i32>,
     /// Pools that it may use, such as a100,h100; `any` for all
     #[arg(long, value_delimiter = ',', value_name = "POOLS")]
-    pub(crate) pools: Option<Vec<String>>,
+    pub pools: Option<Vec<String>>,
     /// Whether it takes jobs
     #[arg(long, value_name = "true|false")]
-    pub(crate) accepts: Option<bool>,
+    pub accepts: Option<bool>,
     /// Whether it starts tasks
     #[arg(long, value_name = "true|false")]
-    pub(crate) starts: Option<bool>,
+    pub starts: Option<bool>,
     /// Highest priority of its jobs
     #[arg(long, allow_hyphen_values = true, value_name = "PRIORITY")]
-    pub(crate) job_priority_max: Option<i32>,
+    pub job_priority_max: Option<i32>,
     /// Time limit of jobs that name none; `none` for no limit
     #[arg(long, value_name = "DURATION")]
-    pub(crate) time_limit_default: Option<String>,
+    pub time_limit_default: Option<String>,
     /// Longest time limit; `none` for no bound
     #[arg(long, value_name = "DURATION")]
-    pub(crate) time_limit_max: Option<String>,
+    pub time_limit_max: Option<String>,
 }
 
 /// What all jobs of somebody or something may have together.
 #[derive(Debug, Default, Args)]
-pub(crate) struct LimitArgs {
+pub struct LimitArgs {
     /// Jobs that have not ended; `none` for the default
     #[arg(long, value_name = "N")]
-    pub(crate) jobs_max: Option<String>,
+    pub jobs_max: Option<String>,
     /// What the files of those jobs take of the memory of coordinators, such as 1GiB; `none` for
     /// the default
     #[arg(long, value_name = "SIZE")]
-    pub(crate) job_bytes_max: Option<String>,
+    pub job_bytes_max: Option<String>,
     /// Tasks that run at a time; `none` for no bound
     #[arg(long, value_name = "N")]
-    pub(crate) tasks_max: Option<String>,
+    pub tasks_max: Option<String>,
     /// GPUs that they hold at a time; `none` for no bound
     #[arg(long, value_name = "N")]
-    pub(crate) gpus_max: Option<String>,
+    pub gpus_max: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum WorkspaceVerb {
+pub enum WorkspaceCommand {
     /// List workspaces
     Ls,
     /// Show a workspace
@@ -283,7 +283,7 @@ pub(crate) enum WorkspaceVerb {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum MountVerb {
+pub enum MountCommand {
     /// List the volumes of a workspace
     Ls {
         /// The workspace
@@ -314,32 +314,32 @@ pub(crate) enum MountVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MountArgs {
+pub struct MountArgs {
     /// Its name
-    pub(crate) volume: String,
+    pub volume: String,
     /// What it is, such as nfs, s3, azure-blob or ssh
-    pub(crate) kind: String,
+    pub kind: String,
     /// Where it is, such as 10.0.0.4:/data
-    pub(crate) source: Option<String>,
+    pub source: Option<String>,
     /// The workspace whose jobs may use it
     #[arg(long, default_value = "default")]
-    pub(crate) workspace: String,
+    pub workspace: String,
     /// How it is mounted, such as version=4.1
     #[arg(long, short = 'O', value_name = "NAME=VALUE")]
-    pub(crate) option: Vec<String>,
+    pub option: Vec<String>,
     /// The secret that holds its credentials
     #[arg(long, value_name = "NAME")]
-    pub(crate) secret: Option<String>,
+    pub secret: Option<String>,
     /// Jobs may only read it
     #[arg(long)]
-    pub(crate) read_only: bool,
+    pub read_only: bool,
     /// Copies of what everybody may read there are for all accounts of a node
     #[arg(long, requires = "read_only")]
-    pub(crate) public: bool,
+    pub public: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum FileserverVerb {
+pub enum FileserverCommand {
     /// List file servers: how they are, and who has them
     Ls {
         /// Only those of this workspace
@@ -368,25 +368,25 @@ pub(crate) enum FileserverVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct FileserverArgs {
+pub struct FileserverArgs {
     /// Its name
-    pub(crate) volume: String,
+    pub volume: String,
     /// The node that serves it
     #[arg(long)]
-    pub(crate) node: String,
+    pub node: String,
     /// The directory there, which is made if need be [default: /srv/NAME]
     #[arg(long)]
-    pub(crate) path: Option<String>,
+    pub path: Option<String>,
     /// The workspace whose jobs may use it
     #[arg(long, default_value = "default")]
-    pub(crate) workspace: String,
+    pub workspace: String,
     /// Jobs may only read it
     #[arg(long)]
-    pub(crate) read_only: bool,
+    pub read_only: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SecretVerb {
+pub enum SecretCommand {
     /// List the secrets of a workspace; nothing shows their values
     Ls {
         /// The workspace
@@ -416,7 +416,7 @@ pub(crate) enum SecretVerb {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum UserVerb {
+pub enum UserCommand {
     /// List users
     Ls,
     /// Show a user
@@ -459,20 +459,20 @@ pub(crate) enum UserVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserArgs {
+pub struct UserArgs {
     /// The name
-    pub(crate) user: String,
+    pub user: String,
     /// The unix account that jobs run as
     #[arg(long, value_name = "LOGIN")]
-    pub(crate) unix: Option<String>,
+    pub unix: Option<String>,
     /// viewer, user, operator or admin
     #[arg(long, value_enum)]
-    pub(crate) role: Option<RoleName>,
+    pub role: Option<RoleName>,
 }
 
 /// What a user may do, in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum RoleName {
+pub enum RoleName {
     /// Sees jobs and nodes
     Viewer,
     /// Submits jobs, and changes its own
@@ -484,7 +484,7 @@ pub(crate) enum RoleName {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterVerb {
+pub enum ClusterCommand {
     /// Members, leader, counts; how far behind and how fast the disk of each member is
     Status,
     /// Make a token with which a machine joins as a coordinator: yard coordinator join
@@ -521,11 +521,11 @@ pub(crate) enum ClusterVerb {
     },
     /// Backups of the cluster
     #[command(subcommand)]
-    Snapshot(SnapshotVerb),
+    Snapshot(SnapshotCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SnapshotVerb {
+pub enum SnapshotCommand {
     /// Write a backup, with the keys of the cluster's CAs in it: keep it as one keeps a key
     Save {
         /// Where to; must not exist
@@ -549,7 +549,7 @@ pub(crate) enum SnapshotVerb {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ConfigVerb {
+pub enum ConfigCommand {
     /// List the settings of the cluster
     Ls,
     /// Change a setting of the cluster

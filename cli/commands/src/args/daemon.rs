@@ -1,4 +1,4 @@
-//! Verbs of the processes behind the command line: coordinators, agents, and a cluster for trying.
+//! Commands of the processes behind the command line: coordinators, agents, and a cluster for trying.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use yard_common::limits::NODE_DEVICES_MAX;
 use yard_common::spec::time::DurationMs;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CoordinatorVerb {
+pub enum CoordinatorCommand {
     /// Make a new cluster: its keys, its first coordinator, its first administrator
     Init(CoordinatorInitArgs),
     /// Make this machine a further coordinator of a cluster
@@ -32,101 +32,101 @@ pub(crate) enum CoordinatorVerb {
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct InstallArgs {
+pub struct InstallArgs {
     /// The file with its settings, which is written if there is none [default: in /etc/yard]
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Install into the files of another machine, such as an image, below this directory
     #[arg(long, value_name = "DIR", default_value = "/")]
-    pub(crate) root: PathBuf,
+    pub root: PathBuf,
     /// Print what would be done, with every file, and do nothing
     #[arg(long)]
-    pub(crate) dry_run: bool,
+    pub dry_run: bool,
     /// Start the service, or start it again if something has changed
     #[arg(long)]
-    pub(crate) start: bool,
+    pub start: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorInstallArgs {
+pub struct CoordinatorInstallArgs {
     #[command(flatten)]
-    pub(crate) install: InstallArgs,
+    pub install: InstallArgs,
     /// The account that it runs as; it is made if there is none [default: yard]
     #[arg(long, value_name = "NAME")]
-    pub(crate) user: Option<String>,
+    pub user: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UninstallArgs {
+pub struct UninstallArgs {
     /// The file with its settings [default: in /etc/yard]
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Remove settings and data as well, for good
     #[arg(long)]
-    pub(crate) purge: bool,
+    pub purge: bool,
     /// Do not ask
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
 }
 
 /// Where a coordinator keeps what it has.
 #[derive(Debug, Args)]
-pub(crate) struct SettingsArgs {
+pub struct SettingsArgs {
     /// The file with its settings [default: /etc/yard/coordinator.toml, if there is one]
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Its folder, instead of the one of the file
     #[arg(long, value_name = "DIR")]
-    pub(crate) folder: Option<PathBuf>,
+    pub folder: Option<PathBuf>,
 }
 
 /// Where a new coordinator is, on this machine and for all others.
 #[derive(Debug, Args)]
-pub(crate) struct PlaceArgs {
+pub struct PlaceArgs {
     /// Host and port by which everybody is to reach this coordinator; after a restore, where a
     /// former one was [default: the host name, and the port where it listens]
     #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) address: Option<String>,
+    pub address: Option<String>,
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorJoinArgs {
+pub struct CoordinatorJoinArgs {
     /// Coordinators, as HOST:PORT,...
     #[arg(value_name = "HOST:PORT", value_delimiter = ',', required = true)]
-    pub(crate) members: Vec<String>,
+    pub members: Vec<String>,
     /// The token of `yard cluster token`; `-` reads it from standard input, out of sight of `ps`
-    pub(crate) token: String,
+    pub token: String,
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub place: PlaceArgs,
     /// How long to try while no coordinator answers
     #[arg(long, value_name = "DURATION", default_value = "1m")]
-    pub(crate) patience: DurationMs,
+    pub patience: DurationMs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorLoginArgs {
+pub struct CoordinatorLoginArgs {
     /// Where to ask [default: the coordinator of this machine]
     #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) address: Option<String>,
+    pub address: Option<String>,
     /// As which administrator [default: the first who is enabled]
     #[arg(long, value_name = "NAME")]
-    pub(crate) user: Option<String>,
+    pub user: Option<String>,
     /// What the cluster is called among the contexts here
     #[arg(long, default_value = "default", value_name = "NAME")]
-    pub(crate) name: String,
+    pub name: String,
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorAddressArgs {
+pub struct CoordinatorAddressArgs {
     /// The new address of this coordinator as HOST:PORT, and those of others as ID=HOST:PORT
     #[arg(value_name = "[ID=]HOST:PORT", value_parser = new_address)]
-    pub(crate) addresses: Vec<(Option<u64>, String)>,
+    pub addresses: Vec<(Option<u64>, String)>,
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
 }
 
 /// Reads the new address of a coordinator.
@@ -141,66 +141,66 @@ fn new_address(text: &str) -> Result<(Option<u64>, String), String> {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorRestoreArgs {
+pub struct CoordinatorRestoreArgs {
     /// The backup, as `yard cluster snapshot save` wrote it; or the folder of a coordinator that is
     /// stopped, when most of the others are lost for good
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub place: PlaceArgs,
     /// Do not ask
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     /// Read the passphrase of the keys of secrets from the first line of a file, such as /dev/fd/3;
     /// `-` is standard input
     #[arg(long, value_name = "FILE", conflicts_with = "no_keys")]
-    pub(crate) passphrase_file: Option<PathBuf>,
+    pub passphrase_file: Option<PathBuf>,
     /// Leave the keys of secrets that are in the backup there
     #[arg(long)]
-    pub(crate) no_keys: bool,
+    pub no_keys: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorResetArgs {
+pub struct CoordinatorResetArgs {
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
     /// Do not ask
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorInitArgs {
+pub struct CoordinatorInitArgs {
     /// Host and port by which agents and users reach this coordinator
     #[arg(value_name = "HOST:PORT")]
-    pub(crate) address: String,
+    pub address: String,
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
     /// Name of the first administrator
     #[arg(long, default_value = "admin")]
-    pub(crate) admin: String,
+    pub admin: String,
     /// The administrator's login on the machines; without it, jobs of theirs cannot run where
     /// agents are root
     #[arg(long, value_name = "LOGIN")]
-    pub(crate) unix: Option<String>,
+    pub unix: Option<String>,
     /// What the cluster is called among the contexts here
     #[arg(long, default_value = "default", value_name = "NAME")]
-    pub(crate) name: String,
+    pub name: String,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CoordinatorRunArgs {
+pub struct CoordinatorRunArgs {
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub settings: SettingsArgs,
     /// Where it listens, instead of what the file says
     #[arg(long, value_name = "ADDRESS:PORT")]
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
     /// Write the log as JSON lines
     #[arg(long)]
-    pub(crate) log_json: bool,
+    pub log_json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum AgentVerb {
+pub enum AgentCommand {
     /// Make this machine a node of a cluster
     Join(AgentJoinArgs),
     /// Run the agent of this machine
@@ -212,70 +212,70 @@ pub(crate) enum AgentVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AgentUninstallArgs {
+pub struct AgentUninstallArgs {
     #[command(flatten)]
-    pub(crate) uninstall: UninstallArgs,
+    pub uninstall: UninstallArgs,
     /// End what runs on the node; it is refused otherwise
     #[arg(long)]
-    pub(crate) force: bool,
+    pub force: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AgentJoinArgs {
+pub struct AgentJoinArgs {
     /// Coordinators, as HOST:PORT,...
     #[arg(value_name = "HOST:PORT", value_delimiter = ',', required = true)]
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
     /// The token of `yard node invite`; `-` reads it from standard input, out of sight of `ps`
-    pub(crate) token: String,
+    pub token: String,
     /// Name of the node [default: the host name]
     #[arg(long)]
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// The file with its settings [default: /etc/yard/agent.toml, if there is one]
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Its directory, instead of the one of the file
     #[arg(long, value_name = "DIR")]
-    pub(crate) directory: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
     /// How long to try while no coordinator answers
     #[arg(long, value_name = "DURATION", default_value = "1m")]
-    pub(crate) patience: DurationMs,
+    pub patience: DurationMs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AgentRunArgs {
+pub struct AgentRunArgs {
     /// The file with its settings [default: /etc/yard/agent.toml, if there is one]
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Its directory, instead of the one of the file
     #[arg(long, value_name = "DIR")]
-    pub(crate) directory: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
     /// Write the log as JSON lines
     #[arg(long)]
-    pub(crate) log_json: bool,
+    pub log_json: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct DevArgs {
+pub struct DevArgs {
     #[command(subcommand)]
-    pub(crate) verb: Option<DevVerb>,
+    pub command: Option<DevCommand>,
     /// How many nodes; those that there are stay [default: 2, or as many as there are]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub(crate) nodes: Option<u16>,
+    pub nodes: Option<u16>,
     /// How many coordinators: 1, 3 or 5; those that there are stay [default: 1, or as many as
     /// there are]
     #[arg(long, value_name = "N", value_parser = odd)]
-    pub(crate) coordinators: Option<u16>,
+    pub coordinators: Option<u16>,
     /// Return when the cluster is up, and leave it running
     #[arg(long)]
-    pub(crate) detach: bool,
+    pub detach: bool,
     /// Pretend that each node has so many GPUs; they are shown as `fake`
     #[arg(
         long,
         value_name = "K",
         value_parser = clap::value_parser!(u16).range(0..=NODE_DEVICES_MAX as i64)
     )]
-    pub(crate) gpus_fake: Option<u16>,
+    pub gpus_fake: Option<u16>,
 }
 
 /// Reads a number of coordinators.
@@ -289,7 +289,7 @@ fn odd(text: &str) -> Result<u16, String> {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum DevVerb {
+pub enum DevCommand {
     /// Show the processes of the cluster
     Status,
     /// Stop the cluster, and what runs on it; `yard dev` starts it again

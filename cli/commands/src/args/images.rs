@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ImageVerb {
+pub enum ImageCommand {
     /// List the images that nodes have; by itself, all nodes that are up
     Ls {
         #[command(flatten)]
@@ -40,17 +40,17 @@ pub(crate) enum ImageVerb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ImageNodes {
+pub struct ImageNodes {
     /// The nodes
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "pool")]
-    pub(crate) node: Vec<String>,
+    pub node: Vec<String>,
     /// All nodes of this pool that are up
     #[arg(long)]
-    pub(crate) pool: Option<String>,
+    pub pool: Option<String>,
 }
 
 impl ImageNodes {
-    /// For verbs that change something: a forgotten flag must not mean the whole cluster.
+    /// For commands that change something: a forgotten flag must not mean the whole cluster.
     fn are_named() -> ArgGroup {
         ArgGroup::new("nodes").args(["node", "pool"]).required(true)
     }

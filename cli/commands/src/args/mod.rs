@@ -1,24 +1,27 @@
-//! The command line: verbs, flags, and their help.
+//! The command line: commands, flags, and their help.
 //!
-//! Flags are only read here. What they mean is decided by the verbs.
+//! Flags are only read here. What they mean is decided by the commands.
+#![expect(missing_docs, reason = "clap turns doc comments into help text")]
+#![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help text")]
 
 mod admin;
 mod daemon;
 mod files;
 mod images;
 mod job;
-pub(crate) mod typos;
+pub mod typos;
 
-pub(crate) use admin::*;
-pub(crate) use daemon::*;
-pub(crate) use files::*;
-pub(crate) use images::*;
-pub(crate) use job::*;
+pub use admin::*;
+pub use daemon::*;
+pub use files::*;
+pub use images::*;
+pub use job::*;
 
-use crate::output::Format;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::ffi::OsString;
 use std::path::PathBuf;
+use yard_present::output::Format;
 
 /// Runs training jobs on your machines.
 #[derive(Debug, Parser)]
@@ -31,16 +34,19 @@ use std::path::PathBuf;
                   Exit codes: 0 done, 1 refused, 64 usage or bad job file, 66 not found, 69 no \
                   coordinator\nreachable, 77 denied; `run` and `wait` give the job's own."
 )]
-pub(crate) struct Cli {
+pub struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub global: Global,
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub command: Command,
 }
 
 impl Cli {
     /// Reads the words of a program of this version.
-    pub(crate) fn of(
+    ///
+    /// # Errors
+    /// If the arguments are invalid, or ask for the help or the version.
+    pub fn of(
         version: &'static str,
         words: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
@@ -49,29 +55,29 @@ impl Cli {
     }
 }
 
-/// Flags of every verb.
+/// Flags of every command.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Global {
+pub struct Global {
     /// How results are written: table, wide, json, jsonl, yaml, csv or name
     #[arg(
         short,
         long,
         global = true,
-        value_enum,
+        value_parser = format_parser(),
         value_name = "FORMAT",
         hide_possible_values = true
     )]
-    pub(crate) output: Option<Format>,
+    pub output: Option<Format>,
     /// The cluster to use [env: YARD_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) context: Option<String>,
+    pub context: Option<String>,
     /// Coordinators to ask instead of those of the context, as HOST:PORT,... [env: YARD_ADDR]
     #[arg(long, global = true, value_name = "ADDRESSES")]
-    pub(crate) address: Option<String>,
+    pub address: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub enum Command {
     /// Submit a job, show its phases and its output, and end as it ends
     Run(RunArgs),
     /// Submit a job and print its id
@@ -86,7 +92,7 @@ pub(crate) enum Verb {
     Logs(LogsArgs),
     /// Files of jobs, and on volumes: list, copy, print, follow
     #[command(subcommand)]
-    Files(FilesVerb),
+    Files(FilesCommand),
     /// What running jobs use: CPU, memory, disk, output, silence
     Top(TopArgs),
     /// Run a program beside a rank of a job that runs, as its user; a shell by default
@@ -121,44 +127,44 @@ pub(crate) enum Verb {
     Rm(JobsArgs),
     /// Machines: list, show, drain, invite
     #[command(subcommand)]
-    Node(NodeVerb),
+    Node(NodeCommand),
     /// Sets of machines of one shape
     #[command(subcommand)]
-    Pool(PoolVerb),
+    Pool(PoolCommand),
     /// Queues: order, limits, who may use which pool
     #[command(subcommand)]
-    Queue(QueueVerb),
+    Queue(QueueCommand),
     /// Workspaces: whose jobs are kept apart, and what they may have together
     #[command(subcommand)]
-    Workspace(WorkspaceVerb),
+    Workspace(WorkspaceCommand),
     /// Volumes that jobs mount by name
     #[command(subcommand)]
-    Mount(MountVerb),
+    Mount(MountCommand),
     /// Directories of nodes that they serve to the others, as volumes
     #[command(subcommand)]
-    Fileserver(FileserverVerb),
+    Fileserver(FileserverCommand),
     /// Secrets that only jobs of a workspace get
     #[command(subcommand)]
-    Secret(SecretVerb),
+    Secret(SecretCommand),
     /// Container images on nodes, and logins of registries
     #[command(subcommand)]
-    Image(ImageVerb),
+    Image(ImageCommand),
     /// People: roles, logins, invitations
     #[command(subcommand)]
-    User(UserVerb),
+    User(UserCommand),
     /// Log in at a cluster with a token
     Login(LoginArgs),
     /// The coordinators
     #[command(subcommand)]
-    Cluster(ClusterVerb),
+    Cluster(ClusterCommand),
     /// A cluster of your own, on this machine
     Dev(DevArgs),
     /// Make a cluster; run a coordinator
     #[command(subcommand)]
-    Coordinator(CoordinatorVerb),
+    Coordinator(CoordinatorCommand),
     /// Make a machine a node; run its agent
     #[command(subcommand)]
-    Agent(AgentVerb),
+    Agent(AgentCommand),
     /// Find what is wrong here, and how to put it right
     Doctor,
     /// Write a job file to start from
@@ -173,48 +179,69 @@ pub(crate) enum Verb {
     },
     /// Settings of the cluster, and contexts of this machine
     #[command(subcommand)]
-    Config(ConfigVerb),
+    Config(ConfigCommand),
     /// Print what happens in the cluster
     Events(EventsArgs),
     /// Print completions for a shell
     Completion(CompletionArgs),
 }
 
-impl Verb {
+impl Command {
     /// Whether the process stays, and serves others.
-    pub(crate) fn is_daemon(&self) -> bool {
-        matches!(self, Verb::Coordinator(CoordinatorVerb::Run(_)) | Verb::Agent(AgentVerb::Run(_)))
+    pub fn is_daemon(&self) -> bool {
+        matches!(
+            self,
+            Command::Coordinator(CoordinatorCommand::Run(_)) | Command::Agent(AgentCommand::Run(_))
+        )
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct LoginArgs {
+pub struct LoginArgs {
     /// A coordinator, as HOST:PORT
     #[arg(value_name = "HOST:PORT")]
-    pub(crate) address: String,
+    pub address: String,
     /// The token of `yard user invite`; `-` reads it from standard input, out of sight of `ps`
-    pub(crate) token: String,
+    pub token: String,
     /// What the cluster is called here
     #[arg(long, value_name = "NAME")]
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct InitArgs {
+pub struct InitArgs {
     /// The file to write
     #[arg(default_value = "job.yaml")]
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CompletionArgs {
+pub struct CompletionArgs {
     /// The shell
     #[arg(value_enum)]
-    pub(crate) shell: clap_complete::Shell,
+    pub shell: clap_complete::Shell,
+}
+
+/// Parses the value of `--output`.
+fn format_parser() -> impl TypedValueParser<Value = Format> {
+    const FORMATS: [(&str, Format, &str); 7] = [
+        ("table", Format::Table, "Columns for people"),
+        ("wide", Format::Wide, "More columns"),
+        ("json", Format::Json, "One JSON document"),
+        ("jsonl", Format::Jsonl, "One JSON object per line"),
+        ("yaml", Format::Yaml, "YAML"),
+        ("csv", Format::Csv, "Comma-separated, with a header"),
+        ("name", Format::Name, "Names or ids alone, one per line"),
+    ];
+    let values = FORMATS.map(|(name, _, help)| PossibleValue::new(name).help(help));
+    PossibleValuesParser::new(values).map(|value| {
+        let entry = FORMATS.iter().find(|(name, ..)| *name == value);
+        entry.expect("the parser accepts only these names").1
+    })
 }
 
 /// The whole command line, for completions.
-pub(crate) fn command() -> clap::Command {
+pub fn command() -> clap::Command {
     Cli::command()
 }
 
@@ -233,27 +260,27 @@ mod tests {
     }
 
     #[test]
-    fn help_names_every_verb_in_one_line_each() {
+    fn help_names_every_command_in_one_line_each() {
         let help = command().render_help().to_string();
-        let verbs: Vec<String> =
-            command().get_subcommands().map(|verb| verb.get_name().to_string()).collect();
+        let commands: Vec<String> =
+            command().get_subcommands().map(|command| command.get_name().to_string()).collect();
         assert_eq!(
-            verbs.join(" "),
+            commands.join(" "),
             "run submit ls show why logs files top exec forward checkpoint report cancel hold \
              release suspend resume requeue set wait retry results rm node pool queue workspace \
              mount fileserver secret image user login cluster dev coordinator agent doctor init \
              schema explain config events completion"
         );
-        for verb in verbs {
-            let line = help.lines().find(|line| line.trim().starts_with(&format!("{verb} ")));
-            let line = line.unwrap_or_else(|| panic!("{verb} is not in the help"));
+        for command in commands {
+            let line = help.lines().find(|line| line.trim().starts_with(&format!("{command} ")));
+            let line = line.unwrap_or_else(|| panic!("{command} is not in the help"));
             assert!(line.len() <= 100, "{line}");
         }
     }
 
     #[test]
     fn the_life_of_a_token_says_its_bound() {
-        let bound = crate::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
+        let bound = yard_present::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
         for line in ["yard node invite --help", "yard user invite ann --help"] {
             let help = parse(line).unwrap_err().to_string();
             assert!(help.contains(&format!("at most {bound}")), "{help}");
@@ -263,7 +290,7 @@ mod tests {
     #[test]
     fn a_command_follows_two_dashes_untouched() {
         let cli = parse("yard run --nodes 2 -- python3 train.py --lr 3 -o x").unwrap();
-        let Verb::Run(run) = cli.verb else { panic!("run") };
+        let Command::Run(run) = cli.command else { panic!("run") };
         assert_eq!(run.submit.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
         assert_eq!(run.submit.file, None);
         assert_eq!(run.submit.fields.nodes.as_deref(), Some("2"));
@@ -273,7 +300,7 @@ mod tests {
     #[test]
     fn a_file_may_be_followed_by_words() {
         let cli = parse("yard submit job.yaml --array 0-9%2 --set env.A=b -- --lr 3").unwrap();
-        let Verb::Submit(submit) = cli.verb else { panic!("submit") };
+        let Command::Submit(submit) = cli.command else { panic!("submit") };
         assert_eq!(submit.submit.file.as_deref(), Some(std::path::Path::new("job.yaml")));
         assert_eq!(submit.submit.words, ["--lr", "3"]);
         assert_eq!(submit.submit.set, ["env.A=b"]);

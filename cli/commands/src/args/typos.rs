@@ -1,14 +1,14 @@
 //! Typos on the command line: dashes of a word processor, flags of other programs, a command
 //! without its `--`. Each is answered with the line as it is written here.
 
-use super::{JobSource, command};
+use super::{SubmissionArgs, command};
 use crate::failure::Failure;
-use crate::text::quoted;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 use std::ffi::OsString;
 use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Features};
+use yard_present::text::quoted;
 
 /// What chats, mails and web pages make of `-` and `--`.
 const DASHES: [char; 7] =
@@ -52,16 +52,16 @@ const PER_MACHINE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 /// What a word in front of `--` is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    Verb,
+    Command,
     Flag,
     /// Of the flag before it.
     Value,
     Plain,
 }
 
-/// The words up to `--`, each as what it is read as, and the verb that they name.
+/// The words up to `--`, each as what it is read as, and the command that they name.
 fn kinds(root: &Command, words: &[String]) -> (Vec<Kind>, String) {
-    let (mut at, mut kinds, mut value_next) = (root, vec![Kind::Verb], false);
+    let (mut at, mut kinds, mut value_next) = (root, vec![Kind::Command], false);
     for word in words.iter().skip(1).take_while(|word| *word != "--") {
         let kind = if value_next {
             value_next = false;
@@ -74,9 +74,9 @@ fn kinds(root: &Command, words: &[String]) -> (Vec<Kind>, String) {
             let found = at.get_arguments().find(is_meant);
             value_next = found.is_some_and(|arg| arg.get_action().takes_values());
             Kind::Flag
-        } else if let Some(verb) = at.find_subcommand(word) {
-            at = verb;
-            Kind::Verb
+        } else if let Some(subcommand) = at.find_subcommand(word) {
+            at = subcommand;
+            Kind::Command
         } else {
             Kind::Plain
         };
@@ -87,7 +87,7 @@ fn kinds(root: &Command, words: &[String]) -> (Vec<Kind>, String) {
 
 fn whole() -> Command {
     let mut root = command();
-    // Flags of every verb are among those of each verb only then.
+    // Flags of every command are among those of each command only then.
     root.build();
     root
 }
@@ -120,7 +120,10 @@ fn with_dashes(flag: &str) -> String {
 }
 
 /// Refuses dashes that are none, before one is taken for a file.
-pub(crate) fn check_dashes(words: &[String]) -> Result<(), Failure> {
+///
+/// # Errors
+/// If a flag is written with a typographic dash.
+pub fn check_dashes(words: &[String]) -> Result<(), Failure> {
     let is_dash = |c: char| c == '-' || DASHES.contains(&c);
     if !words.iter().any(|word| word.starts_with(is_dash) && word.contains(DASHES)) {
         return Ok(());
@@ -132,7 +135,7 @@ pub(crate) fn check_dashes(words: &[String]) -> Result<(), Failure> {
         let rest = word.trim_start_matches(is_dash);
         let is_flag = rest.is_empty() || rest.starts_with(|c: char| c.is_ascii_alphabetic());
         let dashes = &word[..word.len() - rest.len()];
-        if matches!(kind, Kind::Verb | Kind::Value) || !is_flag || !dashes.contains(DASHES) {
+        if matches!(kind, Kind::Command | Kind::Value) || !is_flag || !dashes.contains(DASHES) {
             continue;
         }
         let right =
@@ -151,7 +154,7 @@ pub(crate) fn check_dashes(words: &[String]) -> Result<(), Failure> {
 
 /// What to write instead of words that were refused, where that is known better than by what looks
 /// alike. `is_file` says whether there is such a file.
-pub(crate) fn advice(
+pub fn advice(
     words: &[String],
     error: &clap::Error,
     is_file: impl Fn(&str) -> bool,
@@ -164,8 +167,8 @@ pub(crate) fn advice(
     else {
         return None;
     };
-    let (kinds, verb) = kinds(&whole(), words);
-    let submits = matches!(verb.as_str(), "run" | "submit");
+    let (kinds, subcommand) = kinds(&whole(), words);
+    let submits = matches!(subcommand.as_str(), "run" | "submit");
     let plain = |(at, kind): (usize, &Kind)| (*kind == Kind::Plain).then_some(at);
     let mut plain = kinds.iter().enumerate().filter_map(plain);
     let first = plain.next();
@@ -191,7 +194,7 @@ pub(crate) fn advice(
         return as_field(unknown);
     }
     let is_like_ours = error.get(ContextKind::SuggestedArg).is_some();
-    if !is_whole || !submits && verb != "exec" {
+    if !is_whole || !submits && subcommand != "exec" {
         return None;
     }
     let (first, refused) = (first?, refused?);
@@ -277,7 +280,7 @@ fn is_program(word: &str) -> bool {
 }
 
 /// What to do about a file that is not there: perhaps it was never meant as a job file.
-pub(crate) fn missing_file(source: &JobSource, failure: &Failure) -> String {
+pub(crate) fn missing_file(source: &SubmissionArgs, failure: &Failure) -> String {
     let file = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
     // Or it is the file of parameters.
     if file.is_empty() || !failure.message.contains(&file) {
@@ -302,7 +305,7 @@ mod tests {
     use crate::args::Cli;
 
     /// What is said of a line where only `job.yaml` and `train.py` are files.
-    fn told(line: &str) -> String {
+    fn advice_for(line: &str) -> String {
         let words: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&words) {
             return failure.hint;
@@ -352,7 +355,7 @@ mod tests {
             ("yard ls --al-users", "usage"),
             ("yard cancel 8 --reason –later", "fine"),
         ] {
-            assert_eq!(told(typed), meant, "{typed}");
+            assert_eq!(advice_for(typed), meant, "{typed}");
         }
     }
 
@@ -360,7 +363,8 @@ mod tests {
     fn a_file_that_is_none_is_told_by_what_it_looks_like() {
         let hint = |file: &str, words: &[&str]| {
             let words = words.iter().map(|word| (*word).to_string()).collect();
-            let source = JobSource { file: Some(file.into()), words, ..JobSource::default() };
+            let source =
+                SubmissionArgs { file: Some(file.into()), words, ..SubmissionArgs::default() };
             missing_file(&source, &Failure::usage(format!("cannot open {file}"), ""))
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));

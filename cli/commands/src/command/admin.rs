@@ -1,13 +1,16 @@
-//! Queues, pools, workspaces, and settings of the cluster.
+//! Queues, pools and workspaces.
 
 use super::{limits, setup};
-use crate::args::{ConfigVerb, PoolArgs, PoolVerb, QueueArgs, QueueVerb, WorkspaceVerb};
+use crate::args::{PoolArgs, PoolCommand, QueueArgs, QueueCommand, WorkspaceCommand};
 use crate::failure::Failure;
-use crate::output::{Format, Listing, say};
+use crate::output::say;
 use crate::session::{Session, all_pages};
-use crate::view;
 use yard_common::spec::time::DurationMs;
-use yard_proto::v1::{self, limit_scope::What};
+use yard_present::output::{Format, Listing};
+use yard_present::view;
+use yard_proto::v1;
+use yard_proto::v1::limit_scope::What;
+use yard_sdk::pages::Rows;
 
 /// Whose volumes are meant that are named without a workspace.
 const DEFAULT_WORKSPACE: &str = "default";
@@ -21,10 +24,10 @@ pub(super) fn show_one(session: &Session, listing: Listing) -> Result<(), Failur
 }
 
 /// Does what the command line says.
-pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failure> {
-    match verb {
-        PoolVerb::Ls => {
-            let (pools, _) = all_pages(|page| async move {
+pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8, Failure> {
+    match command {
+        PoolCommand::Ls => {
+            let Rows { rows: pools, .. } = all_pages(|page| async move {
                 let request = v1::ListPoolsRequest { page: Some(page) };
                 let answer = session.client.pools(request).await?;
                 Ok((answer.pools, answer.page))
@@ -32,7 +35,7 @@ pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failu
             .await?;
             session.list(&view::admin::pools(&pools))?;
         }
-        PoolVerb::Show { pool } => {
+        PoolCommand::Show { pool } => {
             let found = get_pool(session, pool).await?;
             let listing = view::admin::pools(std::slice::from_ref(&found));
             let text = listing.render(Format::Wide)
@@ -41,7 +44,7 @@ pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failu
             let row = listing.rows.into_iter().next().unwrap_or_default();
             session.one(listing.kind, &row, &text)?;
         }
-        PoolVerb::Create(args) => {
+        PoolCommand::Create(args) => {
             let settings = pool_settings(v1::PoolSettings::default(), args)?;
             let request = v1::CreatePoolRequest {
                 pool: args.pool.clone(),
@@ -52,7 +55,7 @@ pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failu
             setup::change(session, args).await?;
             say(&format!("pool {} is added", args.pool));
         }
-        PoolVerb::Set(args) => {
+        PoolCommand::Set(args) => {
             let present = get_pool(session, &args.pool).await?.settings.unwrap_or_default();
             let settings = pool_settings(present.clone(), args)?;
             // Who changes the setup alone need not be asked for the rest.
@@ -67,7 +70,7 @@ pub(crate) async fn pool(session: &Session, verb: &PoolVerb) -> Result<u8, Failu
             setup::change(session, args).await?;
             say(&format!("pool {} is changed", args.pool));
         }
-        PoolVerb::Rm { pool } => {
+        PoolCommand::Rm { pool } => {
             let request = v1::RemovePoolRequest { pool: pool.clone(), ..Default::default() };
             session.client.remove_pool(request).await?;
             say(&format!("pool {pool} is removed"));
@@ -118,10 +121,10 @@ fn pool_mount(text: &str) -> Result<v1::PoolMount, Failure> {
 }
 
 /// Does what the command line says.
-pub(crate) async fn queue(session: &Session, verb: &QueueVerb) -> Result<u8, Failure> {
-    match verb {
-        QueueVerb::Ls => {
-            let (queues, _) = all_pages(|page| async move {
+pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u8, Failure> {
+    match command {
+        QueueCommand::Ls => {
+            let Rows { rows: queues, .. } = all_pages(|page| async move {
                 let request = v1::ListQueuesRequest { page: Some(page) };
                 let answer = session.client.queues(request).await?;
                 Ok((answer.queues, answer.page))
@@ -129,11 +132,11 @@ pub(crate) async fn queue(session: &Session, verb: &QueueVerb) -> Result<u8, Fai
             .await?;
             session.list(&view::admin::queues(&queues))?;
         }
-        QueueVerb::Show { queue } => {
+        QueueCommand::Show { queue } => {
             let found = get_queue(session, queue).await?;
             show_one(session, view::admin::queues(&[found]))?;
         }
-        QueueVerb::Create(args) => {
+        QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
                 queue: args.queue.clone(),
                 settings: Some(queue_settings(open_queue(), args)?),
@@ -142,7 +145,7 @@ pub(crate) async fn queue(session: &Session, verb: &QueueVerb) -> Result<u8, Fai
             session.client.create_queue(request).await?;
             say(&format!("queue {} is added", args.queue));
         }
-        QueueVerb::Set { queue: args, limits, each_user } => {
+        QueueCommand::Set { queue: args, limits, each_user } => {
             let queue = get_queue(session, &args.queue).await?;
             let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
             let settings = queue_settings(present.clone(), args)?;
@@ -159,7 +162,7 @@ pub(crate) async fn queue(session: &Session, verb: &QueueVerb) -> Result<u8, Fai
             limits::change(session, what, limit, limits).await?;
             say(&format!("queue {} is changed", args.queue));
         }
-        QueueVerb::Rm { queue } => {
+        QueueCommand::Rm { queue } => {
             let request = v1::RemoveQueueRequest { queue: queue.clone(), ..Default::default() };
             session.client.remove_queue(request).await?;
             say(&format!("queue {queue} is removed"));
@@ -169,10 +172,13 @@ pub(crate) async fn queue(session: &Session, verb: &QueueVerb) -> Result<u8, Fai
 }
 
 /// Does what the command line says.
-pub(crate) async fn workspace(session: &Session, verb: &WorkspaceVerb) -> Result<u8, Failure> {
-    match verb {
-        WorkspaceVerb::Ls => {
-            let (workspaces, _) = all_pages(|page| async move {
+pub(crate) async fn workspace(
+    session: &Session,
+    command: &WorkspaceCommand,
+) -> Result<u8, Failure> {
+    match command {
+        WorkspaceCommand::Ls => {
+            let Rows { rows: workspaces, .. } = all_pages(|page| async move {
                 let request = v1::ListWorkspacesRequest { page: Some(page) };
                 let answer = session.client.workspaces(request).await?;
                 Ok((answer.workspaces, answer.page))
@@ -180,23 +186,23 @@ pub(crate) async fn workspace(session: &Session, verb: &WorkspaceVerb) -> Result
             .await?;
             session.list(&view::admin::workspaces(&workspaces))?;
         }
-        WorkspaceVerb::Show { workspace } => {
+        WorkspaceCommand::Show { workspace } => {
             let found = get_workspace(session, workspace).await?;
             show_one(session, view::admin::workspaces(&[found]))?;
         }
-        WorkspaceVerb::Create { workspace } => {
+        WorkspaceCommand::Create { workspace } => {
             let name = workspace.clone();
             let request = v1::CreateWorkspaceRequest { workspace: name, ..Default::default() };
             session.client.create_workspace(request).await?;
             say(&format!("workspace {workspace} is added"));
         }
-        WorkspaceVerb::Set { workspace, limits } => {
+        WorkspaceCommand::Set { workspace, limits } => {
             let present = get_workspace(session, workspace).await?.limit;
             let what = What::Workspace(workspace.clone());
             limits::change(session, what, present, limits).await?;
             say(&format!("workspace {workspace} is changed"));
         }
-        WorkspaceVerb::Rm { workspace } => {
+        WorkspaceCommand::Rm { workspace } => {
             let name = workspace.clone();
             let request = v1::RemoveWorkspaceRequest { workspace: name, ..Default::default() };
             session.client.remove_workspace(request).await?;
@@ -262,48 +268,18 @@ fn limit(text: Option<&str>, present: Option<u64>) -> Result<Option<u64>, Failur
     }
 }
 
-/// Settings of the cluster.
-pub(crate) async fn config(session: &Session, verb: &ConfigVerb) -> Result<u8, Failure> {
-    match verb {
-        ConfigVerb::Ls => {
-            let (settings, _) = all_pages(|page| async move {
-                let request = v1::ListSettingsRequest { page: Some(page) };
-                let answer = session.client.settings(request).await?;
-                Ok((answer.settings, answer.page))
-            })
-            .await?;
-            session.list(&view::admin::settings(&settings))?;
-        }
-        ConfigVerb::Set { name, value } => {
-            set_setting(session, name, Some(value.clone())).await?;
-            say(&format!("{name} = {value}"));
-        }
-        ConfigVerb::Unset { name } => {
-            set_setting(session, name, None).await?;
-            say(&format!("{name} has its default"));
-        }
-        // Of this machine; answered before a cluster is asked.
-        ConfigVerb::Contexts | ConfigVerb::Use { .. } => {}
-    }
-    Ok(0)
-}
-
-async fn set_setting(session: &Session, name: &str, value: Option<String>) -> Result<(), Failure> {
-    let request = v1::SetSettingRequest { name: name.to_string(), value, ..Default::default() };
-    session.client.set_setting(request).await?;
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, Verb};
+    use crate::args::{Cli, Command};
     use clap::Parser;
 
     fn args(line: &str) -> QueueArgs {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        match cli.verb {
-            Verb::Queue(QueueVerb::Set { queue: args, .. } | QueueVerb::Create(args)) => args,
+        match cli.command {
+            Command::Queue(QueueCommand::Set { queue: args, .. } | QueueCommand::Create(args)) => {
+                args
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -312,17 +288,17 @@ mod tests {
     fn volumes_of_pools_are_named_with_their_place() {
         let settings = |words: &str, present: &v1::PoolSettings| {
             let line = format!("yard pool set gpu {words}");
-            match Cli::try_parse_from(line.split_whitespace()).unwrap().verb {
-                Verb::Pool(PoolVerb::Set(args)) => pool_settings(present.clone(), &args),
+            match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
+                Command::Pool(PoolCommand::Set(args)) => pool_settings(present.clone(), &args),
                 other => panic!("{other:?}"),
             }
         };
         let none = v1::PoolSettings::default();
         let some = settings("--mount sets:/data,team/tools:/opt/tools", &none).unwrap();
-        let told = some.mounts.clone().unwrap().mounts;
-        let told: Vec<_> =
-            told.iter().map(|one| (&*one.workspace, &*one.name, &*one.path)).collect();
-        assert_eq!(told, [("default", "sets", "/data"), ("team", "tools", "/opt/tools")]);
+        let mounts = some.mounts.clone().unwrap().mounts;
+        let mounts: Vec<_> =
+            mounts.iter().map(|one| (&*one.workspace, &*one.name, &*one.path)).collect();
+        assert_eq!(mounts, [("default", "sets", "/data"), ("team", "tools", "/opt/tools")]);
         assert_eq!(settings("--description x", &some).unwrap().mounts, some.mounts);
         assert!(settings("--mount=", &some).unwrap().mounts.unwrap().mounts.is_empty());
         assert_eq!(settings("--mount sets", &none).unwrap_err().exit, 64);

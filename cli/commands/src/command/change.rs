@@ -3,15 +3,13 @@
 use crate::args::{CancelArgs, HoldArgs, JobsArgs, SetArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm_many;
-use crate::output::{Row, say};
-use crate::select::{SelectedJob, choose, choose_one};
+use crate::output::say;
 use crate::session::Session;
-use crate::text;
-use crate::view;
-use serde_json::json;
 use yard_common::ErrorCode;
 use yard_common::spec::time::DurationMs;
+use yard_present::{text, view};
 use yard_proto::v1;
+use yard_sdk::select::{SelectedJob, resolve, resolve_one};
 
 /// The jobs that are meant, after asking where they are many.
 async fn chosen(
@@ -19,7 +17,7 @@ async fn chosen(
     args: &JobsArgs,
     what: &str,
 ) -> Result<Vec<SelectedJob>, Failure> {
-    let chosen = choose(session, &args.jobs).await?;
+    let chosen = resolve(session, &args.jobs).await?;
     confirm_many(what, chosen.len(), args.yes)?;
     Ok(chosen)
 }
@@ -36,7 +34,7 @@ fn ranges(chosen: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
 }
 
 /// Does the same to each job, whatever becomes of the others; the last failure's code. What goes
-/// wrong with a job that was named alone is the failure of the verb.
+/// wrong with a job that was named alone is the failure of the command.
 async fn to_each(
     chosen: Vec<SelectedJob>,
     act: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
@@ -195,7 +193,7 @@ fn hint_retry(mut failure: Failure, job: &SelectedJob) -> Failure {
 
 /// Changes a job, and says what was and what is.
 pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure> {
-    let one = choose_one(session, &args.job).await?;
+    let one = resolve_one(session, &args.job).await?;
     let job_id = one.whole("set")?;
     let time_limit_ms = match &args.time_limit {
         None => None,
@@ -213,15 +211,14 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     };
     let answer = session.client.adjust(request).await?;
     let (before, after) = (answer.before.unwrap_or_default(), answer.after.unwrap_or_default());
-    let value = json!({ "before": view::job::value(&before), "after": view::job::value(&after) });
-    let row = Row { value, name: job_id.to_string(), ..Row::default() };
-    let mut told = differences(&before, &after);
+    let mut changes = differences(&before, &after);
     if after.deadline_cluster_ms.is_some() && before.time_limit_ms != after.time_limit_ms {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
         let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
-        told.extend(view::job::left(&job, &now).map(|left| format!("what runs has {left} left\n")));
+        changes
+            .extend(view::job::left(&job, &now).map(|left| format!("what runs has {left} left\n")));
     }
-    session.one("Adjusted", &row, &told)?;
+    session.show(&view::job_details::adjusted(job_id, &before, &after, changes))?;
     Ok(0)
 }
 

@@ -1,32 +1,31 @@
 //! The coordinators: how they are, who votes, who leads.
 
-use crate::args::{ClusterVerb, SnapshotVerb};
+use crate::args::ClusterCommand;
 use crate::failure::Failure;
-use crate::input::{self, confirm};
+use crate::input::confirm;
 use crate::output::say;
 use crate::session::Session;
-use crate::view;
+use yard_present::view;
 use yard_proto::v1;
 
 /// Does what the command line says.
-pub(crate) async fn cluster(session: &Session, verb: &ClusterVerb) -> Result<u8, Failure> {
-    match verb {
-        ClusterVerb::Status => {
+pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Result<u8, Failure> {
+    match command {
+        ClusterCommand::Status => {
             let status = session.client.status(v1::StatusRequest::default()).await?;
-            let (row, text) = view::cluster::cluster(&status);
-            session.one("Cluster", &row, &text)?;
+            session.show(&view::cluster::cluster(&status))?;
         }
-        ClusterVerb::Token { life } => {
+        ClusterCommand::Token { life } => {
             let request = v1::CreateMemberTokenRequest { life_ms: life.ms(), ..Default::default() };
             let answer = session.client.member_token(request).await?;
-            super::users::tell_token(session, answer.token, answer.expires_wall_ms)?;
+            super::users::print_token(session, answer.token, answer.expires_wall_ms)?;
         }
-        ClusterVerb::Add { member } => {
+        ClusterCommand::Add { member } => {
             let request = v1::AddMemberRequest { member_id: *member };
             session.client.add_member(request).await?;
             say(&format!("member {member} votes"));
         }
-        ClusterVerb::Remove { member, yes } => {
+        ClusterCommand::Remove { member, yes } => {
             let question = format!("Member {member} cannot come back. Remove it for good?");
             confirm(&question, *yes)?;
             let request = v1::RemoveMemberRequest { member_id: *member };
@@ -34,21 +33,14 @@ pub(crate) async fn cluster(session: &Session, verb: &ClusterVerb) -> Result<u8,
             say(&format!("member {member} is removed"));
             say("on its machine: stop it, and `yard coordinator reset` removes what it kept");
         }
-        ClusterVerb::Snapshot(SnapshotVerb::Save { file, no_code, keys, passphrase_file }) => {
-            let passphrase = match keys {
-                true => Some(input::new_passphrase(passphrase_file.as_deref())?),
-                false => None,
-            };
-            return super::backup::save(session, file, !no_code, passphrase).await;
-        }
-        // Answered without a cluster.
-        ClusterVerb::Snapshot(SnapshotVerb::Show { .. }) => {}
-        ClusterVerb::TransferLeader { member } => {
+        // The package `yard` runs these: they need the backup format of the coordinator.
+        ClusterCommand::Snapshot(_) => {}
+        ClusterCommand::TransferLeader { member } => {
             let request = v1::TransferLeaderRequest { member_id: member.unwrap_or(0) };
             let answer = session.client.transfer_leader(request).await?;
             say(&format!("member {} leads", answer.leader.unwrap_or_default().member_id));
         }
-        ClusterVerb::RaiseLevel { level, yes } => raise_level(session, *level, *yes).await?,
+        ClusterCommand::RaiseLevel { level, yes } => raise_level(session, *level, *yes).await?,
     }
     Ok(0)
 }

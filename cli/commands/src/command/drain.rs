@@ -5,13 +5,12 @@ use crate::args::DrainArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::Session;
-use crate::text;
-use crate::view;
 use std::time::Duration;
+use yard_present::{text, view};
 use yard_proto::v1;
 
 /// Between two looks at whether a node is empty.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Drains nodes, and says what becomes of their jobs.
 pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
@@ -124,6 +123,6 @@ async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
             let hint = format!("if the machine is off: yard node confirm-dead {name}");
             return Err(Failure::new(exit::REFUSED, message, &hint));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,10 +2,11 @@
 
 use crate::args::EventsArgs;
 use crate::failure::Failure;
-use crate::output::{Format, put, render_one};
+use crate::output::put;
 use crate::session::Session;
-use crate::view;
 use yard_client::WatchItem;
+use yard_present::output::Format;
+use yard_present::view;
 use yard_proto::v1;
 
 /// Prints what happens in the cluster.
@@ -28,8 +29,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         match item {
             WatchItem::Event(event) if event.index > upto => return Ok(0),
             WatchItem::Event(event) => {
-                let (row, line) = view::event::row(&event);
-                put(&render_one("Event", &row, &line, format))?;
+                put(&view::event::item(&event).render(format))?;
             }
             WatchItem::Progress(index) if index >= upto => return Ok(0),
             WatchItem::Progress(_) => {}

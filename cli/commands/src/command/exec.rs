@@ -1,12 +1,10 @@
 //! Sessions in a running job: `exec`, `forward`, and `run --pty`.
 
 use super::exec_pipes;
-use crate::args::{ExecArgs, ForwardArgs, Global, JobSource};
-use crate::draft::Prepared;
+use crate::args::{ExecArgs, ForwardArgs, Global, SubmissionArgs};
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::{OutputWriter, Pipe};
-use crate::select::choose_one;
 use crate::session::Session;
 use crate::terminal::{self, Raw, Signals, TerminalSignal};
 use std::time::Duration;
@@ -14,8 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use yard_client::{Client, ClientError, Exec, Inputs, WatchItem};
-use yard_proto::v1;
-use yard_proto::v1::{exec_output, forward_output};
+use yard_proto::v1::{self, exec_output, forward_output};
+use yard_sdk::draft::PreparedJob;
+use yard_sdk::select::resolve_one;
 
 /// Connections that are forwarded at a time; further ones wait.
 const CONNECTIONS_MAX: usize = 24;
@@ -64,7 +63,7 @@ async fn place(
     rank: u32,
     attempt: Option<u32>,
 ) -> Result<v1::RankPlace, Failure> {
-    let chosen = choose_one(session, job).await?;
+    let chosen = resolve_one(session, job).await?;
     let task = chosen.only_task()?;
     let (task_index, attempt) = (task.unwrap_or(0), attempt.unwrap_or(0));
     Ok(v1::RankPlace { job_id: chosen.job, task_index, attempt, rank, task })
@@ -86,7 +85,7 @@ async fn beside(
     let mut exec = client.exec(start).await?;
     let mut writer = OutputWriter::open()?;
     let mut typing = None;
-    let ended = hear(&mut exec, &mut writer, &mut typing, on_terminal).await;
+    let ended = receive_output(&mut exec, &mut writer, &mut typing, on_terminal).await;
     // All that it wrote is there before anything is said of its end, and before the terminal is as
     // it was.
     writer.flush().await?;
@@ -95,7 +94,7 @@ async fn beside(
 }
 
 /// Writes what comes of a program, until it has ended; its code.
-async fn hear(
+async fn receive_output(
     exec: &mut Exec,
     writer: &mut OutputWriter,
     typing: &mut Option<Typing>,
@@ -205,14 +204,17 @@ async fn type_on(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
 }
 
 /// A job whose one rank has the terminal of this process.
-pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Result<u8, Failure> {
+pub(crate) async fn run_on_terminal(
+    global: &Global,
+    source: &SubmissionArgs,
+) -> Result<u8, Failure> {
     if !terminal::is_there() {
         let hint = "leave --pty out: `yard run` shows the output as it comes";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
     let (prepared, program) = prepare_holder(global, source).await?;
     let session = Session::open(global).await?;
-    let answer = super::submit::send(&session, source, &prepared).await?;
+    let answer = yard_sdk::submit::send(&session, &prepared, source.strict).await?;
     let job = answer.job_id;
     say(&format!("job {job} ({}) is submitted", prepared.spec.name()));
     let mut interrupts = super::run::interrupts()?;
@@ -247,8 +249,8 @@ pub(crate) async fn run_on_terminal(global: &Global, source: &JobSource) -> Resu
 /// The job that holds the resources of `run --pty`, and the program that gets the terminal.
 async fn prepare_holder(
     global: &Global,
-    source: &JobSource,
-) -> Result<(Prepared, Vec<String>), Failure> {
+    source: &SubmissionArgs,
+) -> Result<(PreparedJob, Vec<String>), Failure> {
     let holder = ["/bin/sh", "-c", HOLDS];
     let mut held = source.clone();
     let is_launcher = |set: &String| set.starts_with("launch=");
@@ -280,24 +282,24 @@ fn name_of(program: &str) -> Option<String> {
 
 /// Waits until a job runs, and tells its phases; false: it has ended.
 async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool, Failure> {
-    let mut told = String::new();
+    let mut last_phase = String::new();
     loop {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
         let job = answer.job.unwrap_or_default();
         let runs = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
-        let phase = crate::view::job::summary(&job);
+        let phase = yard_present::view::job::summary(&job);
         // Of one that was not waited for there is nothing to tell.
-        if phase != told && !(told.is_empty() && runs) {
+        if phase != last_phase && !(last_phase.is_empty() && runs) {
             say(&format!("job {job_id} is {phase}"));
         }
-        told = phase;
-        if crate::outcome::has_ended(&job) {
+        last_phase = phase;
+        if yard_present::view::state::has_ended(&job) {
             return Ok(false);
         }
         if runs {
             return Ok(true);
         }
-        let mut watch = super::run::watch(session, job_id, answer.applied_index);
+        let mut watch = yard_sdk::follow::watch(session, job_id, answer.applied_index);
         // Until anything happens to it; then it is looked at again.
         while let Some(WatchItem::Progress(_)) = watch.next().await? {}
     }

@@ -1,37 +1,41 @@
 //! File servers: volumes that nodes of the cluster serve.
 
-use crate::args::{FileserverArgs, FileserverVerb};
+use crate::args::{FileserverArgs, FileserverCommand};
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::{Session, all_pages};
-use crate::text;
-use crate::view::file_servers as view;
 use serde_json::json;
 use std::time::{Duration, Instant};
+use yard_present::text;
+use yard_present::view::file_servers as view;
 use yard_proto::v1;
+use yard_sdk::pages::Rows;
 
 /// How long a node may take until it serves something new.
 const READY_MAX: Duration = Duration::from_secs(30);
 /// Between two looks at that.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Does what the command line says.
-pub(crate) async fn file_server(session: &Session, verb: &FileserverVerb) -> Result<u8, Failure> {
-    match verb {
-        FileserverVerb::Ls { workspace } => {
+pub(crate) async fn file_server(
+    session: &Session,
+    command: &FileserverCommand,
+) -> Result<u8, Failure> {
+    match command {
+        FileserverCommand::Ls { workspace } => {
             let workspace = workspace.clone().unwrap_or_default();
             let request =
                 v1::ListFileServersRequest { workspace, look: true, ..Default::default() };
             session.list(&view::listing(&all(session, &request).await?))?;
         }
-        FileserverVerb::Show { volume, workspace } => {
+        FileserverCommand::Show { volume, workspace } => {
             let server = one(session, workspace, volume).await?;
             let listing = view::listing(std::slice::from_ref(&server));
             let row = listing.rows.into_iter().next().unwrap_or_default();
             session.one(listing.kind, &row, &view::describe(&server))?;
         }
-        FileserverVerb::Create(args) => create(session, args).await?,
-        FileserverVerb::Rm { volumes, workspace } => {
+        FileserverCommand::Create(args) => create(session, args).await?,
+        FileserverCommand::Rm { volumes, workspace } => {
             for name in volumes {
                 let server = one(session, workspace, name).await?;
                 let (workspace, name) = (workspace.clone(), name.clone());
@@ -87,7 +91,7 @@ async fn ready(session: &Session, workspace: &str, name: &str) -> Result<v1::Fil
         if !server.starts || Instant::now() > until {
             return Ok(server);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -116,7 +120,7 @@ async fn all(
     session: &Session,
     request: &v1::ListFileServersRequest,
 ) -> Result<Vec<v1::FileServer>, Failure> {
-    let (servers, _) = all_pages(|page| {
+    let Rows { rows: servers, .. } = all_pages(|page| {
         let request = v1::ListFileServersRequest { page: Some(page), ..request.clone() };
         async move {
             let answer = session.client.file_servers(request).await?;

@@ -1,39 +1,38 @@
 //! Files in the directories of a job, on all nodes that it ran on, and on volumes.
 
-use super::places::Place;
-use super::remote_files::{RemoteFiles, TaskFiles};
 use super::{download, follow, upload};
-use crate::args::{FilesArgs, FilesCatArgs, FilesVerb};
+use crate::args::{FilesArgs, FilesCatArgs, FilesCommand};
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::{OutputWriter, Pipe};
-use crate::select::choose_one;
 use crate::session::{Session, all_pages};
-use crate::text;
-use crate::view;
 use std::collections::BTreeMap;
+use yard_present::{text, view};
 use yard_proto::v1;
 use yard_runtime::download::{Kind, Remote};
+use yard_sdk::files::{Place, RemoteFiles, TaskFiles};
+use yard_sdk::pages::Rows;
+use yard_sdk::select::resolve_one;
 
 /// Does what the command line says.
-pub(crate) async fn files(session: &Session, verb: &FilesVerb) -> Result<u8, Failure> {
-    match verb {
-        FilesVerb::Ls(args) => ls(session, args).await,
-        FilesVerb::Get(args) => download::get(session, args).await,
-        FilesVerb::Put(args) => upload::put(session, args).await,
-        FilesVerb::Cat(args) => cat(session, args).await,
-        FilesVerb::Follow(args) => follow::follow(session, args).await,
+pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u8, Failure> {
+    match command {
+        FilesCommand::Ls(args) => ls(session, args).await,
+        FilesCommand::Get(args) => download::get(session, args).await,
+        FilesCommand::Put(args) => upload::put(session, args).await,
+        FilesCommand::Cat(args) => cat(session, args).await,
+        FilesCommand::Follow(args) => follow::follow(session, args).await,
     }
 }
 
 async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
     let place = Place::read_all(&args.place)?;
-    if let Place::Job(job, _) = &place
+    if let Place::Job { job, .. } = &place
         && place.is_whole_job()
     {
         return ls_roots(session, job, args).await;
     }
-    let tasks = place.tasks(session, &args.spot, false).await?;
+    let tasks = place.tasks(session, &args.spot.scope(), false).await?;
     let (mut all, mut missing) = (Vec::new(), Vec::new());
     for TaskFiles { index, is_alone, files } in &tasks {
         let listed = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
@@ -56,7 +55,9 @@ async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
 
 /// Lists the directories of a job.
 async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, Failure> {
-    let logs = Place::Job(job.into(), "logs".into()).tasks(session, &args.spot, false).await?;
+    let logs = Place::Job { job: job.into(), path: "logs".into() }
+        .tasks(session, &args.spot.scope(), false)
+        .await?;
     let mut roots = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = logs.first() {
@@ -68,9 +69,9 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
             }
         }
     }
-    let job_id = choose_one(session, job).await?.job;
+    let job_id = resolve_one(session, job).await?.job;
     if session.client.job(v1::GetJobRequest { job_id }).await?.code.is_some() {
-        let (name, kind) = (super::places::CODE.to_string(), v1::FileKind::Directory.into());
+        let (name, kind) = (yard_sdk::files::CODE.to_string(), v1::FileKind::Directory.into());
         roots.entry(name.clone()).or_insert(v1::FileEntry { name, kind, ..Default::default() });
     }
     session.list(&view::file::roots(&roots.into_values().collect::<Vec<_>>()))?;
@@ -94,7 +95,7 @@ async fn merged(
 
 /// The entries of a directory on one node.
 async fn entries(session: &Session, place: &v1::FilePlace) -> Result<Vec<v1::FileEntry>, Failure> {
-    let (entries, _) = all_pages(|page| {
+    let Rows { rows: entries, .. } = all_pages(|page| {
         let place = Some(place.clone());
         async move {
             let request = v1::ListFilesRequest { place, page: Some(page) };
@@ -110,13 +111,13 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     if args.len == Some(0) {
         return Ok(0);
     }
-    let tasks = Place::read_all(&args.place)?.tasks(session, &args.spot, false).await?;
+    let tasks = Place::read_all(&args.place)?.tasks(session, &args.spot.scope(), false).await?;
     let (mut writer, mut missing) = (OutputWriter::open()?, Vec::new());
     for TaskFiles { index, files, .. } in &tasks {
         let printed = match files {
             _ if writer.is_closed(Pipe::Out) => break,
             Ok(files) => print(session, files, args, &mut writer).await,
-            Err(failure) => Err(failure.clone()),
+            Err(error) => Err(error.clone().into()),
         };
         writer.flush().await?;
         match printed {

@@ -1,7 +1,5 @@
 //! `files follow`: the end of a file and what is appended, as `tail -F`, over all attempts.
 
-use super::logs::{last_run, next_attempt};
-use super::places::Place;
 use crate::args::FilesFollowArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -10,16 +8,19 @@ use crate::session::Session;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_proto::v1;
+use yard_sdk::files::Place;
+use yard_sdk::follow::{last_run, next_attempt};
 
 /// How far back the last lines are looked for.
 const TAIL_BYTES: u64 = 256 * 1024;
 /// Between two looks whether a file is there.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints until the job has ended; of a volume, until somebody stops it.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
-    let place = Place::read_all(&args.place)?.find(session, &args.spot).await?;
-    let mut follower = Follower { session, writer: OutputWriter::open()?, is_told: false };
+    let place = Place::read_all(&args.place)?.find(session, &args.spot.scope()).await?;
+    let mut follower =
+        Follower { session, writer: OutputWriter::open()?, has_noted_absence: false };
     let followed = match place.volume.is_empty() {
         true => follower.over_attempts(place, args.tail).await,
         false => follower.one(&place, args.tail).await.map(drop),
@@ -32,15 +33,15 @@ struct Follower<'a> {
     session: &'a Session,
     writer: OutputWriter,
     /// Whether it was told that the file is not there.
-    is_told: bool,
+    has_noted_absence: bool,
 }
 
 impl Follower<'_> {
     async fn over_attempts(&mut self, place: v1::FilePlace, tail: usize) -> Result<(), Failure> {
-        let (job, is_one) = ((place.job_id, place.task), place.attempt > 0);
+        let is_one = place.attempt > 0;
         let first = match is_one {
             true => Some(place.attempt),
-            false => next_attempt(self.session, job, 0).await?,
+            false => next_attempt(self.session, place.job_id, place.task, 0).await?,
         };
         let (mut next, mut tail) = (first, tail);
         // Some attempts may have no such file, but not all.
@@ -57,7 +58,7 @@ impl Follower<'_> {
                 break;
             }
             self.writer.flush().await?;
-            next = next_attempt(self.session, job, attempt).await?;
+            next = next_attempt(self.session, place.job_id, place.task, attempt).await?;
             next.iter().for_each(|next| say(&format!("note: attempt {next} follows")));
             // Of what is new, all is wanted.
             tail = usize::MAX;
@@ -74,10 +75,10 @@ impl Follower<'_> {
                     // If not, it may have come just before the end.
                     may_come = self.may_come(place).await?;
                     if may_come {
-                        if !std::mem::replace(&mut self.is_told, true) {
+                        if !std::mem::replace(&mut self.has_noted_absence, true) {
                             say(&format!("note: waiting for the file: {}", failure.message));
                         }
-                        sleep(LOOK).await;
+                        sleep(POLL_INTERVAL).await;
                     }
                 }
                 outcome => return outcome,
@@ -90,7 +91,7 @@ impl Follower<'_> {
         if !place.volume.is_empty() {
             return Ok(true);
         }
-        let (run, _) = last_run(self.session, place.job_id, place.task).await?;
+        let run = last_run(self.session, place.job_id, place.task).await?.run;
         let is_live = matches!(run.state(), v1::TaskState::Preparing | v1::TaskState::Running);
         Ok(run.attempt == place.attempt && is_live)
     }

@@ -1,24 +1,30 @@
 //! Images on nodes, and the cluster's logins of registries.
 
+use super::Program;
 use super::secrets::typed;
-use crate::args::{ImageNodes, ImageVerb};
+use crate::args::{ImageCommand, ImageNodes};
 use crate::failure::{Failure, exit};
 use crate::output::say;
-use crate::session::{Session, now_wall_ms};
-use crate::{text, view};
+use crate::session::Session;
 use futures_util::{StreamExt, stream};
 use std::io::{self, IsTerminal};
 use yard_client::ClientError;
 use yard_common::image::registry_host;
+use yard_present::{text, view};
 use yard_proto::v1;
+use yard_sdk::now_wall_ms;
 
 /// Nodes that are asked at a time.
 const NODES_AT_ONCE: usize = 16;
 
 /// Does what the command line says.
-pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Failure> {
-    match verb {
-        ImageVerb::Ls { nodes } => {
+pub(crate) async fn image(
+    session: &Session,
+    command: &ImageCommand,
+    program: Program,
+) -> Result<u8, Failure> {
+    match command {
+        ImageCommand::Ls { nodes } => {
             let mut all = Vec::new();
             let list = async |node: &str| {
                 let answer = session.client.images(v1::ListImagesRequest { node: node.into() });
@@ -33,23 +39,23 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
             }
             asked?;
         }
-        ImageVerb::Pull { image, nodes } => {
+        ImageCommand::Pull { image, nodes } => {
             let nodes = chosen(session, nodes).await?;
             let draws = nodes.len() == 1 && io::stderr().is_terminal();
             let pull = async |node: &str| pull(session, node, image, draws).await;
-            let tell = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
-            on_each(&nodes, pull, tell).await?;
+            let report = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
+            on_each(&nodes, pull, report).await?;
         }
-        ImageVerb::Rm { image, nodes } => {
+        ImageCommand::Rm { image, nodes } => {
             let remove = async |node: &str| {
                 let request = v1::RemoveImageRequest { node: node.into(), reference: image.into() };
                 Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
             };
-            let tell = |node: &str, freed| say(&format!("{node}: removed, and {freed} are free"));
-            on_each(&chosen(session, nodes).await?, remove, tell).await?;
+            let report = |node: &str, freed| say(&format!("{node}: removed, and {freed} are free"));
+            on_each(&chosen(session, nodes).await?, remove, report).await?;
         }
-        ImageVerb::Login { registry } => login(session, registry).await?,
-        ImageVerb::Logout { registry } => {
+        ImageCommand::Login { registry } => login(session, registry, program).await?,
+        ImageCommand::Logout { registry } => {
             let host = registry.clone();
             let request = v1::SetRegistryLoginRequest { host, ..Default::default() };
             session.client.set_registry_login(request).await.map_err(
@@ -63,7 +69,7 @@ pub(crate) async fn image(session: &Session, verb: &ImageVerb) -> Result<u8, Fai
             )?;
             say(&format!("{registry} is asked without a login now, unless a job names one"));
         }
-        ImageVerb::Logins => {
+        ImageCommand::Logins => {
             let answer = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
             session.list(&view::admin::secrets(&answer.secrets))?;
         }
@@ -130,11 +136,11 @@ async fn pull(session: &Session, node: &str, image: &str, draws: bool) -> Result
     }
 }
 
-async fn login(session: &Session, registry: &str) -> Result<(), Failure> {
+async fn login(session: &Session, registry: &str, program: Program) -> Result<(), Failure> {
     let host = registry_host(registry);
     let host = host.map_err(|bad| Failure::usage(bad.message, bad.fix))?;
     let login = typed(&format!("USER:PASSWORD for {host}"))?;
-    yard_agent::images::check_login(&login, &host).map_err(|why| {
+    (program.check_registry_login)(&login, &host).map_err(|why| {
         Failure::usage(format!("the login {why}"), "give USER:PASSWORD, or ~/.docker/config.json")
     })?;
     let login = Some(v1::SecretValue { data: login.into() });

@@ -2,28 +2,29 @@
 
 use crate::args::{LsArgs, ResultsArgs, ShowArgs, WhyArgs};
 use crate::failure::Failure;
-use crate::output::{Format, Row, put};
-use crate::select::{choose, choose_one};
+use crate::output::put;
 use crate::session::{Session, all_pages};
-use crate::view;
-use serde_json::Value;
 use yard_common::spec::JobSpec;
+use yard_present::output::{Format, Row};
+use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::pages::Rows;
+use yard_sdk::select::{resolve, resolve_one};
 
 /// Lists jobs.
 pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> {
-    let (jobs, now) = if args.jobs.is_empty() {
+    let Rows { rows: jobs, now } = if args.jobs.is_empty() {
         listed(session, args).await?
     } else {
         let mut jobs = Vec::new();
         let mut now = v1::Stamp::default();
-        for chosen in choose(session, &args.jobs).await? {
+        for chosen in resolve(session, &args.jobs).await? {
             let job_id = chosen.whole("ls")?;
             let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
             now = answer.now.unwrap_or_default();
             jobs.extend(answer.job);
         }
-        (jobs, now)
+        Rows { rows: jobs, now }
     };
     let listing = view::job::listing(&jobs, &now);
     match session.format {
@@ -33,7 +34,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
     Ok(0)
 }
 
-async fn listed(session: &Session, args: &LsArgs) -> Result<(Vec<v1::Job>, v1::Stamp), Failure> {
+async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
     let states: Result<Vec<i32>, Failure> = args.state.iter().map(|word| state(word)).collect();
     let request = v1::ListJobsRequest {
         mine: !args.all_users,
@@ -65,10 +66,10 @@ fn state(word: &str) -> Result<i32, Failure> {
 
 /// Shows one job.
 pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failure> {
-    let job_id = choose_one(session, &args.job).await?.whole("show")?;
+    let job_id = resolve_one(session, &args.job).await?.whole("show")?;
     if args.attempts {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-        let (attempts, _) = attempts(session, job_id).await?;
+        let attempts = attempts(session, job_id).await?.rows;
         session.list(&view::job::attempts(&attempts, &answer.now.unwrap_or_default()))?;
         return Ok(0);
     }
@@ -84,32 +85,14 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     };
     let request = v1::AttemptsRequest { job_id, tasks: None, page: Some(page) };
     let latest = session.client.attempts(request).await?;
-    let more = latest.page.is_some_and(|page| !page.next_key.is_empty());
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
+    let job = answer.job.clone().unwrap_or_default();
     let outputs = super::output_report::list(session, &job, &answer.spec).await;
     let warnings = match JobSpec::from_json(&answer.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(session, job_id, &spec).await,
         Ok(_) | Err(_) => Vec::new(),
     };
-    let mut row = view::job::row(&job, &now);
-    if let Value::Object(fields) = &mut row.value {
-        fields.insert("warnings".into(), warnings.clone().into());
-        fields.insert("spec".into(), serde_json::from_str(&answer.spec).unwrap_or_default());
-        fields.insert("code".into(), view::job::code_value(answer.code.as_ref()));
-        fields.insert("outputs".into(), view::outputs::value(&job, &answer.spec, &outputs));
-        fields.insert("undeclared_files".into(), view::output_warnings::value(&outputs));
-        fields.insert("timeline".into(), view::timeline::value(&job, &latest.attempts));
-        fields.insert("attempts".into(), view::timeline::attempts(&latest.attempts));
-    }
-    let mut timeline = view::lines_of(&answer.leaving);
-    timeline.push_str(&view::timeline::render(&job, &latest.attempts, more));
-    if let Ok(spec) = JobSpec::from_json(&answer.spec) {
-        timeline.push_str(&view::outputs::render(&job, &spec, &outputs, now.wall_ms));
-    }
-    timeline.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
-    let submitted = (answer.spec.as_str(), answer.code.as_ref());
-    session.one("Job", &row, &view::job::describe(&job, submitted, &timeline, &now))?;
+    session.show(&view::job_details::item(answer, &latest, &outputs, &warnings))?;
     Ok(0)
 }
 
@@ -123,13 +106,10 @@ pub(super) async fn warnings(session: &Session, job_id: u64, spec: &JobSpec) -> 
     let answer = session.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
     let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
-    warnings.map(crate::text::harmless).collect()
+    warnings.map(yard_present::text::harmless).collect()
 }
 
-async fn attempts(
-    session: &Session,
-    job_id: u64,
-) -> Result<(Vec<v1::Attempt>, v1::Stamp), Failure> {
+async fn attempts(session: &Session, job_id: u64) -> Result<Rows<v1::Attempt>, Failure> {
     all_pages(|page| async move {
         let request =
             v1::AttemptsRequest { job_id, page: Some(page), ..v1::AttemptsRequest::default() };
@@ -146,7 +126,7 @@ pub(super) async fn task_runs(
     states: &[i32],
 ) -> Result<Vec<v1::TaskRun>, Failure> {
     let request = v1::ListTasksRequest { job_id, states: states.to_vec(), ..Default::default() };
-    let (runs, _) = all_pages(|page| {
+    let Rows { rows: runs, .. } = all_pages(|page| {
         let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
         async move {
             let answer = session.client.tasks(request).await?;
@@ -159,11 +139,11 @@ pub(super) async fn task_runs(
 
 /// Explains a job.
 pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure> {
-    let chosen = choose_one(session, &args.job).await?;
+    let chosen = resolve_one(session, &args.job).await?;
     let task_index = chosen.only_task()?;
     let request = v1::ExplainRequest { job_id: chosen.job, task_index };
     let mut answer = session.client.explain(request).await?;
-    let files = super::hints::add(session, &mut answer).await.map(|line| line + "\n");
+    let files = yard_sdk::hints::add(session, &mut answer).await.map(|line| line + "\n");
     let value = view::explain::value(&answer);
     let row = Row { value, name: chosen.to_string(), ..Row::default() };
     session.one(
@@ -176,7 +156,7 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
 
 /// One row for each task of an array.
 pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Result<u8, Failure> {
-    let job_id = choose_one(session, &args.job).await?.whole("results")?;
+    let job_id = resolve_one(session, &args.job).await?.whole("results")?;
     print_results(session, job_id).await?;
     Ok(0)
 }
@@ -185,7 +165,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Result<u8,
 pub(super) async fn print_results(session: &Session, job_id: u64) -> Result<(), Failure> {
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let runs = task_runs(session, job_id, &[]).await?;
-    let (attempts, _) = attempts(session, job_id).await?;
+    let attempts = attempts(session, job_id).await?.rows;
     // The server's canonical text is a valid spec; without parameters there are still results.
     let spec = JobSpec::from_json(&answer.spec).ok();
     let listing = view::results::listing(job_id, &runs, &attempts, spec.as_ref(), session.format);

@@ -5,7 +5,8 @@ use crate::failure::Failure;
 use crate::session::Session;
 use yard_common::Bytes;
 use yard_common::gpu::GPU_PARTS;
-use yard_proto::v1::{self, limit_scope::What};
+use yard_proto::v1;
+use yard_proto::v1::limit_scope::What;
 
 /// Changes the bounds that the command line names, if any. `present`: what they are.
 pub(super) async fn change(

@@ -1,28 +1,22 @@
-//! Verbs that need no cluster, or find out why there is none.
+//! Commands that need no cluster, or find out why there is none.
 
 use crate::args::{self, Global, LoginArgs};
-use crate::context::{Contexts, Environment, check_name};
 use crate::error_pages;
 use crate::failure::{Failure, exit};
 use crate::input::all_of_standard_input;
-use crate::output::{Format, Listing, Row, column, put, say};
-use crate::session::now_wall_ms;
-use crate::text;
-use crate::view;
-use serde_json::json;
-use std::collections::BTreeMap;
+use crate::output::{put, say};
+use crate::session::on_wait;
 use std::path::Path;
 use yard_client::{Client, Options};
+use yard_present::view::doctor::{
+    EXPIRY_MS, Finding, expiry, finding, of_alarm, of_cluster, of_cordons, of_detours, of_health,
+    of_members, of_shortages,
+};
+use yard_present::{text, view};
 use yard_proto::v1;
 use yard_runtime::files;
-
-/// Difference of clocks from which on it is told, in milliseconds.
-const SKEW_MS_MAX: u64 = 5_000;
-/// Rest of a certificate's life from which on it is told, in milliseconds: three days.
-const EXPIRY_MS: u64 = 3 * 24 * 3_600 * 1_000;
-
-/// Things that are wrong with machines of which it tells; the rest would not be read.
-const HEALTH_TOLD_MAX: usize = 16;
+use yard_sdk::context::{Contexts, Environment, SelectedContext, check_name};
+use yard_sdk::now_wall_ms;
 
 /// Logs in, and remembers the cluster.
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
@@ -63,7 +57,13 @@ pub(crate) fn explain(code: &str) -> Result<u8, Failure> {
 /// Clusters that this machine knows.
 pub(crate) fn contexts(global: &Global) -> Result<u8, Failure> {
     let contexts = Contexts::load(&Environment::of_process().folder()?)?;
-    put(&view::admin::contexts(&contexts).render(global.output.unwrap_or_default()))?;
+    let summaries = contexts.contexts.iter().map(|(name, context)| view::admin::ContextSummary {
+        name,
+        current: contexts.current.as_ref() == Some(name),
+        addresses: &context.addresses,
+    });
+    let summaries: Vec<_> = summaries.collect();
+    put(&view::admin::contexts(&summaries).render(global.output.unwrap_or_default()))?;
     Ok(0)
 }
 
@@ -100,29 +100,12 @@ pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Prints every field of a job file with its default and its meaning.
-pub(crate) fn schema() -> Result<u8, Failure> {
-    put(&yard_common::spec::schema(&yard_coordinator::features()))?;
-    Ok(0)
-}
-
 /// Prints completions for a shell.
 pub(crate) fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut args::command(), "yard", &mut script);
     put(&String::from_utf8_lossy(&script))?;
     Ok(0)
-}
-
-/// Something that is wrong, and how to put it right.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Finding {
-    problem: String,
-    fix: String,
-}
-
-fn finding(problem: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { problem: problem.into(), fix: fix.into() }
 }
 
 /// Looks for what is wrong; the exit code is 1 if something is.
@@ -132,46 +115,20 @@ pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
         // What ends the examination is its finding.
         Err(failure) => vec![finding(failure.message, failure.hint)],
     };
-    put(&told(&findings, global.output.unwrap_or_default()))?;
+    put(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
     Ok(u8::from(!findings.is_empty()))
-}
-
-/// Problems and fixes in pairs.
-fn told(findings: &[Finding], format: Format) -> String {
-    if !matches!(format, Format::Table | Format::Wide) {
-        let columns = vec![column("PROBLEM"), column("FIX")];
-        let row = |found: &Finding| Row {
-            cells: vec![found.problem.clone(), found.fix.clone()],
-            value: json!({ "problem": found.problem, "fix": found.fix }),
-            name: found.problem.clone(),
-            tones: Vec::new(),
-        };
-        let rows = findings.iter().map(row).collect();
-        return Listing { kind: "Finding", columns, rows }.render(format);
-    }
-    if findings.is_empty() {
-        return "nothing is wrong here\n".into();
-    }
-    let pair = |found: &Finding| {
-        let fix = match found.fix.as_str() {
-            "" => String::new(),
-            fix => format!("    fix: {fix}\n"),
-        };
-        format!("problem: {}\n{fix}", found.problem.trim_end())
-    };
-    findings.iter().map(pair).collect::<Vec<String>>().join("\n")
 }
 
 async fn examine(global: &Global) -> Result<Vec<Finding>, Failure> {
     let environment = Environment::of_process();
     let contexts = Contexts::load(&environment.folder()?)?;
     let (flag, address) = (global.context.as_deref(), global.address.as_deref());
-    let (name, context) = contexts.choose(flag, address, &environment)?;
+    let SelectedContext { name, context, addresses_only } =
+        contexts.choose(flag, address, &environment)?;
     let identity = context.load_identity()?;
     let ends = identity.peer().not_after_wall_ms;
     let mut findings: Vec<Finding> = expiry(ends, now_wall_ms()).into_iter().collect();
-    let given = address.is_some() || environment.address.is_some();
-    let options = context.options(identity.clone(), given);
+    let options = context.options(identity.clone(), addresses_only, on_wait);
     say(&format!("context {name}: {}", options.addresses.join(", ")));
     let client = Client::connect(&options)?;
     let status = client.status(v1::StatusRequest::default()).await?;
@@ -221,159 +178,10 @@ fn of_administrators(users: &[v1::User], own: u64, left_ms: u64) -> Option<Findi
     None
 }
 
-fn expiry(ends_wall_ms: u64, now: u64) -> Option<Finding> {
-    let fix = "log in again: an administrator makes a token with `yard user invite`";
-    match ends_wall_ms.checked_sub(now) {
-        None => {
-            Some(finding(format!("your certificate ended {}", text::moment(ends_wall_ms)), fix))
-        }
-        Some(left) if left < EXPIRY_MS => {
-            let problem = format!("your certificate ends in {}", text::duration(left));
-            Some(finding(problem, "any command renews it; if none does, log in again"))
-        }
-        Some(_) => None,
-    }
-}
-
-fn of_cluster(status: &v1::StatusResponse, now: u64) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    if status.leader.is_none() {
-        let fix = "see that a majority of the coordinators runs and can reach each other";
-        findings.push(finding("the cluster has no leader", fix));
-    }
-    let there = status.now.as_ref().map_or(now, |now| now.wall_ms);
-    if there.abs_diff(now) > SKEW_MS_MAX {
-        let by = text::duration(there.abs_diff(now));
-        let problem = format!("the clocks of this machine and of the coordinator differ by {by}");
-        findings.push(finding(problem, "let both follow the network time (chrony, timesyncd)"));
-    }
-    let counts = status.counts.unwrap_or_default();
-    if counts.nodes == 0 {
-        let fix = "yard node invite makes a token; on the machine: yard agent join HOST:PORT TOKEN";
-        findings.push(finding("the cluster has no nodes, so no job can start", fix));
-    } else if counts.nodes_up < counts.nodes {
-        let problem =
-            format!("{} of {} nodes are not up", counts.nodes - counts.nodes_up, counts.nodes);
-        findings.push(finding(problem, "`yard node ls` says which, and why"));
-    }
-    if counts.nodes > 0 && counts.nodes_up == 0 {
-        findings.push(finding("no node is up, so no job can start", "start the agents"));
-    }
-    findings
-}
-
-/// How a copy of a machine becomes a node of its own.
-const COPY_JOINS_ANEW: &str = "on the copy: systemctl stop yard-agent; \
-                               mv /var/lib/yard/agent /var/lib/yard/agent.copy; \
-                               yard agent join HOST:PORT TOKEN --name NEW; \
-                               systemctl start yard-agent";
-
-/// Nodes that take nothing new since attempts failed there.
-fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
-    let cordoned = nodes.iter().filter(|node| node.cordoned).map(|node| {
-        let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
-        let problem = format!("node {} is cordoned and starts nothing: {reason}", node.name);
-        let back = format!("yard node undrain {}", node.name);
-        let fix = match node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty()) {
-            true => format!("{COPY_JOINS_ANEW}; then: {back}"),
-            false => format!("once it is well: {back}"),
-        };
-        finding(problem, fix)
-    });
-    cordoned.collect()
-}
-
-/// Nodes that have less than they gave to jobs.
-fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
-    let short = nodes.iter().filter_map(|node| Some((&node.name, view::node::shortage(node)?)));
-    let tell = |(name, shortage): (&String, String)| {
-        let fix =
-            format!("give the machine back what it had, or let them end: yard node show {name}");
-        finding(format!("node {name} {shortage}"), fix)
-    };
-    short.take(HEALTH_TOLD_MAX).map(tell).collect()
-}
-
-/// Coordinators that are away, slow or about to lose their certificate.
-fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let now = status.now.as_ref().map_or(0, |now| now.wall_ms);
-    for member in &status.members {
-        let (id, address) = (member.id, &member.address);
-        if !member.unreachable.is_empty() {
-            let problem = format!("coordinator {id} at {address} does not answer");
-            let fix =
-                format!("start it, or, if its machine is gone for good: yard cluster remove {id}");
-            findings.push(finding(problem, fix));
-        }
-        let left = member.certificate_expires_wall_ms.map(|ends| ends.saturating_sub(now));
-        if left.is_some_and(|left| left < EXPIRY_MS) {
-            let problem = format!("the certificate of coordinator {id} ends soon");
-            findings.push(finding(problem, "its log says why it is not renewed"));
-        }
-    }
-    findings
-}
-
-/// What a coordinator wants to be seen to.
-fn of_alarm(alarm: &v1::Alarm) -> Finding {
-    let problem = format!("coordinator {}: {}", alarm.member_id, alarm.message);
-    finding(problem, format!("yard explain {}", alarm.code))
-}
-
-/// Nodes that the leader reaches through another coordinator only.
-fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Finding> {
-    let leader = status.leader.as_ref().map_or(0, |leader| leader.member_id);
-    let around = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
-    let tell = |(node, through): (&v1::Node, u64)| {
-        let (name, address) = (&node.name, &node.address);
-        let problem = format!("node {name} is reached through m{through} only: it works as usual");
-        let fix = format!("mend the network between {name} ({address}) and coordinator {leader}");
-        finding(problem, fix)
-    };
-    around.take(HEALTH_TOLD_MAX).map(tell).collect()
-}
-
-/// What machines find wrong with themselves, the same on several of them once.
-fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
-    let mut found: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
-    for node in nodes {
-        for one in &node.health {
-            let names = found.entry((text::condition_kind(one.kind), &one.why)).or_default();
-            names.push(&node.name);
-            names.dedup();
-        }
-    }
-    let tell = |((kind, why), names): ((String, &str), Vec<&str>)| {
-        let others = match names.len() {
-            1 => String::new(),
-            2 => " and another one".to_string(),
-            count => format!(" and {} others", count - 1),
-        };
-        let (first, fix) = (names[0], "tells more; once it is mended: yard node check");
-        let problem = format!("{first}{others}: {kind}: {why}");
-        finding(problem, format!("`yard node show {first}` {fix} {first}"))
-    };
-    found.into_iter().take(HEALTH_TOLD_MAX).map(tell).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use yard_common::spec::{Draft, Features};
-
-    #[test]
-    fn a_node_that_is_reached_through_another_coordinator_is_told_of() {
-        let direct = v1::Node { name: "n1".into(), ..v1::Node::default() };
-        let around =
-            v1::Node { through_member_id: Some(2), address: "a1".into(), ..direct.clone() };
-        let leader = Some(v1::Leader { member_id: 3, ..v1::Leader::default() });
-        let status = v1::StatusResponse { leader, ..v1::StatusResponse::default() };
-        let found = of_detours(&[direct, around], &status);
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].problem, "node n1 is reached through m2 only: it works as usual");
-        assert_eq!(found[0].fix, "mend the network between n1 (a1) and coordinator 3");
-    }
 
     #[test]
     fn the_first_job_file_is_valid() {
@@ -405,21 +213,6 @@ mod tests {
     }
 
     #[test]
-    fn a_cordon_is_found_with_its_reason_and_the_way_out() {
-        let cordon = v1::Cordon { reason: "attempts failed".into(), ..v1::Cordon::default() };
-        let well = v1::Node { name: "n1".into(), ..v1::Node::default() };
-        let node =
-            v1::Node { name: "n2".into(), cordoned: true, cordon: Some(cordon), ..well.clone() };
-        let found = of_cordons(&[well, node.clone()]);
-        let problem = "node n2 is cordoned and starts nothing: attempts failed";
-        assert_eq!(found, [finding(problem, "once it is well: yard node undrain n2")]);
-        let machines = vec!["a".into(), "b".into()];
-        let cordon = v1::Cordon { reason: "a and b".into(), machines, ..v1::Cordon::default() };
-        let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..node }])[0].fix;
-        assert!(fix.starts_with("on the copy") && fix.ends_with("yard node undrain n2"), "{fix}");
-    }
-
-    #[test]
     fn the_only_administrator_is_found_before_the_login_ends() {
         let user = |id, role: v1::Role, disabled| {
             let grants = vec![v1::Grant { workspace: String::new(), role: role.into() }];
@@ -439,77 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_leads_to_its_page() {
-        let (code, message) = ("Y3009".to_string(), "entry 7 of the log breaks a rule".into());
-        let found = of_alarm(&v1::Alarm { member_id: 2, code, message });
-        assert_eq!(found.problem, "coordinator 2: entry 7 of the log breaks a rule");
-        assert_eq!(found.fix, "yard explain Y3009");
-    }
-
-    #[test]
-    fn a_machine_that_shrank_is_found() {
-        let amounts = |disk_bytes| Some(v1::ResourceAmounts { disk_bytes, ..Default::default() });
-        let whole = v1::Node { name: "n1".into(), amounts: amounts(9), ..v1::Node::default() };
-        let shrunk = v1::Node { name: "n2".into(), used: amounts(1 << 30), ..whole.clone() };
-        let found = of_shortages(&[whole, shrunk]);
-        assert!(found[0].problem.starts_with("node n2 has 9B of the 1GiB disk"), "{found:?}");
-        assert!(found.len() == 1 && found[0].fix.ends_with("yard node show n2"), "{found:?}");
-    }
-
-    #[test]
-    fn a_doctor_names_problem_and_fix() {
-        let now = 1_800_000_000_000;
-        assert_eq!(expiry(now + EXPIRY_MS, now), None);
-        assert!(expiry(now - 1, now).unwrap().problem.contains("ended"));
-        assert!(expiry(now + 3_600_000, now).unwrap().problem.ends_with("ends in 1h"));
-        let member = |address: &str| v1::Member { address: address.into(), ..Default::default() };
-        let status = v1::StatusResponse {
-            now: Some(v1::Stamp { cluster_ms: 0, wall_ms: now + 60_000 }),
-            members: vec![member("a:1"), member("b:1")],
-            ..v1::StatusResponse::default()
-        };
-        let found: Vec<String> =
-            of_cluster(&status, now).into_iter().map(|found| found.problem).collect();
-        assert_eq!(found.len(), 3, "{found:?}");
-        assert!(found[1].ends_with("differ by 1m"), "{found:?}");
-        assert_eq!(of_members(&status), []);
-        let mut away = status.clone();
-        away.members[1].unreachable = "refused".into();
-        away.members[0].certificate_expires_wall_ms = Some(now + 60_000 + EXPIRY_MS - 1);
-        let found = of_members(&away);
-        assert!(found[0].problem.starts_with("the certificate of coordinator"), "{found:?}");
-        assert!(found[1].problem.ends_with("at b:1 does not answer"), "{found:?}");
-    }
-
-    #[test]
-    fn what_is_wrong_with_machines_is_told_once() {
-        let node = |name: &str, why: &str| v1::Node {
-            name: name.into(),
-            health: vec![v1::HealthCondition {
-                kind: v1::ConditionKind::Driver.into(),
-                why: why.into(),
-                ..v1::HealthCondition::default()
-            }],
-            ..v1::Node::default()
-        };
-        let old = "GPU 0 cannot be used with driver 390.48: install 450 or later";
-        let found = of_health(&[node("a", old), node("b", old), v1::Node::default()]);
-        let problems: Vec<&str> = found.iter().map(|one| one.problem.as_str()).collect();
-        assert_eq!(problems, [format!("a and another one: Driver: {old}")]);
-    }
-
-    #[test]
-    fn findings_come_in_pairs_or_as_objects() {
-        let list = [finding("no leader\n", "start one"), finding("no certificate", "")];
-        let text = told(&list, Format::Table);
-        assert_eq!(text, "problem: no leader\n    fix: start one\n\nproblem: no certificate\n");
-        assert_eq!(told(&[], Format::Table), "nothing is wrong here\n");
-        assert!(told(&list, Format::Jsonl).contains(r#""fix":"start one""#));
-        assert!(told(&[], Format::Json).contains(r#""items": []"#));
-    }
-
-    #[test]
-    fn completions_know_the_verbs() {
+    fn completions_know_the_commands() {
         let mut script = Vec::new();
         clap_complete::generate(
             clap_complete::Shell::Bash,

@@ -1,39 +1,35 @@
 //! What ranks wrote, of one attempt after the other if they are followed.
 
 use super::printer::{PrintOptions, Printer};
-use super::tasks::{Task, selected};
 use crate::args::LogsArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::Pipe;
-use crate::select::{SelectedJob, choose_one};
-use crate::session::{Session, now_wall_ms};
-use std::time::Duration;
-use tokio::time::timeout;
-use yard_client::{LogItem, WatchItem};
+use crate::session::Session;
+use yard_client::LogItem;
 use yard_common::spec::time::{DurationMs, read_rfc3339};
 use yard_proto::v1;
+use yard_sdk::follow::{last_run, next_attempt};
+use yard_sdk::now_wall_ms;
+use yard_sdk::select::{SelectedJob, resolve_one};
+use yard_sdk::tasks::{Task, selected};
 
 /// Ranks up to which all of them are shown.
 const ALL_RANKS_MAX: u32 = 8;
 /// Ranks that one command line may name.
 const RANKS_MAX: usize = 1_024;
-/// How long somebody waits before it is told what for.
-pub(super) const QUIET: Duration = Duration::from_secs(1);
-/// What a job does whose ranks have ended, and that has not.
-pub(super) const SAVING: &str = "note: its ranks have ended; what they left is being saved";
 
 /// Prints what ranks wrote.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
     let since_wall_ms = args.since.as_deref().map(parse_since).transpose()?.unwrap_or(0);
-    let chosen = choose_one(session, &args.job).await?;
+    let chosen = resolve_one(session, &args.job).await?;
     let Ok(task) = chosen.only_task() else {
         return logs_of_tasks(session, args, &chosen, since_wall_ms).await;
     };
     if task.is_none() {
-        tell_of_others(session, chosen.job).await?;
+        note_other_tasks(session, chosen.job).await?;
     }
-    logs_of_task(session, args, (chosen.job, task), since_wall_ms).await.map(|_| 0)
+    logs_of_task(session, args, chosen.job, task, since_wall_ms).await.map(|_| 0)
 }
 
 /// Prints several tasks one after the other, each after a line on standard error that names it.
@@ -50,7 +46,7 @@ async fn logs_of_tasks(
             say("note: this task has not run");
             continue;
         }
-        match logs_of_task(session, args, (job, Some(index)), since_wall_ms).await {
+        match logs_of_task(session, args, job, Some(index), since_wall_ms).await {
             Ok(true) => {}
             Ok(false) => break,
             Err(failure) if failure.exit == exit::UNREACHABLE => return Err(failure),
@@ -67,7 +63,8 @@ async fn logs_of_tasks(
 async fn logs_of_task(
     session: &Session,
     args: &LogsArgs,
-    (job, task): (u64, Option<u32>),
+    job: u64,
+    task: Option<u32>,
     mut since_wall_ms: u64,
 ) -> Result<bool, Failure> {
     if args.tail == Some(0) {
@@ -83,7 +80,7 @@ async fn logs_of_task(
         (None, false) => 0,
     };
     let goes_on = args.follow && wanted == 0;
-    let first = if goes_on { next_attempt(session, (job, task), 0).await? } else { Some(wanted) };
+    let first = if goes_on { next_attempt(session, job, task, 0).await? } else { Some(wanted) };
     let Some(mut attempt) = first else {
         say("note: it has ended, and had no attempt");
         return Ok(true);
@@ -123,7 +120,7 @@ async fn logs_of_task(
         if !goes_on {
             return Ok(true);
         }
-        match next_attempt(session, (job, task), shown).await? {
+        match next_attempt(session, job, task, shown).await? {
             Some(next) => {
                 printer.say(&format!("note: attempt {shown} is over; attempt {next} follows"));
                 attempt = next;
@@ -141,7 +138,7 @@ fn printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<Printer, Failure> {
 }
 
 /// Says that an array has more output than that of its first task.
-async fn tell_of_others(session: &Session, job_id: u64) -> Result<(), Failure> {
+async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure> {
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = answer.job.unwrap_or_default();
     if job.is_array && job.task_count > 1 {
@@ -173,77 +170,9 @@ async fn show(
     Ok(Some(attempt))
 }
 
-/// Waits for an attempt behind this one that has output; none: there will be none.
-pub(super) async fn next_attempt(
-    session: &Session,
-    (job_id, task): (u64, Option<u32>),
-    after: u32,
-) -> Result<Option<u32>, Failure> {
-    let mut told = String::new();
-    loop {
-        let (run, index) = last_run(session, job_id, task).await?;
-        let is_next = run.attempt > after;
-        let mut is_saved = false;
-        match run.state() {
-            // Its machine may not have heard of it yet.
-            v1::TaskState::Preparing => {}
-            _ if is_next => return Ok(Some(run.attempt)),
-            v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
-                return Ok(None);
-            }
-            // Its ranks have ended, or nobody would ask.
-            v1::TaskState::Running | v1::TaskState::Stopping => is_saved = after > 0,
-            _ => {}
-        }
-        // Whatever happens to the job is a reason to look again.
-        let request = v1::WatchJobsRequest {
-            from_index: index + 1,
-            job_ids: vec![job_id],
-            ..v1::WatchJobsRequest::default()
-        };
-        let mut watch = session.client.watch_jobs(request);
-        let mut news = std::pin::pin!(async {
-            while let Some(WatchItem::Progress(_)) = watch.next().await? {}
-            Ok::<_, Failure>(())
-        });
-        let note = match (is_saved, after) {
-            (true, _) => SAVING.into(),
-            (false, 0) => format!("note: waiting until it runs; `yard why {job_id}` says more"),
-            (false, _) => {
-                format!("note: waiting until its next attempt; `yard why {job_id}` says more")
-            }
-        };
-        if note != told {
-            // What is over in a moment needs no word.
-            if let Ok(news) = timeout(QUIET, &mut news).await {
-                news?;
-                continue;
-            }
-            say(&note);
-            told = note;
-        }
-        news.await?;
-    }
-}
-
-/// The state of a task with its last attempt, and the position of the log that it is of.
-pub(super) async fn last_run(
-    session: &Session,
-    job_id: u64,
-    task: Option<u32>,
-) -> Result<(v1::TaskRun, u64), Failure> {
-    // Without one it is the first, whatever its index.
-    let tasks = task.map(|first| v1::TaskRange { first, len: 1 });
-    let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-    let request = v1::ListTasksRequest { job_id, tasks, page, ..Default::default() };
-    let answer = session.client.tasks(request).await?;
-    let index = answer.page.map_or(0, |page| page.applied_index);
-    Ok((answer.runs.into_iter().next().unwrap_or_default(), index))
-}
-
 /// The attempt before the last.
 async fn previous(session: &Session, job: u64, task: Option<u32>) -> Result<u32, Failure> {
-    let (run, _) = last_run(session, job, task).await?;
+    let run = last_run(session, job, task).await?.run;
     let last = run.attempt;
     let hint = "`yard show JOB --attempts` lists them";
     let none = || Failure::usage(format!("there is no attempt before attempt {last}"), hint);
@@ -277,10 +206,10 @@ pub(super) async fn relevant_ranks(
     }
     let ranks = relevant(first_failed(session, job_id, task_index).await?);
     let shown: Vec<String> = ranks.iter().map(u32::to_string).collect();
-    let (noun, verb) = if ranks.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
+    let (noun, is) = if ranks.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
     let which = shown.join(" and ");
     let name = task_index.map_or(job_id.to_string(), |task| format!("'{job_id}[{task}]'"));
-    let note = format!("note: {noun} {which} of {count} {verb} shown; yard logs {name} --rank all");
+    let note = format!("note: {noun} {which} of {count} {is} shown; yard logs {name} --rank all");
     Ok(RelevantRanks { ranks, note: Some(note) })
 }
 

@@ -1,23 +1,22 @@
 //! Volumes of workspaces.
 
-use crate::args::{MountArgs, MountVerb};
+use crate::args::{MountArgs, MountCommand};
 use crate::failure::Failure;
-use crate::output::{Format, say};
+use crate::output::say;
 use crate::session::{Session, all_pages};
-use crate::view;
 use serde_json::{Map, Value, json};
-use yard_common::spec::volume::VolumeKind;
-use yard_common::spec::volume::kinds::Abilities;
+use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::pages::Rows;
 
 /// Does what the command line says.
-pub(crate) async fn mount(session: &Session, verb: &MountVerb) -> Result<u8, Failure> {
-    match verb {
-        MountVerb::Ls { workspace } => {
+pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u8, Failure> {
+    match command {
+        MountCommand::Ls { workspace } => {
             let volumes = all(session, workspace).await?;
             session.list(&view::admin::volumes(&volumes))?;
         }
-        MountVerb::Show { volume, workspace } => {
+        MountCommand::Show { volume, workspace } => {
             let mut volumes = all(session, workspace).await?;
             volumes.retain(|one| one.name == *volume);
             if volumes.is_empty() {
@@ -25,22 +24,9 @@ pub(crate) async fn mount(session: &Session, verb: &MountVerb) -> Result<u8, Fai
                 let hint = "yard mount ls lists them";
                 return Err(Failure::new(crate::failure::exit::NOT_FOUND, message, hint));
             }
-            let listing = view::admin::volumes(&volumes);
-            let mut text = listing.render(Format::Wide);
-            let mut row = listing.rows.into_iter().next().unwrap_or_default();
-            if let Some(abilities) = abilities(&row.value) {
-                text += &describe(&abilities);
-                row.value["can"] = json!({
-                    "rename_in_one_step": abilities.renames,
-                    "append": abilities.appends,
-                    "overwrite": abilities.overwrites,
-                    "lock_between_nodes": abilities.locks,
-                    "seen_by_other_nodes_within_s": abilities.seen_after_s,
-                });
-            }
-            session.one(listing.kind, &row, &text)?;
+            session.show(&view::volume::details(&volumes[0]))?;
         }
-        MountVerb::Create(args) => {
+        MountCommand::Create(args) => {
             let request = v1::CreateVolumeRequest {
                 workspace: args.workspace.clone(),
                 name: args.volume.clone(),
@@ -53,7 +39,7 @@ pub(crate) async fn mount(session: &Session, verb: &MountVerb) -> Result<u8, Fai
                 "{name} is there; jobs name it so: mounts: [{{name: {name}, path: /data}}]"
             ));
         }
-        MountVerb::Set(args) => {
+        MountCommand::Set(args) => {
             let request = v1::SetVolumeRequest {
                 workspace: args.workspace.clone(),
                 name: args.volume.clone(),
@@ -63,7 +49,7 @@ pub(crate) async fn mount(session: &Session, verb: &MountVerb) -> Result<u8, Fai
             session.client.set_volume(request).await?;
             say(&format!("{} is changed for attempts that start from now on", args.volume));
         }
-        MountVerb::Rm { volumes, workspace } => {
+        MountCommand::Rm { volumes, workspace } => {
             for name in volumes {
                 let (workspace, name) = (workspace.clone(), name.clone());
                 let request = v1::RemoveVolumeRequest { workspace, name, ..Default::default() };
@@ -75,32 +61,8 @@ pub(crate) async fn mount(session: &Session, verb: &MountVerb) -> Result<u8, Fai
     Ok(0)
 }
 
-/// What jobs can do on a volume; none: only its program knows, or a later version of `yard`.
-fn abilities(volume: &Value) -> Option<Abilities> {
-    let kind = volume["kind"].as_str()?;
-    VolumeKind::ALL.iter().find(|known| known.as_str() == kind)?.rules().abilities
-}
-
-fn describe(abilities: &Abilities) -> String {
-    let Abilities { renames, appends, overwrites, locks, seen_after_s } = *abilities;
-    let yes = |can: bool, no: &str| if can { "yes".to_string() } else { no.to_string() };
-    let seen = match seen_after_s {
-        None => "never: each node has its own".into(),
-        Some(0) => "at once".into(),
-        Some(seconds) => format!("within {seconds} s"),
-    };
-    format!(
-        "rename           {}\nappend           {}\noverwrite        {}\nlocks            {}\n\
-         seen elsewhere   {seen}\n",
-        yes(renames, "copies the file"),
-        yes(appends, "no"),
-        yes(overwrites, "no"),
-        yes(locks, "between jobs of one node"),
-    )
-}
-
 async fn all(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
-    let (volumes, _) = all_pages(|page| async move {
+    let Rows { rows: volumes, .. } = all_pages(|page| async move {
         let workspace = workspace.to_string();
         let request = v1::ListVolumesRequest { page: Some(page), workspace };
         let answer = session.client.volumes(request).await?;

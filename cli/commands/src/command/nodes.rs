@@ -1,33 +1,34 @@
 //! Nodes of the cluster.
 
 use super::{drain, file_servers, setup};
-use crate::args::NodeVerb;
+use crate::args::NodeCommand;
 use crate::failure::Failure;
 use crate::input::confirm;
-use crate::output::{Row, say};
+use crate::output::say;
 use crate::session::{Session, all_pages};
-use crate::text;
-use crate::view;
-use serde_json::json;
 use yard_client::Client;
+use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::pages::Rows;
 
 /// Does what the command line says.
-pub(crate) async fn node(session: &Session, verb: &NodeVerb) -> Result<u8, Failure> {
-    match verb {
-        NodeVerb::Ls { pool } => ls(session, pool.as_deref()).await?,
-        NodeVerb::Show { node } => show(session, node).await?,
-        NodeVerb::Drain(args) => drain::drain(session, args).await?,
-        NodeVerb::Undrain { nodes, gpu } => drain::undrain(session, nodes, gpu.as_deref()).await?,
-        NodeVerb::Check { nodes } => {
+pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8, Failure> {
+    match command {
+        NodeCommand::Ls { pool } => ls(session, pool.as_deref()).await?,
+        NodeCommand::Show { node } => show(session, node).await?,
+        NodeCommand::Drain(args) => drain::drain(session, args).await?,
+        NodeCommand::Undrain { nodes, gpu } => {
+            drain::undrain(session, nodes, gpu.as_deref()).await?
+        }
+        NodeCommand::Check { nodes } => {
             for node in nodes {
                 let request = v1::CheckNodeRequest { node: node.clone(), ..Default::default() };
                 session.client.check_node(request).await?;
                 say(&format!("{node}: looks at itself anew; see `yard node show {node}`"));
             }
         }
-        NodeVerb::Logs { node, previous } => setup::log(session, node, *previous).await?,
-        NodeVerb::ConfirmDead { nodes, yes } => {
+        NodeCommand::Logs { node, previous } => setup::log(session, node, *previous).await?,
+        NodeCommand::ConfirmDead { nodes, yes } => {
             let what = "If one of them still runs, two attempts of a job may run at once. Are \
                         these machines off:";
             confirm(&format!("{what} {}?", nodes.join(", ")), *yes)?;
@@ -37,7 +38,7 @@ pub(crate) async fn node(session: &Session, verb: &NodeVerb) -> Result<u8, Failu
                 say(&format!("{node}: confirmed dead"));
             }
         }
-        NodeVerb::Rm { nodes } => {
+        NodeCommand::Rm { nodes } => {
             for node in nodes {
                 let served = file_servers::of_node(session, node).await;
                 let request = v1::RemoveNodeRequest { node: node.clone(), ..Default::default() };
@@ -52,14 +53,14 @@ pub(crate) async fn node(session: &Session, verb: &NodeVerb) -> Result<u8, Failu
                 }
             }
         }
-        NodeVerb::Invite { pool, life } => {
+        NodeCommand::Invite { pool, life } => {
             let request = v1::CreateJoinTokenRequest {
                 pool: pool.clone(),
                 life_ms: life.ms(),
                 ..v1::CreateJoinTokenRequest::default()
             };
             let answer = session.client.join_token(request).await?;
-            super::users::tell_token(session, answer.token, answer.expires_wall_ms)?;
+            super::users::print_token(session, answer.token, answer.expires_wall_ms)?;
         }
     }
     Ok(0)
@@ -72,7 +73,7 @@ async fn ls(session: &Session, pool: Option<&str>) -> Result<(), Failure> {
 
 /// All nodes of a pool, or of all pools.
 pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Failure> {
-    let (nodes, _) = all_pages(|page| async move {
+    let Rows { rows: nodes, .. } = all_pages(|page| async move {
         let request = v1::ListNodesRequest {
             page: Some(page),
             pool: pool.to_string(),
@@ -87,23 +88,5 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let answer = session.client.node(v1::GetNodeRequest { node: name.to_string() }).await?;
-    let node = answer.node.unwrap_or_default();
-    let facts = answer.facts.as_ref();
-    let mut value = view::node::value(&node);
-    value["facts"] = facts.map(view::machine::value).unwrap_or_default();
-    value["kept_bytes"] = json!(answer.kept_bytes);
-    let kept = match answer.kept_bytes {
-        0 => String::new(),
-        bytes => format!("has  {} of inputs, packages and code of jobs\n", text::bytes(bytes)),
-    };
-    let machine = facts.map(view::machine::describe).unwrap_or_default();
-    let text = view::node::describe(&node) + &view::lines_of(&answer.leaving) + &machine + &kept;
-    let row = Row { value, name: node.name.clone(), ..Row::default() };
-    session.one("Node", &row, &text)
-}
-
-/// What machines read of a token.
-pub(crate) fn token_row(token: &str, expires_wall_ms: u64) -> Row {
-    let value = json!({ "token": token, "expires_wall_ms": expires_wall_ms });
-    Row { value, name: token.to_string(), ..Row::default() }
+    session.show(&view::node::details(answer))
 }

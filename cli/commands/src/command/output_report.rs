@@ -2,14 +2,14 @@
 
 use super::run::interrupts;
 use crate::failure::Failure;
-use crate::outcome::has_ended;
 use crate::output::say;
 use crate::session::Session;
-use crate::view;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
+use yard_present::view;
+use yard_present::view::state::has_ended;
 use yard_proto::v1;
 
 /// How long `show` and `run` wait for nodes that are still collecting the files of an ended job.

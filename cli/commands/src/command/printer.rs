@@ -7,12 +7,12 @@
 use crate::failure::Failure;
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::terminal;
-use crate::text;
-use crate::view::escapes::Escapes;
-use crate::view::lines::{Lines, Style};
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use yard_client::LogItem;
+use yard_present::text;
+use yard_present::view::escapes::Escapes;
+use yard_present::view::lines::{Lines, Style};
 use yard_proto::v1;
 
 /// Takes a terminal to the beginning of its line, which it clears.
@@ -43,7 +43,7 @@ pub(crate) struct Printer {
     /// Whether bytes of standard output are missing in what was written last.
     lacks: bool,
     /// Whether it was told that a line was too long.
-    told: bool,
+    has_noted_long_line: bool,
 }
 
 /// How one of the two is written.
@@ -75,7 +75,16 @@ impl Printer {
         let forms = BOTH.map(|_| Form::Exact { within: false });
         let (writer, screen) = (OutputWriter::open()?, Screen::default());
         let (progress, phases) = (String::new(), BTreeSet::new());
-        Ok(Printer { options, writer, forms, screen, progress, phases, lacks: false, told: false })
+        Ok(Printer {
+            options,
+            writer,
+            forms,
+            screen,
+            progress,
+            phases,
+            lacks: false,
+            has_noted_long_line: false,
+        })
     }
 
     /// Writes an item; it may still be on its way when this returns.
@@ -135,7 +144,7 @@ impl Printer {
                 }
             }),
         }
-        if is_long && !std::mem::replace(&mut self.told, true) {
+        if is_long && !std::mem::replace(&mut self.has_noted_long_line, true) {
             self.say(&format!("note: a line of rank {rank} is too long, and written in parts"));
         }
     }
@@ -206,7 +215,7 @@ impl Printer {
 
     /// Says how far something is: on a terminal in one line that changes. Elsewhere there is a line
     /// for each new `phase`.
-    pub(crate) fn tell_progress(&mut self, text: &str, phase: &str) {
+    pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
         if is_terminal(Pipe::Err) {
             // A longer one would wrap, and be cleared in part.
             let columns = (terminal::size().columns as usize).saturating_sub(1);

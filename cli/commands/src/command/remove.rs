@@ -3,14 +3,14 @@
 use crate::args::JobsArgs;
 use crate::failure::{Failure, exit};
 use crate::input::{ASK_ABOVE, confirm};
-use crate::outcome::has_ended;
 use crate::output::say;
-use crate::select::{SelectedJob, choose};
 use crate::session::Session;
-use crate::text;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
+use yard_present::text;
+use yard_present::view::state::has_ended;
 use yard_proto::v1;
+use yard_sdk::select::{SelectedJob, resolve};
 
 /// A job that is to go.
 #[derive(Debug, Default)]
@@ -67,12 +67,12 @@ fn question(jobs: &[Candidate]) -> Option<String> {
     }
 }
 
-/// Removes jobs. What goes wrong with one that was named alone is the failure of the verb.
+/// Removes jobs. What goes wrong with one that was named alone is the failure of the command.
 pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    let chosen = choose(session, &args.jobs).await?;
+    let chosen = resolve(session, &args.jobs).await?;
     let is_many = chosen.len() > 1;
     let (mut jobs, mut code) = (Vec::new(), 0);
-    let mut told = |failure: Failure, id: &dyn std::fmt::Display| {
+    let mut report_failure = |failure: Failure, id: &dyn std::fmt::Display| {
         // Nobody would answer for the rest either.
         if !is_many || failure.exit == exit::UNREACHABLE {
             return Err(failure);
@@ -85,7 +85,7 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     for one in &chosen {
         match candidate(session, one).await {
             Ok(job) => jobs.push(job),
-            Err(failure) => told(failure, one)?,
+            Err(failure) => report_failure(failure, one)?,
         }
     }
     if let Some(question) = question(&jobs) {
@@ -94,8 +94,8 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     for job in &jobs {
         let request = v1::RemoveJobRequest { job_id: job.id, ..v1::RemoveJobRequest::default() };
         match session.client.remove_job(request).await {
-            Ok(answer) => tell(job, &answer),
-            Err(error) => told(error.into(), &job.id)?,
+            Ok(answer) => report_removal(job, &answer),
+            Err(error) => report_failure(error.into(), &job.id)?,
         }
     }
     Ok(code)
@@ -112,7 +112,7 @@ async fn candidate(session: &Session, one: &SelectedJob) -> Result<Candidate, Fa
     Ok(Candidate::new(&job, &answer.spec))
 }
 
-fn tell(job: &Candidate, answer: &v1::RemoveJobResponse) {
+fn report_removal(job: &Candidate, answer: &v1::RemoveJobResponse) {
     say(&format!("{}: removed", job.id));
     if !answer.missing_nodes.is_empty() {
         let nodes = answer.missing_nodes.join(", ");

@@ -1,16 +1,9 @@
 //! `retry`: a new job of one that has ended, or of those of its tasks that failed.
 
-use super::hints::edit_command;
-use super::submit::{check_python, tell};
 use crate::args::RetryArgs;
-use crate::code::{self, Generated, Shipped};
-use crate::draft::ROWS_DIRECTORY;
 use crate::failure::{Failure, exit};
-use crate::outcome::has_ended;
-use crate::output::{Row, say};
-use crate::select::{choose, choose_one};
+use crate::output::say;
 use crate::session::Session;
-use crate::text;
 use serde_json::{Map, Value, json};
 use std::path::Path;
 use std::sync::Arc;
@@ -19,12 +12,19 @@ use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
+use yard_present::view::state::has_ended;
+use yard_present::{text, view};
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1;
+use yard_sdk::code::{self, CodeBundle, GeneratedFiles};
+use yard_sdk::draft::ROWS_DIRECTORY;
+use yard_sdk::hints::edit_command;
+use yard_sdk::select::{resolve, resolve_one};
+use yard_sdk::submit::check_python;
 
 /// Submits a job that has ended once more.
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Failure> {
-    let chosen = choose_one(session, &args.job).await?;
+    let chosen = resolve_one(session, &args.job).await?;
     let job_id = chosen.job;
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = answer.job.unwrap_or_default();
@@ -38,7 +38,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     }
     check_hidden(&answer.spec, &job)?;
     let mut before = Vec::new();
-    for one in choose(session, &args.after).await? {
+    for one in resolve(session, &args.after).await? {
         before.push(one.whole("retry --after")?);
     }
     let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
@@ -82,13 +82,13 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         ));
     }
     for (spec, part) in specs?.into_iter().zip(parts) {
-        submit(session, (spec, answer.code.clone()), fresh.as_ref(), &job, part).await?;
+        submit(session, spec, answer.code.clone(), fresh.as_ref(), &job, part).await?;
     }
     Ok(0)
 }
 
 /// Scans the directory that replaces the code of a job.
-fn new_code(spec: &str, root: &Path, tasks: &[TaskRange]) -> Result<Arc<Shipped>, Failure> {
+fn new_code(spec: &str, root: &Path, tasks: &[TaskRange]) -> Result<Arc<CodeBundle>, Failure> {
     let spec = JobSpec::from_json(spec).ok().filter(|spec| spec.code.is_some());
     let Some(spec) = spec else {
         let message = "cannot replace the code: the job was submitted without --code";
@@ -104,11 +104,11 @@ fn new_code(spec: &str, root: &Path, tasks: &[TaskRange]) -> Result<Arc<Shipped>
         };
         return Err(Failure::usage(message, format!("repeat the original submission{array}")));
     }
-    let shipped = code::scan(root, &Generated::new())?;
-    check_python(&spec, &shipped)?;
-    shipped.summary().iter().for_each(|line| say(&format!("note: {line}")));
-    shipped.warnings.iter().for_each(|line| say(&format!("warning: {line}")));
-    Ok(Arc::new(shipped))
+    let bundle = code::scan(root, &GeneratedFiles::new())?;
+    check_python(&spec, &bundle)?;
+    bundle.summary().iter().for_each(|line| say(&format!("note: {line}")));
+    bundle.warnings.iter().for_each(|line| say(&format!("warning: {line}")));
+    Ok(Arc::new(bundle))
 }
 
 /// Refuses a job of somebody else whose file does not come whole: it would run with other values.
@@ -128,25 +128,26 @@ fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Failure> {
 /// Submits a job, and says what it is made of.
 async fn submit(
     session: &Session,
-    (spec, code): (String, Option<v1::CodeRef>),
-    fresh: Option<&Arc<Shipped>>,
+    spec: String,
+    code: Option<v1::CodeRef>,
+    fresh: Option<&Arc<CodeBundle>>,
     of: &v1::Job,
     tasks: &[TaskRange],
 ) -> Result<(), Failure> {
     let format = v1::SpecFormat::Json.into();
     let request_id = request_id_bytes(new_request_id());
     let request = v1::SubmitRequest { request_id, spec, format, code, ..Default::default() };
-    let made = code::submit(session, request, fresh).await??;
-    tell(&made.warnings);
+    let made = code::submit(session, request, fresh).await?;
+    for warning in &made.warnings {
+        say(&format!("warning: {}", view::submission::warning(warning)));
+    }
     let which = match tasks {
         [] => String::new(),
         tasks => format!(": tasks {}", listed(tasks)),
     };
     let id = made.job_id;
     say(&format!("job {id} ({}) is job {} once more{which}", of.name, of.id));
-    let value = json!({ "id": id, "applied_index": made.applied_index, "retry_of": of.id });
-    let row = Row { value, name: id.to_string(), ..Row::default() };
-    session.one("Submitted", &row, &format!("{id}\n"))
+    session.show(&view::submission::retried(&made, of.id))
 }
 
 /// The tasks that failed, among those that were named.

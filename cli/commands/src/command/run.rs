@@ -7,25 +7,26 @@
 
 use super::download;
 use super::inspect::{print_results, warnings};
-use super::logs::{QUIET, SAVING, first_failed, relevant_ranks};
+use super::logs::{first_failed, relevant_ranks};
 use super::printer::{PrintOptions, Printer};
-use super::submit::send;
-use crate::args::{FilesSpot, RunArgs};
-use crate::draft::Prepared;
+use crate::args::RunArgs;
 use crate::failure::{Failure, exit};
-use crate::outcome::{exit_code, has_ended};
+use crate::outcome::exit_code;
 use crate::output::say;
 use crate::output_writer::Pipe;
 use crate::session::Session;
-use crate::text;
-use crate::view;
 use std::io::{self, BufRead, IsTerminal};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
+use yard_present::view::state::has_ended;
+use yard_present::{text, view};
 use yard_proto::v1;
 use yard_proto::v1::event::What;
+use yard_sdk::draft::PreparedJob;
+use yard_sdk::follow::{QUIET, SAVING, watch};
+use yard_sdk::submit::send;
 
 /// How long the output of an attempt that has ended may take to come before its end is told: its
 /// node may be away.
@@ -48,12 +49,12 @@ const ROWS_MAX: u32 = 200;
 pub(crate) async fn run(
     session: &Session,
     args: &RunArgs,
-    prepared: &Prepared,
+    prepared: &PreparedJob,
 ) -> Result<u8, Failure> {
     if let Some(to) = &args.fetch {
         download::check_fetch(prepared, to)?;
     }
-    let answer = send(session, &args.submit, prepared).await?;
+    let answer = send(session, prepared, args.submit.strict).await?;
     let mut running = Running::new(session, answer.job_id, answer.applied_index)?;
     // What travels is as it was.
     if prepared.code.is_none() {
@@ -72,8 +73,7 @@ pub(crate) async fn run(
             running.close().await?;
             super::output_report::warn(session, answer.job_id).await?;
             let Some(to) = &args.fetch else { return Ok(code) };
-            let (job, spot) = (answer.job_id.to_string(), FilesSpot::default());
-            let fetched = download::outputs(session, &job, &spot, to, args.per_node).await?;
+            let fetched = download::fetch(session, answer.job_id, to, args.per_node).await?;
             Ok(if code == 0 { fetched } else { code })
         }
         Err(Stop::Detached) => Ok(0),
@@ -91,7 +91,7 @@ struct Running<'a> {
     job: u64,
     watch: Watch,
     /// What was told last, so that nothing is told twice.
-    told: String,
+    last_phase: String,
     /// Arrays have too much output to show it.
     is_array: bool,
     /// The output of the present attempt.
@@ -155,7 +155,7 @@ impl<'a> Running<'a> {
             session,
             job,
             watch: watch(session, job, index),
-            told: String::new(),
+            last_phase: String::new(),
             is_array: false,
             logs: None,
             placed: 0,
@@ -174,18 +174,18 @@ impl<'a> Running<'a> {
     }
 
     async fn follow(&mut self) -> Result<u8, Stop> {
-        self.look().await?;
+        self.refresh().await?;
         // It has ended once its watch says so: what happened before is told by then, too.
         let mut ended = None;
         while ended.is_none() {
             match self.next().await? {
                 RunEvent::Item(Some(WatchItem::Event(event))) => {
-                    ended = self.happened(&event).await?
+                    ended = self.handle_event(&event).await?
                 }
                 RunEvent::Item(Some(WatchItem::Progress(_))) => {}
                 // Events were lost: look anew, and watch from there.
                 RunEvent::Item(Some(WatchItem::Compacted { .. }) | None) => {
-                    let (job, index) = self.look().await?;
+                    let (job, index) = self.refresh().await?;
                     self.watch = watch(self.session, self.job, index);
                     ended = Some(job).filter(has_ended);
                 }
@@ -240,7 +240,7 @@ impl<'a> Running<'a> {
     }
 
     /// Tells an event; the job, if it was its end.
-    async fn happened(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, Stop> {
+    async fn handle_event(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, Stop> {
         match &event.what {
             Some(What::Granted(granted)) => self.place(granted.attempt, &granted.nodes),
             // Its table tells of each task of an array.
@@ -259,7 +259,7 @@ impl<'a> Running<'a> {
             }
             _ => {}
         }
-        let (job, _) = self.look().await?;
+        let (job, _) = self.refresh().await?;
         let moved = match &event.what {
             Some(What::Job(moved)) => v1::Job { state: moved.state, ..v1::Job::default() },
             _ => v1::Job::default(),
@@ -283,10 +283,10 @@ impl<'a> Running<'a> {
             let lost = tokio::select! {
                 item = self.watch.next() => match item {
                     Err(error) if is_lost(&error) => error,
-                    item => return Ok(self.heard(RunEvent::Item(item?))),
+                    item => return Ok(self.answered(RunEvent::Item(item?))),
                 },
                 item = output => match item? {
-                    Ok(item) => return Ok(self.heard(RunEvent::Output(item))),
+                    Ok(item) => return Ok(self.answered(RunEvent::Output(item))),
                     Err(error) if is_lost(&error) => error,
                     Err(error) => {
                         // The job goes on without its output; `yard logs` can be tried again.
@@ -297,26 +297,26 @@ impl<'a> Running<'a> {
                 },
                 _ = self.interrupts.recv() => return Ok(RunEvent::Interrupt),
                 () = passed(start_due) => {
-                    self.tell_of_files();
+                    self.note_live_files();
                     continue;
                 }
                 () = passed(step_due) => {
-                    self.tell_of_steps().await?;
+                    self.report_step().await?;
                     continue;
                 }
                 () = passed(end_due) => {
                     self.end_due = None;
-                    self.printer.say(SAVING);
+                    self.printer.say(&format!("note: {SAVING}"));
                     continue;
                 }
             };
             // Both go on where they broke.
-            self.outlast(&lost).await?;
+            self.await_coordinator(&lost).await?;
         }
     }
 
     /// Says of a job that has to wait that nothing was copied for it: files may change until then.
-    fn tell_of_files(&mut self) {
+    fn note_live_files(&mut self) {
         self.start_due = None;
         if self.placed == 0 && self.opened == 0 && !self.directory.is_empty() {
             let directory = &self.directory;
@@ -326,35 +326,36 @@ impl<'a> Running<'a> {
     }
 
     /// Says which step of preparing takes its time, such as packages that are installed.
-    async fn tell_of_steps(&mut self) -> Result<(), Stop> {
+    async fn report_step(&mut self) -> Result<(), Stop> {
         self.step_due = Some(Instant::now() + STEP_AGAIN);
         let request = v1::ExplainRequest { job_id: self.job, task_index: None };
-        let answer = self.ask_on(async |at| Ok(at.client.explain(request).await?)).await?;
-        let progress = answer.explanation.as_ref().and_then(|told| told.progress.as_ref());
+        let answer = self.retry_call(async |at| Ok(at.client.explain(request).await?)).await?;
+        let progress =
+            answer.explanation.as_ref().and_then(|explanation| explanation.progress.as_ref());
         if let Some(one) = progress.and_then(|progress| progress.preparing.first()) {
             let text = view::explain::step(one, answer.now.unwrap_or_default());
-            self.printer.tell_progress(&text, &one.step);
+            self.printer.show_progress(&text, &one.step);
         }
         Ok(())
     }
 
     /// Asks until a coordinator answers: the job goes on without one.
-    async fn ask_on<T>(
+    async fn retry_call<T>(
         &mut self,
         call: impl AsyncFn(&Session) -> Result<T, Failure>,
     ) -> Result<T, Stop> {
         loop {
             match call(self.session).await {
                 Err(failure) if failure.exit == exit::UNREACHABLE => {
-                    self.outlast(&failure.message).await?;
+                    self.await_coordinator(&failure.message).await?;
                 }
-                answer => return Ok(self.heard(answer?)),
+                answer => return Ok(self.answered(answer?)),
             }
         }
     }
 
     /// Says that no coordinator answers, and waits a moment.
-    async fn outlast(&mut self, why: &dyn std::fmt::Display) -> Result<(), Stop> {
+    async fn await_coordinator(&mut self, why: &dyn std::fmt::Display) -> Result<(), Stop> {
         if !std::mem::replace(&mut self.is_lost, true) {
             let job = self.job;
             self.printer.say(&format!(
@@ -369,7 +370,7 @@ impl<'a> Running<'a> {
     }
 
     /// A coordinator has answered with this.
-    fn heard<T>(&mut self, answer: T) -> T {
+    fn answered<T>(&mut self, answer: T) -> T {
         if std::mem::take(&mut self.is_lost) {
             self.printer.say("note: a coordinator answers again");
         }
@@ -378,20 +379,20 @@ impl<'a> Running<'a> {
 
     /// The job as it is, and at which index; tells its phase, and opens the output of a new
     /// attempt.
-    async fn look(&mut self) -> Result<(v1::Job, u64), Stop> {
+    async fn refresh(&mut self) -> Result<(v1::Job, u64), Stop> {
         let job_id = self.job;
         let request = v1::GetJobRequest { job_id };
-        let answer = self.ask_on(async |at| Ok(at.client.job(request).await?)).await?;
+        let answer = self.retry_call(async |at| Ok(at.client.job(request).await?)).await?;
         let job = answer.job.unwrap_or_default();
         self.is_array = job.is_array;
         let phase = view::job::summary(&job);
-        if phase != self.told && !has_ended(&job) {
+        if phase != self.last_phase && !has_ended(&job) {
             let text = format!("job {job_id} is {phase}");
             match self.is_array {
-                true => self.printer.tell_progress(&text, &text::job_state(job.state)),
+                true => self.printer.show_progress(&text, &text::job_state(job.state)),
                 false => self.printer.say(&text),
             }
-            self.told = phase;
+            self.last_phase = phase;
         }
         let prepares = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
         let next = || Instant::now() + STEP_PATIENCE;
@@ -418,7 +419,7 @@ impl<'a> Running<'a> {
             let nodes: Vec<String> = last.shares.iter().map(|s| s.node.clone()).collect();
             self.place(attempt, &nodes);
         }
-        let relevant = self.ask_on(async |at| relevant_ranks(at, job_id, None).await).await?;
+        let relevant = self.retry_call(async |at| relevant_ranks(at, job_id, None).await).await?;
         relevant.note.iter().for_each(|note| self.printer.say(note));
         self.ranks = relevant.ranks;
         self.follow_ranks(self.ranks.clone());
@@ -440,7 +441,7 @@ impl<'a> Running<'a> {
         let page = Some(v1::Page { size: 1, ..v1::Page::default() });
         let request = v1::AttemptsRequest { job_id: self.job, page, ..Default::default() };
         let ask = async |at: &Session| Ok(at.client.attempts(request.clone()).await?.attempts);
-        Ok(self.ask_on(ask).await?.into_iter().next().filter(|last| last.attempt == number))
+        Ok(self.retry_call(ask).await?.into_iter().next().filter(|last| last.attempt == number))
     }
 
     /// Tells where an attempt is, once.
@@ -485,7 +486,7 @@ impl<'a> Running<'a> {
         // Of a large gang, whoever failed first has not been heard yet.
         if exit_code(job) != 0 && !self.ranks.is_empty() {
             let job_id = self.job;
-            let failed = self.ask_on(async |at| first_failed(at, job_id, None).await).await?;
+            let failed = self.retry_call(async |at| first_failed(at, job_id, None).await).await?;
             if let Some(rank) = failed.filter(|rank| !self.ranks.contains(rank)) {
                 self.printer.say(&format!("note: what rank {rank} wrote, which failed first:"));
                 self.ranks.push(rank);
@@ -495,13 +496,13 @@ impl<'a> Running<'a> {
         }
         if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_notes {
             // The end of the job is told in any case.
-            let _ = timeout(NOTES_PATIENCE, self.tell_of_image()).await;
+            let _ = timeout(NOTES_PATIENCE, self.report_image()).await;
         }
         Ok(())
     }
 
     /// Says what is other in its image, such as where ranks start: that explains most failures.
-    async fn tell_of_image(&mut self) {
+    async fn report_image(&mut self) {
         let (job_id, attempt) = (self.job, self.opened);
         let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
         let mut logs = self.session.client.logs(request);
@@ -522,7 +523,7 @@ impl<'a> Running<'a> {
             match logs.next().await {
                 Ok(Some(item)) => self.output(&item),
                 Ok(None) => self.end_output(true),
-                Err(error) if is_lost(&error) => self.outlast(&error).await?,
+                Err(error) if is_lost(&error) => self.await_coordinator(&error).await?,
                 Err(ClientError::Refused(refusal)) => {
                     self.printer.say(&format!("note: the output cannot be shown: {refusal}"));
                     self.end_output(false);
@@ -543,15 +544,16 @@ impl<'a> Running<'a> {
             return Ok(());
         }
         self.printer.flush().await?;
-        self.ask_on(async |at| print_results(at, job_id).await).await
+        self.retry_call(async |at| print_results(at, job_id).await).await
     }
 
     async fn explain(&mut self) -> Result<(), Stop> {
         let request = v1::ExplainRequest { job_id: self.job, task_index: None };
-        let mut answer = self.ask_on(async |at| Ok(at.client.explain(request).await?)).await?;
-        super::hints::add(self.session, &mut answer).await;
+        let mut answer = self.retry_call(async |at| Ok(at.client.explain(request).await?)).await?;
+        yard_sdk::hints::add(self.session, &mut answer).await;
         // Its last lines stand above already, among all others.
-        let failure = answer.explanation.as_mut().and_then(|told| told.failure.as_mut());
+        let failure =
+            answer.explanation.as_mut().and_then(|explanation| explanation.failure.as_mut());
         if let Some(failure) = failure.filter(|failure| self.has_shown(failure)) {
             failure.stderr_tail = Default::default();
         }
@@ -591,7 +593,7 @@ impl<'a> Running<'a> {
             "d" | "detach" => Err(self.detach()),
             "c" | "cancel" => {
                 let request = v1::CancelRequest { job_id: self.job, ..Default::default() };
-                self.ask_on(async |at| Ok(at.client.cancel(request.clone()).await?)).await?;
+                self.retry_call(async |at| Ok(at.client.cancel(request.clone()).await?)).await?;
                 Ok(())
             }
             _ => Ok(()),
@@ -626,13 +628,4 @@ async fn passed(due: Option<Instant>) {
         Some(due) => sleep_until(due).await,
         None => std::future::pending().await,
     }
-}
-
-pub(super) fn watch(session: &Session, job: u64, applied_index: u64) -> Watch {
-    let request = v1::WatchJobsRequest {
-        from_index: applied_index + 1,
-        job_ids: vec![job],
-        ..v1::WatchJobsRequest::default()
-    };
-    session.client.watch_jobs(request)
 }

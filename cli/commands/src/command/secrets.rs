@@ -1,23 +1,23 @@
 //! Secrets of workspaces.
 
-use crate::args::SecretVerb;
+use crate::args::SecretCommand;
 use crate::failure::Failure;
-use crate::input;
 use crate::output::say;
-use crate::secret_value;
 use crate::session::{Session, all_pages};
 use crate::terminal::Silent;
-use crate::view;
+use crate::{input, secret_value};
 use std::io::{self, BufRead, IsTerminal};
 use std::path::Path;
 use yard_common::limits::SECRET_BYTES_MAX;
+use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::pages::Rows;
 
 /// Does what the command line says.
-pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, Failure> {
-    match verb {
-        SecretVerb::Ls { workspace } => {
-            let (secrets, _) = all_pages(|page| async move {
+pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result<u8, Failure> {
+    match command {
+        SecretCommand::Ls { workspace } => {
+            let Rows { rows: secrets, .. } = all_pages(|page| async move {
                 let workspace = workspace.clone();
                 let request = v1::ListSecretsRequest { page: Some(page), workspace };
                 let answer = session.client.secrets(request).await?;
@@ -26,7 +26,7 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
             .await?;
             session.list(&view::admin::secrets(&secrets))?;
         }
-        SecretVerb::Set { secret, workspace, raw } => {
+        SecretCommand::Set { secret, workspace, raw } => {
             let what = format!("the value of {secret}");
             let value = if *raw { read(&what)? } else { typed(&what)? };
             let request = v1::SetSecretRequest {
@@ -43,7 +43,7 @@ pub(crate) async fn secret(session: &Session, verb: &SecretVerb) -> Result<u8, F
                  the path of a file with the value: secrets: {{VARIABLE_FILE: {secret}}}"
             ));
         }
-        SecretVerb::Rm { secrets, workspace } => {
+        SecretCommand::Rm { secrets, workspace } => {
             for name in secrets {
                 let (workspace, name) = (workspace.clone(), name.clone());
                 let request = v1::RemoveSecretRequest { workspace, name, ..Default::default() };

@@ -3,13 +3,13 @@
 use super::admin::get_pool;
 use crate::args::{PoolArgs, SetupArgs};
 use crate::failure::Failure;
-use crate::input::text;
 use crate::output::say;
 use crate::session::Session;
 use std::io::{self, Read, Write};
 use yard_common::limits::SETUP_BYTES_MAX;
 use yard_common::spec::interpreter::plain_text;
 use yard_proto::v1;
+use yard_sdk::input::text;
 
 /// Changes the setup of a pool, if the command line says anything of it.
 pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
@@ -117,13 +117,13 @@ pub(super) async fn log(session: &Session, node: &str, previous: bool) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, PoolVerb, Verb};
+    use crate::args::{Cli, Command, PoolCommand};
     use clap::Parser;
 
     fn args(words: &[&str]) -> SetupArgs {
         let words = [&["yard", "pool", "set", "gpu"][..], words].concat();
-        match Cli::try_parse_from(words).unwrap().verb {
-            Verb::Pool(PoolVerb::Set(args)) => args.setup,
+        match Cli::try_parse_from(words).unwrap().command {
+            Command::Pool(PoolCommand::Set(args)) => args.setup,
             other => panic!("{other:?}"),
         }
     }

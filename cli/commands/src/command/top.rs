@@ -2,13 +2,14 @@
 
 use crate::args::TopArgs;
 use crate::failure::Failure;
-use crate::output::{Format, put, say};
-use crate::select::choose;
+use crate::output::{put, say};
 use crate::session::Session;
 use crate::terminal;
-use crate::view;
 use std::time::Duration;
+use yard_present::output::Format;
+use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::select::resolve;
 
 /// Between two looks.
 const EVERY: Duration = Duration::from_secs(2);
@@ -19,9 +20,9 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure> {
     let chosen = match args.jobs.is_empty() {
         true => Vec::new(),
-        false => choose(session, &args.jobs).await?,
+        false => resolve(session, &args.jobs).await?,
     };
-    let jobs: Result<Vec<u64>, Failure> = chosen.iter().map(|one| one.whole("top")).collect();
+    let jobs: Result<Vec<u64>, _> = chosen.iter().map(|one| one.whole("top")).collect();
     let request = v1::LatestSamplesRequest { job_ids: jobs?, all_users: args.all_users };
     let is_table = matches!(session.format, Format::Table | Format::Wide);
     if args.once || !is_table || !terminal::is_there() {

@@ -1,12 +1,9 @@
 //! Copies files of this machine to a job that runs, or to a volume.
 
-use super::places::Place;
-use super::remote_files::is_directory;
 use crate::args::FilesPutArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::Session;
-use crate::text;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
@@ -15,8 +12,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use yard_client::{FileWriter, WriteError};
 use yard_common::limits::{FILES_COPIED_MAX, LOG_READ_BYTES_MAX};
+use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::digest::Sha256;
+use yard_sdk::files::{Place, is_directory};
 
 /// What is refused for a job that does not run.
 const WRONG_STATE: &str = "Y2004";
@@ -38,7 +37,7 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     // A link gives its own name; `.` has none.
     let own = args.from.file_name().or(from.file_name()).unwrap_or_default();
     let own = own.to_string_lossy().into_owned();
-    let to = place.find(session, &args.spot).await?;
+    let to = place.find(session, &args.spot.scope()).await?;
     let goes_into = args.to.ends_with('/') || args.to.ends_with("/.");
     let (directory, name) = if goes_into || (!is_tree && is_directory(session, &to).await?) {
         (to, own)

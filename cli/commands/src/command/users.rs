@@ -1,23 +1,23 @@
 //! Users of the cluster.
 
 use super::limits;
-use super::nodes::token_row;
-use crate::args::{LimitArgs, RoleName, UserArgs, UserVerb};
+use crate::args::{LimitArgs, RoleName, UserArgs, UserCommand};
+use crate::command::admin::show_one;
 use crate::failure::Failure;
 use crate::output::say;
 use crate::session::{Session, all_pages};
-use crate::text;
-use crate::verb::admin::show_one;
-use crate::view;
 use yard_client::Client;
-use yard_proto::v1::{self, limit_scope::What};
+use yard_present::{text, view};
+use yard_proto::v1;
+use yard_proto::v1::limit_scope::What;
+use yard_sdk::pages::Rows;
 
 /// Does what the command line says.
-pub(crate) async fn user(session: &Session, verb: &UserVerb) -> Result<u8, Failure> {
-    match verb {
-        UserVerb::Ls => ls(session).await?,
-        UserVerb::Show { user } => show(session, user.as_deref()).await?,
-        UserVerb::Add(args) => {
+pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8, Failure> {
+    match command {
+        UserCommand::Ls => ls(session).await?,
+        UserCommand::Show { user } => show(session, user.as_deref()).await?,
+        UserCommand::Add(args) => {
             let role = args.role.unwrap_or(RoleName::User);
             let request = v1::AddUserRequest {
                 user: args.user.clone(),
@@ -29,35 +29,35 @@ pub(crate) async fn user(session: &Session, verb: &UserVerb) -> Result<u8, Failu
             let name = &args.user;
             say(&format!("{name} is added; `yard user invite {name}` makes a token to log in"));
         }
-        UserVerb::Set { user, limits } => set(session, user, limits).await?,
-        UserVerb::Disable { user } => disable(session, user, true).await?,
-        UserVerb::Enable { user } => disable(session, user, false).await?,
-        UserVerb::Revoke { user } => {
+        UserCommand::Set { user, limits } => set(session, user, limits).await?,
+        UserCommand::Disable { user } => disable(session, user, true).await?,
+        UserCommand::Enable { user } => disable(session, user, false).await?,
+        UserCommand::Revoke { user } => {
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
             session.client.revoke(request).await?;
             say(&format!("{user} is out; `yard user invite {user}` makes a token to log in anew"));
         }
-        UserVerb::Invite { user, life } => {
+        UserCommand::Invite { user, life } => {
             let request = v1::CreateLoginTokenRequest {
                 user: user.clone(),
                 life_ms: life.ms(),
                 ..v1::CreateLoginTokenRequest::default()
             };
             let answer = session.client.login_token(request).await?;
-            tell_token(session, answer.token, answer.expires_wall_ms)?;
+            print_token(session, answer.token, answer.expires_wall_ms)?;
         }
     }
     Ok(0)
 }
 
 /// Prints a token, which is shown once.
-pub(super) fn tell_token(
+pub(super) fn print_token(
     session: &Session,
     token: Option<v1::Secret>,
     expires_wall_ms: u64,
 ) -> Result<(), Failure> {
     let text = token.unwrap_or_default().text;
-    session.one("Token", &token_row(&text, expires_wall_ms), &format!("{text}\n"))?;
+    session.show(&view::admin::token(&text, expires_wall_ms))?;
     let ends = text::moment(expires_wall_ms);
     say(&format!("note: it is good once, until {ends}, and cannot be shown again"));
     Ok(())
@@ -65,7 +65,7 @@ pub(super) fn tell_token(
 
 /// Everybody, in the order of their numbers.
 pub(super) async fn all(client: &Client) -> Result<Vec<v1::User>, Failure> {
-    let (users, _) = all_pages(|page| async move {
+    let Rows { rows: users, .. } = all_pages(|page| async move {
         let answer = client.users(v1::ListUsersRequest { page: Some(page) }).await?;
         Ok((answer.users, answer.page))
     })
@@ -133,11 +133,11 @@ fn everywhere(role: RoleName) -> v1::Grant {
 async fn disable(session: &Session, name: &str, disabled: bool) -> Result<(), Failure> {
     let request = v1::DisableUserRequest { user: name.to_string(), disabled, ..Default::default() };
     session.client.disable_user(request).await?;
-    let told = match disabled {
+    let message = match disabled {
         true => format!("{name} is disabled"),
         false => format!("{name} is enabled; `yard user invite {name}` makes a token to log in"),
     };
-    say(&told);
+    say(&message);
     Ok(())
 }
 

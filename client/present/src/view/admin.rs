@@ -1,8 +1,7 @@
 //! Queues, pools, users, settings, contexts, and the cluster as a whole.
 
 use super::amounts;
-use crate::context::Contexts;
-use crate::output::{Listing, Row, Tone, column};
+use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use serde_json::{Value, json};
 use yard_proto::v1;
@@ -16,7 +15,7 @@ fn limit_ms(ms: Option<u64>) -> String {
 }
 
 /// Queues as a list.
-pub(crate) fn queues(queues: &[v1::Queue]) -> Listing {
+pub fn queues(queues: &[v1::Queue]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("PRIO").right(),
@@ -89,7 +88,7 @@ fn limit_value(limit: Option<&v1::HolderLimit>) -> Value {
 }
 
 /// Workspaces as a list.
-pub(crate) fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
+pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("JOBS").right(),
@@ -122,7 +121,7 @@ pub(crate) fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
 }
 
 /// Pools as a list.
-pub(crate) fn pools(pools: &[v1::Pool]) -> Listing {
+pub fn pools(pools: &[v1::Pool]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("NODES").right(),
@@ -182,7 +181,7 @@ fn pool_mount(mount: &v1::PoolMount) -> Value {
 }
 
 /// Volumes as a list.
-pub(crate) fn volumes(volumes: &[v1::Volume]) -> Listing {
+pub fn volumes(volumes: &[v1::Volume]) -> Listing {
     let row = |volume: &v1::Volume| {
         let value: Value = serde_json::from_str(&volume.definition).unwrap_or_default();
         let text = |key: &str| value[key].as_str().unwrap_or(NONE).to_string();
@@ -218,7 +217,7 @@ pub(crate) fn volumes(volumes: &[v1::Volume]) -> Listing {
 }
 
 /// Secrets as a list. There is no more to be known of them.
-pub(crate) fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
+pub fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
     let row = |secret: &v1::SecretInfo| Row {
         cells: vec![secret.name.clone(), secret.version.to_string(), secret.set_by.clone()],
         value: json!({
@@ -234,7 +233,7 @@ pub(crate) fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
 }
 
 /// Users as a list.
-pub(crate) fn users(users: &[v1::User]) -> Listing {
+pub fn users(users: &[v1::User]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("ROLE"),
@@ -288,7 +287,7 @@ fn grant(grant: &v1::Grant) -> String {
 }
 
 /// Settings of the cluster.
-pub(crate) fn settings(settings: &[v1::Setting]) -> Listing {
+pub fn settings(settings: &[v1::Setting]) -> Listing {
     let row = |setting: &v1::Setting| Row {
         cells: vec![setting.name.clone(), setting.value.clone()],
         value: json!({ "name": setting.name, "value": setting.value }),
@@ -299,23 +298,33 @@ pub(crate) fn settings(settings: &[v1::Setting]) -> Listing {
     Listing { kind: "Setting", columns, rows: settings.iter().map(row).collect() }
 }
 
-/// Clusters that this machine knows.
-pub(crate) fn contexts(contexts: &Contexts) -> Listing {
-    let rows = contexts.contexts.iter().map(|(name, context)| {
-        let current = contexts.current.as_ref() == Some(name);
-        Row {
-            cells: vec![
-                if current { "*".into() } else { String::new() },
-                name.clone(),
-                context.addresses.join(","),
-            ],
-            value: json!({ "name": name, "current": current, "addresses": context.addresses }),
-            name: name.clone(),
-            tones: Vec::new(),
-        }
+/// A cluster in the user's contexts file.
+#[derive(Clone, Copy, Debug)]
+pub struct ContextSummary<'a> {
+    /// The name of the context.
+    pub name: &'a str,
+    /// Whether it is used by default.
+    pub current: bool,
+    /// `HOST:PORT` of its coordinators.
+    pub addresses: &'a [String],
+}
+
+/// The contexts of a user.
+pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
+    let rows = contexts.iter().map(|&ContextSummary { name, current, addresses }| Row {
+        cells: vec![if current { "*" } else { "" }.into(), name.into(), addresses.join(",")],
+        value: json!({ "name": name, "current": current, "addresses": addresses }),
+        name: name.into(),
+        tones: Vec::new(),
     });
     let columns = vec![column(""), column("NAME"), column("ADDRESSES")];
     Listing { kind: "Context", columns, rows: rows.collect() }
+}
+
+/// An invitation token.
+pub fn token(token: &str, expires_wall_ms: u64) -> Item {
+    let value = json!({ "token": token, "expires_wall_ms": expires_wall_ms });
+    Item::new("Token", token.into(), value, format!("{token}\n"))
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The cluster as a whole, and its members.
 
 use super::facts;
-use crate::output::{Column, Format, Listing, Row, Tone, column};
+use crate::output::{Column, Format, Item, Listing, Row, Tone, column};
 use crate::text;
 use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// The cluster: one row, whose text lists the members.
-pub(crate) fn cluster(status: &v1::StatusResponse) -> (Row, String) {
+pub fn cluster(status: &v1::StatusResponse) -> Item {
     let id: String = status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect();
     let leader = match &status.leader {
         Some(leader) => format!("member {} (term {})", leader.member_id, leader.term),
@@ -59,7 +59,7 @@ pub(crate) fn cluster(status: &v1::StatusResponse) -> (Row, String) {
         "gpus_free": counts.gpus_free,
         "alarms": alarms,
     });
-    (Row { cells: Vec::new(), value, name: id, tones: Vec::new() }, out)
+    Item::new("Cluster", id, value, out)
 }
 
 /// Which life of the cluster this is, if it is not the first: the second of its restore.
@@ -84,7 +84,7 @@ fn columns() -> Vec<Column> {
 }
 
 /// The members, as of a time.
-pub(crate) fn members(members: &[v1::Member], now_wall_ms: u64) -> Listing {
+pub fn members(members: &[v1::Member], now_wall_ms: u64) -> Listing {
     let rows = members.iter().map(|member| row(member, now_wall_ms));
     Listing { kind: "Member", columns: columns(), rows: rows.collect() }
 }
@@ -147,9 +147,10 @@ fn level_note(status: &v1::StatusResponse) -> Option<String> {
     let next = status.feature_level + 1;
     let knows = |member: &v1::Member| member.feature_level_max.is_some_and(|max| max >= next);
     // Who was not asked, or does not answer, says nothing.
-    let told = || members().filter(|member| member.unreachable.is_empty());
-    let old: Vec<&v1::Member> = told().filter(|member| !knows(member)).collect();
-    if old.len() == told().count() || old.is_empty() && told().count() < members().count() {
+    let reachable = || members().filter(|member| member.unreachable.is_empty());
+    let old: Vec<&v1::Member> = reachable().filter(|member| !knows(member)).collect();
+    if old.len() == reachable().count() || old.is_empty() && reachable().count() < members().count()
+    {
         return None;
     }
     if old.is_empty() {
@@ -213,7 +214,7 @@ mod tests {
             members: vec![member],
             ..v1::StatusResponse::default()
         };
-        let (row, text) = cluster(&status);
+        let Item { row, text, .. } = cluster(&status);
         assert!(text.contains("leader   none: an election is under way"), "{text}");
         assert!(text.contains("Follower  10.0.0.1:7100"), "{text}");
         assert!(!text.contains("LOG"), "nobody tells how far the log of a member is: {text}");
@@ -249,7 +250,7 @@ mod tests {
         assert_eq!(text.lines().nth(1), Some("1,Leader,a:7100,0,2.3 ms,1d,0.1.0,0"));
         assert_eq!(text.lines().nth(2), Some("2,Follower (away),b:7100,12,-,-,,-"));
         let status = v1::StatusResponse { members: vec![well, away], ..Default::default() };
-        let (row, text) = cluster(&status);
+        let Item { row, text, .. } = cluster(&status);
         assert_eq!(row.value["members"][1]["reachable"], false);
         assert!(text.contains("note: member 2 does not answer: refused"), "{text}");
         assert!(text.contains("2 voters survive the loss of 0, as 1 would"), "{text}");

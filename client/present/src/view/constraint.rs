@@ -123,7 +123,7 @@ fn unfit_of(count: &v1::UnfitCount) -> &'static str {
 mod tests {
     use super::*;
 
-    fn told(what: What) -> String {
+    fn text_of(what: What) -> String {
         text(&v1::Constraint { what: Some(what), text: "the server's words".into() })
     }
 
@@ -144,7 +144,7 @@ mod tests {
             ..v1::GroupNumbers::default()
         };
         let numbers = |group: &v1::GroupNumbers| {
-            told(What::Nodes(v1::GroupNumbersList { groups: vec![group.clone()] }))
+            text_of(What::Nodes(v1::GroupNumbersList { groups: vec![group.clone()] }))
         };
         assert_eq!(
             numbers(&group),
@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_place_in_a_queue_is_told_by_its_name() {
-        let place = |ahead| told(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead }));
+        let place =
+            |ahead| text_of(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead }));
         assert_eq!(place(0), "it is the next one in queue gpu");
         assert_eq!(place(1), "1 job is ahead of it in queue gpu");
         assert_eq!(place(7), "7 jobs are ahead of it in queue gpu");
@@ -175,7 +176,7 @@ mod tests {
 
     #[test]
     fn of_the_rest_the_words_of_the_server_are_taken() {
-        assert_eq!(told(What::Held("x".into())), "the server's words");
+        assert_eq!(text_of(What::Held("x".into())), "the server's words");
         let bare = |what| text(&v1::Constraint { what, text: String::new() });
         assert_eq!(bare(Some(What::Held("maintenance".into()))), "held: maintenance");
         assert_eq!(bare(None), "something that this version does not know");

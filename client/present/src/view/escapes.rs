@@ -21,7 +21,7 @@ enum State {
 
 /// Filters one stream of bytes, whatever pieces it comes in.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Escapes(State);
+pub struct Escapes(State);
 
 const ESCAPE: u8 = 0x1b;
 const BELL: u8 = 0x07;
@@ -30,7 +30,7 @@ const HALF: u8 = 0xc2;
 
 impl Escapes {
     /// What is left of a piece.
-    pub(crate) fn filter(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub fn filter(&mut self, bytes: &[u8]) -> Vec<u8> {
         // Nearly all output is plain, and that is seen many times quicker than it is stepped
         // through.
         let is_plain = |byte: &u8| match *byte {

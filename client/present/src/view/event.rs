@@ -1,6 +1,6 @@
 //! Events, one line each.
 
-use crate::output::Row;
+use crate::output::Item;
 use crate::text;
 use serde_json::{Value, json};
 use yard_common::id::TaskRange;
@@ -70,7 +70,7 @@ fn because(cause: Option<&ExitCause>) -> String {
 }
 
 /// One event as a line, and as an object.
-pub(crate) fn row(event: &Event) -> (Row, String) {
+pub fn item(event: &Event) -> Item {
     let (kind, what) = parts(event);
     let at = event.at.as_ref().map_or(String::new(), |at| text::moment(at.wall_ms));
     let line = format!("{at}  {:>8}  {kind:<9}  {what}\n", event.index);
@@ -82,7 +82,7 @@ pub(crate) fn row(event: &Event) -> (Row, String) {
         "text": what,
     });
     let name = format!("{}.{}", event.index, event.position);
-    (Row { cells: Vec::new(), value, name, tones: Vec::new() }, line)
+    Item::new("Event", name, value, line)
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
         let cause =
             Some(ExitCause { kind: v1::ExitKind::OutOfMemory.into(), ..Default::default() });
         let ended = v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
-        let (row, line) = row(&event(What::AttemptEnded(ended)));
+        let Item { row, text: line, .. } = item(&event(What::AttemptEnded(ended)));
         assert_eq!(
             line,
             "2027-01-15T08:00:00Z        41  ended      8[3-4] attempt 2: OutOfMemory\n"
@@ -111,12 +111,12 @@ mod tests {
         assert_eq!(row.name, "41.2");
         let silent = |since_cluster_ms| {
             let silence = v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };
-            super::row(&event(What::Silence(silence))).1
+            super::item(&event(What::Silence(silence))).text
         };
         assert!(silent(Some(5)).ends_with("8[3-4] attempt 2 has done nothing for 0s\n"));
         assert!(silent(None).ends_with("silence    8[3-4] attempt 2 does something again\n"));
         let moved =
             v1::NodeMoved { node_id: 7, state: v1::NodeState::Lost.into(), ..Default::default() };
-        assert!(super::row(&event(What::Node(moved))).1.ends_with("node       7 is Lost\n"));
+        assert!(super::item(&event(What::Node(moved))).text.ends_with("node       7 is Lost\n"));
     }
 }

@@ -11,7 +11,7 @@ use yard_proto::v1::constraint::What;
 const TAIL_LINES_MAX: usize = 20;
 
 /// The whole explanation for people.
-pub(crate) fn render(answer: &v1::ExplainResponse) -> String {
+pub fn render(answer: &v1::ExplainResponse) -> String {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
     let state = text::task_state(explanation.state);
@@ -27,7 +27,7 @@ fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
 }
 
 /// The explanation without the state, for whoever has just told it.
-pub(crate) fn details(answer: &v1::ExplainResponse) -> String {
+pub fn details(answer: &v1::ExplainResponse) -> String {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let now = answer.now.unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
@@ -146,7 +146,7 @@ fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
 }
 
 /// A step of preparing that takes its time.
-pub(crate) fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
+pub fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
     let (step, node) = (text::harmless(&one.step), &one.node);
     let span = text::duration(now.wall_ms.saturating_sub(one.since_wall_ms));
     let so_far = match one.total_bytes {
@@ -275,7 +275,7 @@ fn contrast(contrast: &v1::RankContrast) -> Value {
 }
 
 /// The explanation as machines read it.
-pub(crate) fn value(answer: &v1::ExplainResponse) -> Value {
+pub fn value(answer: &v1::ExplainResponse) -> Value {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let constraints: Vec<String> = explanation.constraints.iter().map(constraint::text).collect();
     let changes: Vec<String> = explanation.changes.iter().map(change_text).collect();

@@ -10,12 +10,12 @@ fn columns() -> Vec<Column> {
 }
 
 /// What a directory has.
-pub(crate) fn listing(entries: &[v1::FileEntry]) -> Listing {
+pub fn listing(entries: &[v1::FileEntry]) -> Listing {
     Listing { kind: "File", columns: columns(), rows: entries.iter().map(row).collect() }
 }
 
 /// The directories of a job, with what it has left.
-pub(crate) fn roots(outputs: &[v1::FileEntry]) -> Listing {
+pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
     let root = |name: &str| {
         row(&v1::FileEntry {
             name: name.into(),

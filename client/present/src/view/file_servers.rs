@@ -11,7 +11,7 @@ use yard_proto::v1;
 const NONE: &str = "-";
 
 /// File servers as a list.
-pub(crate) fn listing(servers: &[v1::FileServer]) -> Listing {
+pub fn listing(servers: &[v1::FileServer]) -> Listing {
     let titles = ["NAME", "NODE", "PATH", "STATE", "FREE", "USED BY", "REASON"];
     let columns = titles.map(column).into_iter().chain([column("WORKSPACE").wide()]).collect();
     Listing { kind: "FileServer", columns, rows: servers.iter().map(row).collect() }
@@ -88,7 +88,7 @@ fn value(server: &v1::FileServer) -> Value {
 }
 
 /// One for people.
-pub(crate) fn describe(server: &v1::FileServer) -> String {
+pub fn describe(server: &v1::FileServer) -> String {
     facts(&[
         ("name", server.name.clone()),
         ("workspace", server.workspace.clone()),

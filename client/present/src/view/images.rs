@@ -9,7 +9,7 @@ use yard_proto::v1;
 const BAR: u64 = 20;
 
 /// The images of nodes as a list.
-pub(crate) fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
+pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
     let row = |(node, image): &(String, v1::NodeImage)| {
         let ago = text::duration(now_wall_ms.saturating_sub(image.used_wall_ms));
         let used = if image.in_use { "now".into() } else { format!("{ago} ago") };
@@ -64,7 +64,7 @@ pub(super) fn value(digests: &[v1::ImageDigest]) -> Value {
 }
 
 /// `[#######-------------] 3.1 of 8.2 GiB`.
-pub(crate) fn progress(done_bytes: u64, total_bytes: u64) -> String {
+pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
     let filled = (done_bytes.saturating_mul(BAR) / total_bytes.max(1)).min(BAR) as usize;
     let bar = "#".repeat(filled) + &"-".repeat(BAR as usize - filled);
     let (done, total) = (text::bytes(done_bytes), text::bytes(total_bytes));

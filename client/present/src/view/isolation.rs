@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// A class with its bound; none: the cluster does not tell it.
-pub(crate) fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
+pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
     let (name, span) = (text::isolation(class).to_lowercase(), text::duration(cut_off_ms));
     (cut_off_ms > 0)
         .then(|| format!("{name}; on a machine that is cut off, ranks end within {span}"))
 }
 
 /// What a pool has set of it, as lines.
-pub(crate) fn of_pool(pool: &v1::Pool) -> String {
+pub fn of_pool(pool: &v1::Pool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
     let class = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
     let class =
@@ -23,7 +23,7 @@ pub(crate) fn of_pool(pool: &v1::Pool) -> String {
 }
 
 /// Machines of an attempt that are not heard, as lines of `why`.
-pub(crate) fn unheard(unheard: &v1::UnheardNodes) -> String {
+pub fn unheard(unheard: &v1::UnheardNodes) -> String {
     let names: Vec<String> = unheard.nodes.iter().map(|name| text::harmless(name)).collect();
     let more = (unheard.count as usize).saturating_sub(names.len());
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -33,7 +33,7 @@ pub(crate) fn unheard(unheard: &v1::UnheardNodes) -> String {
 }
 
 /// The same as machines read it.
-pub(crate) fn unheard_value(unheard: &v1::UnheardNodes) -> Value {
+pub fn unheard_value(unheard: &v1::UnheardNodes) -> Value {
     json!({
         "nodes": unheard.nodes,
         "count": unheard.count,

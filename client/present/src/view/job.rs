@@ -12,7 +12,7 @@ use yard_proto::v1;
 const ROWS_SHOWN: usize = 10;
 
 /// Jobs as a list.
-pub(crate) fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
+pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
     let columns = vec![
         column("ID").right(),
         column("NAME"),
@@ -33,7 +33,7 @@ pub(crate) fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
 }
 
 /// One job as a row of a list.
-pub(crate) fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
+pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
     let state = text::job_state(job.state);
     let cells = vec![
         job.id.to_string(),
@@ -95,7 +95,7 @@ fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
 }
 
 /// State and what explains it, in one breath: `Queued (Resources)`.
-pub(crate) fn summary(job: &v1::Job) -> String {
+pub fn summary(job: &v1::Job) -> String {
     let tasks = if job.is_array { format!(": {}", counts(job)) } else { String::new() };
     format!("{}{tasks}", explained(job, None))
 }
@@ -128,13 +128,13 @@ fn age(job: &v1::Job, now: &v1::Stamp) -> String {
 }
 
 /// How long it may still run.
-pub(crate) fn left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
+pub fn left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
     let deadline = job.deadline_cluster_ms?;
     Some(text::duration(deadline.saturating_sub(now.cluster_ms)))
 }
 
 /// How many tasks are in which state: `3 queued, 2 running of 10`.
-pub(crate) fn counts(job: &v1::Job) -> String {
+pub fn counts(job: &v1::Job) -> String {
     let Some(counts) = &job.counts else { return job.task_count.to_string() };
     let named = [
         ("blocked", counts.blocked),
@@ -177,7 +177,7 @@ pub(super) fn spares(job: &v1::Job) -> String {
 }
 
 /// A job as machines read it.
-pub(crate) fn value(job: &v1::Job) -> Value {
+pub fn value(job: &v1::Job) -> Value {
     let counts = job.counts.as_ref().map(|counts| {
         json!({
             "blocked": counts.blocked,
@@ -236,9 +236,10 @@ pub(crate) fn value(job: &v1::Job) -> Value {
 }
 
 /// One job for people: what it is, where it is, its timeline, and its spec.
-pub(crate) fn describe(
+pub fn describe(
     job: &v1::Job,
-    (spec, code): (&str, Option<&v1::CodeRef>),
+    spec: &str,
+    code: Option<&v1::CodeRef>,
     timeline: &str,
     now: &v1::Stamp,
 ) -> String {
@@ -307,7 +308,7 @@ fn code(code: &v1::CodeRef) -> String {
 }
 
 /// The same as machines read it.
-pub(crate) fn code_value(code: Option<&v1::CodeRef>) -> Value {
+pub fn code_value(code: Option<&v1::CodeRef>) -> Value {
     code.map_or(Value::Null, |code| {
         json!({
             "hash": hash(code),
@@ -356,7 +357,7 @@ fn range(range: Option<&v1::TaskRange>) -> String {
 }
 
 /// Runs of tasks that are alike.
-pub(crate) fn tasks(runs: &[v1::TaskRun]) -> Listing {
+pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
     let columns = vec![
         column("TASKS").right(),
         column("STATE"),
@@ -398,7 +399,7 @@ pub(crate) fn tasks(runs: &[v1::TaskRun]) -> Listing {
 }
 
 /// Attempts, newest first.
-pub(crate) fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
+pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
     let mut columns = vec![
         column("TASKS").right(),
         column("TRY").right(),
@@ -443,7 +444,7 @@ pub(crate) fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
 }
 
 /// An attempt as machines read it.
-pub(crate) fn attempt(attempt: &v1::Attempt) -> Value {
+pub fn attempt(attempt: &v1::Attempt) -> Value {
     let shares: Vec<Value> = attempt.shares.iter().map(share).collect();
     json!({
         "first": attempt.tasks.as_ref().map(|range| range.first),
@@ -478,7 +479,7 @@ fn share(share: &v1::AttemptShare) -> Value {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::output::Format;
+    use crate::output::{Format, plain};
 
     pub(crate) fn sample() -> v1::Job {
         v1::Job {
@@ -501,10 +502,6 @@ pub(crate) mod tests {
 
     pub(crate) fn now() -> v1::Stamp {
         v1::Stamp { cluster_ms: 2_800_000, wall_ms: 1_800_002_800_000 }
-    }
-
-    fn plain(text: &str) -> String {
-        anstream::adapter::strip_str(text).to_string()
     }
 
     #[test]
@@ -542,7 +539,7 @@ pub(crate) mod tests {
         let silent = v1::Job { silent_attempts: 1, silent_cluster_ms: Some(since_ms), ..sample() };
         assert_eq!(row(&silent, &now()).cells[3], "silent 12m34s");
         assert_eq!(summary(&silent), "Running (silent)");
-        assert!(describe(&silent, ("{}", None), "", &now()).contains("Running (silent 12m34s)"));
+        assert!(describe(&silent, "{}", None, "", &now()).contains("Running (silent 12m34s)"));
         let many = v1::Job { silent_attempts: 3, ..silent.clone() };
         assert_eq!(row(&many, &now()).cells[3], "3 silent 12m34s");
         let ended = v1::Job { state: v1::JobState::Succeeded.into(), ..silent };
@@ -561,18 +558,18 @@ pub(crate) mod tests {
 
     #[test]
     fn a_description_leaves_out_what_is_not_there() {
-        let text = describe(&sample(), (r#"{"command":"x","nodes":4}"#, None), "", &now());
+        let text = describe(&sample(), r#"{"command":"x","nodes":4}"#, None, "", &now());
         assert!(text.starts_with("job        812  llama-ft\nstate      Running"), "{text}");
         assert!(text.contains("on         n1,n2 and 2 more\n"), "{text}");
         assert!(text.ends_with("  command: \"x\"\n  nodes: 4\n"), "{text}");
         assert!(!text.contains("ended") && !text.contains("held"), "{text}");
         assert!(!text.contains("cancelled"), "{text}");
         let spec = r#"{"command":"x","env":{"HF_TOKEN":"hf_1","LR":"3"}}"#;
-        let text = describe(&sample(), (spec, None), "", &now());
+        let text = describe(&sample(), spec, None, "", &now());
         assert!(text.contains("HF_TOKEN: \"***\"") && text.contains("LR: \"3\""), "{text}");
         let by = |reason: &str| {
             let (cancelled_by, cancel_reason) = ("bob".into(), reason.into());
-            describe(&v1::Job { cancelled_by, cancel_reason, ..sample() }, ("{}", None), "", &now())
+            describe(&v1::Job { cancelled_by, cancel_reason, ..sample() }, "{}", None, "", &now())
         };
         assert!(by("no more").contains("\ncancelled  by bob: no more\n"), "{}", by("no more"));
         assert!(by("").contains("\ncancelled  by bob\n"), "{}", by(""));

@@ -15,18 +15,18 @@ const CLEAR: &[u8] = b"\r\x1b[K";
 
 /// How lines are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Style {
+pub struct Style {
     /// Whether each line begins with its rank, as `[r3] `.
-    pub(crate) tags: bool,
+    pub tags: bool,
     /// Whether each line begins with the time at which it was written.
-    pub(crate) times: bool,
+    pub times: bool,
     /// The columns of the terminal; 0: it is none.
-    pub(crate) columns: usize,
+    pub columns: usize,
 }
 
 /// The lines of all ranks of one of the two streams.
 #[derive(Debug)]
-pub(crate) struct Lines {
+pub struct Lines {
     style: Style,
     ranks: BTreeMap<u32, Rank>,
     /// Bytes of lines that have not ended.
@@ -48,19 +48,14 @@ struct Rank {
 }
 
 impl Lines {
-    pub(crate) fn new(style: Style) -> Lines {
+    /// An empty buffer.
+    pub fn new(style: Style) -> Lines {
         Lines { style, ranks: BTreeMap::new(), held: 0, shown: None }
     }
 
     /// Takes bytes of a rank, which were written at a time, and writes the lines that are complete.
     /// Returns whether one of them was too long to be held, and written in parts.
-    pub(crate) fn take(
-        &mut self,
-        rank: u32,
-        wall_ms: u64,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-    ) -> bool {
+    pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut state = self.ranks.remove(&rank).unwrap_or_default();
         self.held -= state.line.len();
         let filtered = match self.on_terminal() {
@@ -114,7 +109,7 @@ impl Lines {
     }
 
     /// Writes what has not ended with a line break: of one rank, or of all.
-    pub(crate) fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
+    pub fn end(&mut self, rank: Option<u32>, out: &mut Vec<u8>) {
         let ranks: Vec<u32> = match rank {
             Some(rank) => vec![rank],
             None => self.ranks.keys().copied().collect(),
@@ -131,14 +126,14 @@ impl Lines {
     }
 
     /// Takes the unfinished line off the terminal, for whoever writes something else there.
-    pub(crate) fn hide(&self, out: &mut Vec<u8>) {
+    pub fn hide(&self, out: &mut Vec<u8>) {
         if self.shown.is_some() {
             out.extend_from_slice(CLEAR);
         }
     }
 
     /// Writes the unfinished line once more, if there is one.
-    pub(crate) fn show(&mut self, out: &mut Vec<u8>) {
+    pub fn show(&mut self, out: &mut Vec<u8>) {
         let Some(rank) = self.shown else { return };
         let Some(state) = self.ranks.get(&rank).filter(|state| state.changes) else {
             self.shown = None;

@@ -9,8 +9,8 @@ use yard_proto::v1;
 const WAYS_SHOWN_MAX: usize = 16;
 
 /// The machine as machines read it.
-pub(crate) fn value(told: &v1::NodeFacts) -> Value {
-    let networks = told.networks.iter().map(|one| {
+pub fn value(machine: &v1::NodeFacts) -> Value {
+    let networks = machine.networks.iter().map(|one| {
         json!({
             "name": one.name,
             "speed_mbit": one.speed_mbit,
@@ -18,7 +18,7 @@ pub(crate) fn value(told: &v1::NodeFacts) -> Value {
             "rdma": one.rdma,
         })
     });
-    let disks = told.disks.iter().map(|one| {
+    let disks = machine.disks.iter().map(|one| {
         json!({
             "mounted_at": one.mounted_at,
             "kind": one.kind,
@@ -27,25 +27,25 @@ pub(crate) fn value(told: &v1::NodeFacts) -> Value {
         })
     });
     json!({
-        "told_wall_ms": told.told_wall_ms,
-        "hostname": told.hostname,
-        "kernel": told.kernel,
-        "cgroups": told.cgroups,
-        "cpu_model": told.cpu_model,
-        "numa_cpus": told.numa_cpus,
+        "told_wall_ms": machine.told_wall_ms,
+        "hostname": machine.hostname,
+        "kernel": machine.kernel,
+        "cgroups": machine.cgroups,
+        "cpu_model": machine.cpu_model,
+        "numa_cpus": machine.numa_cpus,
         "networks": networks.collect::<Vec<_>>(),
         "disks": disks.collect::<Vec<_>>(),
-        "gpu_source": told.gpu_source,
-        "driver_version": told.driver_version,
-        "nvml_version": told.nvml_version,
-        "cuda_version": told.cuda_version,
-        "gpus": told.gpus.iter().map(gpu_value).collect::<Vec<_>>(),
-        "stuck": told.stuck.iter().map(stuck_value).collect::<Vec<_>>(),
-        "late": told.late.iter().map(late_value).collect::<Vec<_>>(),
-        "preparing": told.preparing.iter().map(preparing_value).collect::<Vec<_>>(),
-        "memory_reserved_bytes": told.memory_reserved_bytes,
-        "mounts": told.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
-        "served": told.served.iter().map(super::file_servers::served).collect::<Vec<_>>(),
+        "gpu_source": machine.gpu_source,
+        "driver_version": machine.driver_version,
+        "nvml_version": machine.nvml_version,
+        "cuda_version": machine.cuda_version,
+        "gpus": machine.gpus.iter().map(gpu_value).collect::<Vec<_>>(),
+        "stuck": machine.stuck.iter().map(stuck_value).collect::<Vec<_>>(),
+        "late": machine.late.iter().map(late_value).collect::<Vec<_>>(),
+        "preparing": machine.preparing.iter().map(preparing_value).collect::<Vec<_>>(),
+        "memory_reserved_bytes": machine.memory_reserved_bytes,
+        "mounts": machine.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
+        "served": machine.served.iter().map(super::file_servers::served).collect::<Vec<_>>(),
     })
 }
 
@@ -84,12 +84,12 @@ fn gpu_value(gpu: &v1::GpuFacts) -> Value {
 }
 
 /// What does not end, as machines read it.
-pub(crate) fn stuck_value(one: &v1::StuckProcesses) -> Value {
+pub fn stuck_value(one: &v1::StuckProcesses) -> Value {
     json!({ "job_id": one.job_id, "node": one.node, "text": one.text })
 }
 
 /// A step of preparing that takes its time, as machines read it.
-pub(crate) fn preparing_value(one: &v1::PreparingStep) -> Value {
+pub fn preparing_value(one: &v1::PreparingStep) -> Value {
     json!({
         "job_id": one.job_id,
         "node": one.node,
@@ -101,7 +101,7 @@ pub(crate) fn preparing_value(one: &v1::PreparingStep) -> Value {
 }
 
 /// Output that does not arrive, as machines read it.
-pub(crate) fn late_value(one: &v1::LateOutput) -> Value {
+pub fn late_value(one: &v1::LateOutput) -> Value {
     json!({
         "job_id": one.job_id,
         "task_index": one.task_index,
@@ -112,27 +112,27 @@ pub(crate) fn late_value(one: &v1::LateOutput) -> Value {
 }
 
 /// The machine for people.
-pub(crate) fn describe(told: &v1::NodeFacts) -> String {
-    let versions = [("driver", &told.driver_version), ("CUDA", &told.cuda_version)];
+pub fn describe(machine: &v1::NodeFacts) -> String {
+    let versions = [("driver", &machine.driver_version), ("CUDA", &machine.cuda_version)];
     let versions = versions.iter().filter(|(_, version)| !version.is_empty());
     let versions: Vec<String> = versions.map(|(what, one)| format!("{what} {one}")).collect();
     let source = match versions.is_empty() {
-        true => told.gpu_source.clone(),
-        false => format!("{} ({})", told.gpu_source, versions.join(", ")),
+        true => machine.gpu_source.clone(),
+        false => format!("{} ({})", machine.gpu_source, versions.join(", ")),
     };
-    let reserved = match told.memory_reserved_bytes {
+    let reserved = match machine.memory_reserved_bytes {
         0 => String::new(),
         bytes => format!("{} of memory, for the system", text::bytes(bytes)),
     };
     let mut out = facts(&[
-        ("kernel", told.kernel.clone()),
+        ("kernel", machine.kernel.clone()),
         ("keeps", reserved),
-        ("limits", told.cgroups.clone()),
-        ("cpu", told.cpu_model.clone()),
-        ("numa", told.numa_cpus.join(" | ")),
+        ("limits", machine.cgroups.clone()),
+        ("cpu", machine.cpu_model.clone()),
+        ("numa", machine.numa_cpus.join(" | ")),
         ("gpus by", source),
     ]);
-    for one in &told.networks {
+    for one in &machine.networks {
         let speed = match one.speed_mbit {
             0 => String::new(),
             mbit if mbit % 1_000 == 0 => format!(", {} Gbit/s", mbit / 1_000),
@@ -143,7 +143,7 @@ pub(crate) fn describe(told: &v1::NodeFacts) -> String {
         out.push_str(&harmless(&format!("network  {}, {state}{speed}{rdma}", one.name)));
         out.push('\n');
     }
-    for one in &told.disks {
+    for one in &machine.disks {
         let (free, all) = (text::bytes(one.free_bytes), text::bytes(one.bytes));
         out.push_str(&harmless(&format!(
             "disk  {}, {}, {free} of {all} free",
@@ -151,19 +151,19 @@ pub(crate) fn describe(told: &v1::NodeFacts) -> String {
         )));
         out.push('\n');
     }
-    out.push_str(&super::mounts::lines(&told.mounts, told.told_wall_ms));
-    out.push_str(&super::file_servers::lines(&told.served));
-    for gpu in &told.gpus {
+    out.push_str(&super::mounts::lines(&machine.mounts, machine.told_wall_ms));
+    out.push_str(&super::file_servers::lines(&machine.served));
+    for gpu in &machine.gpus {
         out.push_str(&harmless(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
-    out.push_str(&ways(&told.gpus));
-    for one in &told.stuck {
+    out.push_str(&ways(&machine.gpus));
+    for one in &machine.stuck {
         let line = format!("killed and does not end: job {}, {}", one.job_id, one.text);
         out.push_str(&harmless(&line));
         out.push('\n');
     }
-    for one in &told.late {
+    for one in &machine.late {
         let line = format!("output does not arrive: job {}, {}", one.job_id, one.text);
         out.push_str(&harmless(&line));
         out.push('\n');
@@ -245,7 +245,7 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
 mod tests {
     use super::*;
 
-    fn told() -> v1::NodeFacts {
+    fn machine() -> v1::NodeFacts {
         v1::NodeFacts {
             kernel: "6.8".into(),
             gpu_source: "NVML".into(),
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn what_is_not_known_is_left_out() {
-        let text = describe(&told());
+        let text = describe(&machine());
         assert!(text.contains("gpus by  NVML (driver 550.54)\n"), "{text}");
         assert!(text.contains("4GiB of memory, for the system\n"), "{text}");
         assert!(text.contains("network  eth0, up, 25 Gbit/s\nnetwork  ib0, down, RDMA mlx5_0\n"));
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn machines_read_all_of_it() {
-        let value = value(&told());
+        let value = value(&machine());
         assert_eq!(value["gpus"][0]["peers"][0]["links"], 18);
         assert_eq!(value["networks"][1]["rdma"], "mlx5_0");
     }

@@ -1,34 +1,38 @@
 //! Messages of the API as rows, objects and text. Pure: messages in, texts out.
 
-pub(crate) mod admin;
-pub(crate) mod backup;
+pub mod admin;
 mod checkpoint;
-pub(crate) mod cluster;
+pub mod cluster;
 mod constraint;
-pub(crate) mod escapes;
-pub(crate) mod event;
-pub(crate) mod explain;
-pub(crate) mod file;
-pub(crate) mod file_servers;
-pub(crate) mod images;
-pub(crate) mod isolation;
-pub(crate) mod job;
-pub(crate) mod lines;
-pub(crate) mod machine;
+pub mod doctor;
+pub mod escapes;
+pub mod event;
+pub mod explain;
+pub mod file;
+pub mod file_servers;
+pub mod images;
+pub mod isolation;
+pub mod job;
+pub mod job_details;
+pub mod lines;
+pub mod machine;
 mod mounts;
-pub(crate) mod node;
-pub(crate) mod output_warnings;
-pub(crate) mod outputs;
-pub(crate) mod results;
-pub(crate) mod setup;
-pub(crate) mod timeline;
-pub(crate) mod top;
+pub mod node;
+pub mod output_warnings;
+pub mod outputs;
+pub mod results;
+pub mod setup;
+pub mod state;
+pub mod submission;
+pub mod timeline;
+pub mod top;
+pub mod volume;
 
 use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// Amounts as machines read them.
-pub(crate) fn amounts(amounts: Option<&v1::ResourceAmounts>) -> Value {
+pub fn amounts(amounts: Option<&v1::ResourceAmounts>) -> Value {
     match amounts {
         None => Value::Null,
         Some(amounts) => json!({
@@ -40,7 +44,7 @@ pub(crate) fn amounts(amounts: Option<&v1::ResourceAmounts>) -> Value {
 }
 
 /// A cause as machines read it.
-pub(crate) fn cause(cause: Option<&v1::ExitCause>) -> Value {
+pub fn cause(cause: Option<&v1::ExitCause>) -> Value {
     match cause {
         None => Value::Null,
         Some(cause) => json!({
@@ -53,7 +57,7 @@ pub(crate) fn cause(cause: Option<&v1::ExitCause>) -> Value {
 }
 
 /// Both times of a moment, as machines read them.
-pub(crate) fn stamp(stamp: Option<&v1::Stamp>) -> Value {
+pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
     match stamp {
         None => Value::Null,
         Some(stamp) => json!({ "cluster_ms": stamp.cluster_ms, "wall_ms": stamp.wall_ms }),
@@ -61,7 +65,7 @@ pub(crate) fn stamp(stamp: Option<&v1::Stamp>) -> Value {
 }
 
 /// Lines `NAME   value` of one thing; those without a value are left out.
-pub(crate) fn facts(list: &[(&str, String)]) -> String {
+pub fn facts(list: &[(&str, String)]) -> String {
     let shown = list.iter().filter(|(_, value)| !value.is_empty());
     let width = shown.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
     let value = |text: &str| crate::text::harmless(text).replace('\n', " ");
@@ -69,6 +73,6 @@ pub(crate) fn facts(list: &[(&str, String)]) -> String {
 }
 
 /// What a server says, a line each.
-pub(crate) fn lines_of(told: &[String]) -> String {
-    told.iter().map(|line| crate::text::harmless(line).replace('\n', " ") + "\n").collect()
+pub fn lines_of(lines: &[String]) -> String {
+    lines.iter().map(|line| crate::text::harmless(line).replace('\n', " ") + "\n").collect()
 }

@@ -85,12 +85,12 @@ mod tests {
 
     #[test]
     fn what_does_not_answer_is_told_with_its_time() {
-        let told = lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
+        let rendered = lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
                         volume  nfs nas:/sets does not answer, for 40s, no job has it\n";
-        assert_eq!(told, expected);
-        let told = away(&[mount("does not answer", &[8])], 50_000);
-        assert_eq!(told, "  /data: nas:/sets does not answer on n1, for 40s\n");
+        assert_eq!(rendered, expected);
+        let rendered = away(&[mount("does not answer", &[8])], 50_000);
+        assert_eq!(rendered, "  /data: nas:/sets does not answer on n1, for 40s\n");
         assert_eq!(value(&mount("", &[8]))["uses"][0]["path"], "/data");
     }
 }

@@ -1,13 +1,13 @@
 //! Nodes as rows and text.
 
 use super::{amounts, facts};
-use crate::output::{Listing, Row, Tone, column};
+use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// Nodes as a list.
-pub(crate) fn listing(nodes: &[v1::Node]) -> Listing {
+pub fn listing(nodes: &[v1::Node]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("STATE"),
@@ -119,7 +119,7 @@ fn models(node: &v1::Node) -> String {
 }
 
 /// A node as machines read it.
-pub(crate) fn value(node: &v1::Node) -> Value {
+pub fn value(node: &v1::Node) -> Value {
     let gpus: Vec<Value> = node
         .gpus
         .iter()
@@ -208,7 +208,7 @@ fn notice_value(notice: &v1::Notice) -> Value {
 }
 
 /// One node for people.
-pub(crate) fn describe(node: &v1::Node) -> String {
+pub fn describe(node: &v1::Node) -> String {
     let amount = |amounts: &Option<v1::ResourceAmounts>| match amounts {
         None => String::new(),
         Some(amounts) => format!(
@@ -273,17 +273,17 @@ pub(crate) fn describe(node: &v1::Node) -> String {
 
 /// What its agent can do for jobs, and why not the rest.
 fn capabilities(node: &v1::Node) -> String {
-    let told = |one: &v1::NodeCapability| match (one.lacks.as_str(), one.found.as_str()) {
+    let described = |one: &v1::NodeCapability| match (one.lacks.as_str(), one.found.as_str()) {
         ("", "") => one.name.clone(),
         ("", found) => format!("{} ({found})", one.name),
         (lacks, _) => format!("not {}: {lacks}", one.name),
     };
-    let told: Vec<String> = node.capabilities.iter().map(told).collect();
-    text::harmless(&told.join("; "))
+    let described: Vec<String> = node.capabilities.iter().map(described).collect();
+    text::harmless(&described.join("; "))
 }
 
 /// What a machine has less of than its jobs hold, since a disk shrank or memory was taken from it.
-pub(crate) fn shortage(node: &v1::Node) -> Option<String> {
+pub fn shortage(node: &v1::Node) -> Option<String> {
     let (has, held) = (node.amounts.as_ref()?, node.used.as_ref()?);
     let parts = [
         ("CPUs", has.cpu_milli, held.cpu_milli, text::cpus as fn(u64) -> String),
@@ -323,6 +323,22 @@ fn health_lines(node: &v1::Node) -> String {
         out.push_str(&format!("held back since {since}: {why}  {}\n", held.gpu));
     }
     out
+}
+
+/// One node with the facts of its machine, as `yard node show` prints it.
+pub fn details(answer: v1::GetNodeResponse) -> Item {
+    let node = answer.node.unwrap_or_default();
+    let facts = answer.facts.as_ref();
+    let mut value = value(&node);
+    value["facts"] = facts.map(super::machine::value).unwrap_or_default();
+    value["kept_bytes"] = json!(answer.kept_bytes);
+    let kept = match answer.kept_bytes {
+        0 => String::new(),
+        bytes => format!("has  {} of inputs, packages and code of jobs\n", text::bytes(bytes)),
+    };
+    let machine = facts.map(super::machine::describe).unwrap_or_default();
+    let text = describe(&node) + &super::lines_of(&answer.leaving) + &machine + &kept;
+    Item::new("Node", node.name, value, text)
 }
 
 #[cfg(test)]
@@ -389,8 +405,8 @@ mod tests {
             one("mount.blob", "", "install blobfuse2 or rclone"),
         ];
         let node = v1::Node { capabilities, ..sample() };
-        let told = "launch; launch.mpi (/usr/bin/mpirun); not mount.blob: install blobfuse2";
-        assert!(describe(&node).contains(told), "{}", describe(&node));
+        let described = "launch; launch.mpi (/usr/bin/mpirun); not mount.blob: install blobfuse2";
+        assert!(describe(&node).contains(described), "{}", describe(&node));
         assert_eq!(value(&node)["capabilities"][1]["found"], "/usr/bin/mpirun");
     }
 
@@ -402,10 +418,10 @@ mod tests {
         let node = |has, held| v1::Node { amounts: has, used: held, ..sample() };
         assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
         let shrunk = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
-        let told = "has 300MiB of the 600MiB disk that jobs hold: they go on, and nothing new \
+        let described = "has 300MiB of the 600MiB disk that jobs hold: they go on, and nothing new \
                     starts there that needs more of it";
-        assert_eq!(shortage(&shrunk).as_deref(), Some(told));
-        assert!(describe(&shrunk).contains(told));
+        assert_eq!(shortage(&shrunk).as_deref(), Some(described));
+        assert!(describe(&shrunk).contains(described));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! directory that are in no output.
 
 use super::outputs::{day, no_copy_reason, row_value};
-use crate::outcome::has_ended;
 use crate::text;
+use crate::view::state::has_ended;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use yard_proto::v1;
 const LISTED_MAX: usize = 3;
 
 /// All warnings, for the end of `yard run`; empty: there are none.
-pub(crate) fn render(job: &v1::Job, spec: &JobSpec, found: &v1::ListOutputsResponse) -> String {
+pub fn render(job: &v1::Job, spec: &JobSpec, found: &v1::ListOutputsResponse) -> String {
     let mut lines = Vec::new();
     for (name, output) in &spec.outputs.0 {
         let rows: Vec<_> = found.outputs.iter().filter(|row| row.name == name.as_str()).collect();
@@ -162,7 +162,7 @@ fn written(rows: &[&v1::JobOutput]) -> (String, String) {
 }
 
 /// The undeclared files as JSON.
-pub(crate) fn value(found: &v1::ListOutputsResponse) -> Value {
+pub fn value(found: &v1::ListOutputsResponse) -> Value {
     let entry = |one: &v1::FileEntry| json!({"name": one.name, "size_bytes": one.size_bytes});
     let row = |one: &v1::JobOutput| {
         let mut row = row_value(one);

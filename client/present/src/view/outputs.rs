@@ -1,8 +1,8 @@
 //! The outputs of a job in `yard show`: their size, location, expiry and download command.
 
 use super::output_warnings::{problems, undeclared};
-use crate::outcome::has_ended;
 use crate::text;
+use crate::view::state::has_ended;
 use serde_json::{Value, json};
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX};
 use yard_common::spec::JobSpec;
@@ -10,7 +10,7 @@ use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
 /// The sections on outputs and undeclared files; empty: the job has neither.
-pub(crate) fn render(
+pub fn render(
     job: &v1::Job,
     spec: &JobSpec,
     found: &v1::ListOutputsResponse,
@@ -148,7 +148,7 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
 }
 
 /// The outputs as JSON: those of the last attempt, and none for an array.
-pub(crate) fn value(job: &v1::Job, spec: &str, found: &v1::ListOutputsResponse) -> Value {
+pub fn value(job: &v1::Job, spec: &str, found: &v1::ListOutputsResponse) -> Value {
     let keeps =
         JobSpec::from_json(spec).is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
     found.outputs.iter().filter(|_| keeps && !job.is_array).map(row_value).collect()

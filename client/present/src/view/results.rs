@@ -16,7 +16,7 @@ struct Took {
 }
 
 /// A row for each task. `attempts` tell how long they took, as far as that is remembered.
-pub(crate) fn listing(
+pub fn listing(
     job: u64,
     runs: &[v1::TaskRun],
     attempts: &[v1::Attempt],

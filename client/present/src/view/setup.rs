@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// How far the machines of a pool are, in a list.
-pub(crate) fn cell(pool: &v1::Pool) -> String {
+pub fn cell(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return NONE.into() };
     let failed = match setup.nodes_failed {
         0 => String::new(),
@@ -16,7 +16,7 @@ pub(crate) fn cell(pool: &v1::Pool) -> String {
 }
 
 /// The setup of a pool as machines read it.
-pub(crate) fn value(pool: &v1::Pool) -> Value {
+pub fn value(pool: &v1::Pool) -> Value {
     let Some(setup) = &pool.setup else { return Value::Null };
     let mut value = json!({
         "revision": setup.revision,
@@ -35,7 +35,7 @@ pub(crate) fn value(pool: &v1::Pool) -> Value {
 }
 
 /// The setup of a pool for people, below the rest; nothing if it has none.
-pub(crate) fn describe(pool: &v1::Pool) -> String {
+pub fn describe(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return String::new() };
     let (done, failed, due) = (setup.nodes_done, setup.nodes_failed, setup.nodes_due);
     let mut lines = vec![
@@ -57,7 +57,7 @@ pub(crate) fn describe(pool: &v1::Pool) -> String {
 }
 
 /// How far a machine is with it, as machines read it.
-pub(crate) fn node_value(node: &v1::Node) -> Value {
+pub fn node_value(node: &v1::Node) -> Value {
     let Some(setup) = &node.setup else { return Value::Null };
     json!({
         "revision": setup.revision,
@@ -69,7 +69,7 @@ pub(crate) fn node_value(node: &v1::Node) -> Value {
 }
 
 /// How far a machine is with it, for people; empty if there is none.
-pub(crate) fn node_line(node: &v1::Node) -> String {
+pub fn node_line(node: &v1::Node) -> String {
     let Some(setup) = &node.setup else { return String::new() };
     let since = text::moment(setup.since_wall_ms);
     if setup.told_revision != setup.revision {

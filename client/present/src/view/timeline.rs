@@ -7,7 +7,7 @@ use yard_common::id::TaskRange;
 use yard_proto::v1;
 
 /// Attempts of a timeline: the latest.
-pub(crate) const ATTEMPTS_SHOWN: usize = 5;
+pub const ATTEMPTS_SHOWN: usize = 5;
 /// Machines that one line names.
 const NODES_SHOWN: usize = 8;
 
@@ -110,7 +110,7 @@ fn placed(attempt: &v1::Attempt) -> String {
 }
 
 /// The timeline for people; `more`: there are earlier attempts.
-pub(crate) fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
+pub fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
     let moments = moments(job, attempts);
     let since = |moment: &Moment| format!("+{}", text::span(since_ms(job, moment)));
     let width = moments.iter().map(|moment| since(moment).len()).max().unwrap_or(0);
@@ -128,7 +128,7 @@ pub(crate) fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> Str
 }
 
 /// The timeline as machines read it.
-pub(crate) fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
+pub fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
     let one = |moment: Moment| {
         json!({
             "event": moment.event,
@@ -142,7 +142,7 @@ pub(crate) fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
 }
 
 /// The shown attempts as machines read them, the oldest first.
-pub(crate) fn attempts(attempts: &[v1::Attempt]) -> Value {
+pub fn attempts(attempts: &[v1::Attempt]) -> Value {
     latest(attempts).map(super::job::attempt).collect()
 }
 

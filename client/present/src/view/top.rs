@@ -35,7 +35,7 @@ struct Sum {
 }
 
 /// A row for each task that runs; for each of its machines with `by_node`.
-pub(crate) fn listing(samples: &[Sample], by_node: bool) -> Listing {
+pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
     let mut sums: Vec<Sum> = Vec::new();
     for sample in samples {
         let same = |sum: &&mut Sum| {

@@ -4,7 +4,7 @@
 //! no warning, and a submission reads only a few small files.
 
 use super::ignore_file::YARDIGNORE;
-use super::select::Found;
+use super::select::SelectedEntry;
 use std::path::Path;
 use yard_common::decode;
 use yard_common::spec::confidential::is_confidential;
@@ -48,11 +48,12 @@ const TEMPLATES: [&str; 4] = ["example", "sample", "template", ".dist"];
 const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-", "AKIA", "xoxb-"];
 
 /// A warning that names the files which appear to contain credentials.
-pub(super) fn warning(root: &Path, found: &[Found]) -> Option<String> {
-    let is_small = |one: &&Found| one.metadata.is_file() && one.metadata.len() <= FILE_BYTES_MAX;
-    let files = found.iter().filter(is_small).filter(|one| !one.is_requested);
+pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String> {
+    let is_small =
+        |one: &&SelectedEntry| one.metadata.is_file() && one.metadata.len() <= FILE_BYTES_MAX;
+    let files = selected.iter().filter(is_small).filter(|one| !one.is_requested);
     let candidates = files.filter(|one| is_candidate(&one.path)).take(CANDIDATES_MAX);
-    let is_secret = |one: &&Found| {
+    let is_secret = |one: &&SelectedEntry| {
         let bytes = std::fs::read(root.join(&one.path)).unwrap_or_default();
         has_secret(&decode::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
     };

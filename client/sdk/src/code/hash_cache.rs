@@ -16,12 +16,12 @@ use yard_runtime::archive::Content;
 const REST_S: i64 = 2;
 
 /// By what a change shows: size, inode, and both times.
-type Marks = [i64; 6];
+type Fingerprint = [i64; 6];
 
-fn marks(found: &Metadata) -> Marks {
-    let len = i64::try_from(found.len()).unwrap_or(i64::MAX);
-    let inode = found.ino().cast_signed();
-    [len, inode, found.ctime(), found.ctime_nsec(), found.mtime(), found.mtime_nsec()]
+fn fingerprint(metadata: &Metadata) -> Fingerprint {
+    let len = i64::try_from(metadata.len()).unwrap_or(i64::MAX);
+    let inode = metadata.ino().cast_signed();
+    [len, inode, metadata.ctime(), metadata.ctime_nsec(), metadata.mtime(), metadata.mtime_nsec()]
 }
 
 #[derive(Debug, Default, Encode, Decode)]
@@ -35,14 +35,14 @@ struct File {
     #[cbor(n(0), with = "minicbor::bytes")]
     path: Vec<u8>,
     #[n(1)]
-    marks: Marks,
+    fingerprint: Fingerprint,
     #[n(2)]
     content: Content,
 }
 
 /// What is known of the files of one directory.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct HashCache {
     /// Where it is kept; none: nowhere.
     at: Option<PathBuf>,
     before: BTreeMap<Vec<u8>, File>,
@@ -51,32 +51,32 @@ pub(super) struct Known {
     fresh_s: i64,
 }
 
-impl Known {
+impl HashCache {
     /// Reads what is kept at a path. What cannot be read is not known.
-    pub(super) fn load(at: Option<PathBuf>) -> Known {
+    pub(super) fn load(at: Option<PathBuf>) -> HashCache {
         let bytes = at.as_deref().and_then(|at| std::fs::read(at).ok()).unwrap_or_default();
         let stored: Stored = minicbor::decode(&bytes).unwrap_or_default();
         let before = stored.files.into_iter().map(|file| (file.path.clone(), file)).collect();
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
         let fresh_s = i64::try_from(now_s).unwrap_or(i64::MAX) - REST_S;
-        Known { at, before, now: Vec::new(), fresh_s }
+        HashCache { at, before, now: Vec::new(), fresh_s }
     }
 
     /// The content of a file, which is read if it may have changed.
     pub(super) fn content(
         &mut self,
         path: &[u8],
-        found: &Metadata,
+        metadata: &Metadata,
         read: impl FnOnce() -> std::io::Result<Content>,
     ) -> std::io::Result<Content> {
-        let marks = marks(found);
-        let known = self.before.get(path).filter(|file| file.marks == marks);
-        let content = match known {
+        let fingerprint = fingerprint(metadata);
+        let cached = self.before.get(path).filter(|file| file.fingerprint == fingerprint);
+        let content = match cached {
             Some(file) => file.content,
             None => read()?,
         };
-        if found.ctime().max(found.mtime()) < self.fresh_s {
-            self.now.push(File { path: path.to_vec(), marks, content });
+        if metadata.ctime().max(metadata.mtime()) < self.fresh_s {
+            self.now.push(File { path: path.to_vec(), fingerprint, content });
         }
         Ok(content)
     }
@@ -106,7 +106,7 @@ pub(super) fn cache() -> Option<PathBuf> {
 }
 
 /// Where hashes of a directory are kept.
-pub(super) fn place(root: &Path) -> Option<PathBuf> {
+pub(super) fn path_for(root: &Path) -> Option<PathBuf> {
     let mut name = yard_runtime::digest::Sha256::default();
     name.update(root.as_os_str().as_encoded_bytes());
     Some(cache()?.join("code").join(yard_runtime::digest::hex(&name.finish())))

@@ -1,6 +1,6 @@
 //! One ignore file: its encoding, its patterns as git reads them, and lines that cannot work.
 
-use crate::failure::Failure;
+use crate::error::Error;
 use crate::input;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
@@ -50,22 +50,18 @@ pub(super) struct IgnoreFile {
 impl IgnoreFile {
     /// Reads the file at `path`, if there is one. Its patterns are relative to `base`, and `name`
     /// is its name in messages.
-    pub(super) fn read(
-        path: &Path,
-        base: &Path,
-        name: &str,
-    ) -> Result<Option<IgnoreFile>, Failure> {
+    pub(super) fn read(path: &Path, base: &Path, name: &str) -> Result<Option<IgnoreFile>, Error> {
         if !path.is_file() {
             return Ok(None);
         }
-        let bytes = input::read(path, JOB_FILE_BYTES_MAX).map_err(|failure| {
-            let message = format!("cannot read the ignore file {name}: {}", failure.message);
-            Failure::usage(message, "make the file readable and at most 1 MiB, or remove it")
+        let bytes = input::read(path, JOB_FILE_BYTES_MAX).map_err(|error| {
+            let message = format!("cannot read the ignore file {name}: {}", error.message);
+            Error::invalid(message, "make the file readable and at most 1 MiB, or remove it")
         })?;
         IgnoreFile::parse(&decode(&bytes, name)?, base, name).map(Some)
     }
 
-    fn parse(text: &str, base: &Path, name: &str) -> Result<IgnoreFile, Failure> {
+    fn parse(text: &str, base: &Path, name: &str) -> Result<IgnoreFile, Error> {
         let [mut all, mut inside, mut parents] = [(); 3].map(|()| GitignoreBuilder::new(base));
         let is_ours = name.ends_with(YARDIGNORE);
         let mut warnings = Vec::new();
@@ -102,7 +98,7 @@ impl IgnoreFile {
         let build = |builder: GitignoreBuilder| {
             builder.build().map_err(|error| {
                 let message = format!("cannot use the ignore file {name}: {error}");
-                Failure::usage(message, "use fewer or simpler patterns")
+                Error::invalid(message, "use fewer or simpler patterns")
             })
         };
         Ok(IgnoreFile {
@@ -139,7 +135,7 @@ impl IgnoreFile {
 }
 
 /// The text of an ignore file, with `\n` or `\r\n` after each line.
-fn decode(bytes: &[u8], name: &str) -> Result<String, Failure> {
+fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
     let text = match is_utf16 {
         true => input::text(bytes, name)?,
@@ -157,7 +153,7 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Failure> {
     if text.contains('\0') || ends_as_utf8 {
         let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");
         let fix = "check its lines and save it as UTF-8; `>>` in PowerShell appends UTF-16";
-        return Err(Failure::usage(message, fix));
+        return Err(Error::invalid(message, fix));
     }
     Ok(text)
 }
@@ -253,8 +249,8 @@ mod tests {
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"# x\ngr\xf6\xdfe\n".to_vec(), ".gitignore:2:3: the file is not UTF-8"),
         ] {
-            let failure = decode(&bytes, ".gitignore").unwrap_err();
-            assert!(failure.message.contains(cause), "{bytes:?}: {}", failure.message);
+            let error = decode(&bytes, ".gitignore").unwrap_err();
+            assert!(error.message.contains(cause), "{bytes:?}: {}", error.message);
         }
     }
 

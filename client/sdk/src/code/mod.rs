@@ -1,27 +1,26 @@
 //! Uploads the code of a job.
 //!
 //! - `select` chooses the files, using `ignore_file` and `git`.
-//! - `scan` builds their manifest, with cached hashes from `known`; `credentials` finds secrets.
+//! - `scan` builds their manifest, with cached hashes from `hash_cache`; `credentials` finds secrets.
 //! - `report` lists uploaded and excluded files; `record` keeps the exclusions for `yard why`.
 
 mod credentials;
 mod git;
+mod hash_cache;
 mod ignore_file;
-mod known;
 mod record;
 mod report;
 mod scan;
 mod select;
 
 pub(crate) use record::UploadRecord;
-pub(crate) use scan::{Generated, Shipped, bundle, scan};
-#[cfg(test)]
-pub(crate) use select::Excluded;
+pub(crate) use scan::build_bundle;
+pub use scan::{CodeBundle, GeneratedFiles, scan};
+pub use select::Excluded;
 
-use crate::failure::{Failure, chain, exit};
-use crate::output::say;
-use crate::session::Session;
-use crate::text;
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind, chain};
+use crate::notice::Notice;
 use std::collections::HashSet;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -35,34 +34,36 @@ use yard_runtime::digest::Hash;
 const TRIES: u32 = 3;
 /// Pause before that.
 const AGAIN: Duration = Duration::from_millis(500);
-/// From so many bytes on people are told that there is something to wait for.
-const TOLD_BYTES: u64 = 16 << 20;
 
-/// Submits a job, and first uploads the files of `shipped` that the cluster lacks. The outer error
-/// is that of the upload.
-pub(crate) async fn submit(
-    session: &Session,
+/// Sends a submission, and first uploads the files of `shipped` that the cluster lacks.
+///
+/// # Errors
+/// If the upload fails, or the cluster refuses the job.
+pub async fn submit(
+    cluster: &Cluster,
     mut request: v1::SubmitRequest,
-    shipped: Option<&Arc<Shipped>>,
-) -> Result<Result<v1::SubmitResponse, ClientError>, Failure> {
-    let Some(shipped) = shipped else { return Ok(session.client.submit(request).await) };
-    request.code = Some(shipped.code.clone());
-    if !request.dry_run {
-        UploadRecord::save(shipped);
+    bundle: Option<&Arc<CodeBundle>>,
+) -> Result<v1::SubmitResponse, Error> {
+    if let Some(bundle) = bundle {
+        request.code = Some(bundle.code.clone());
+        if !request.dry_run {
+            UploadRecord::save(bundle);
+        }
+        match cluster.client.submit(request.clone()).await {
+            Err(error) if is_missing(&error) => upload(cluster, bundle).await?,
+            answer => return Ok(answer?),
+        }
     }
-    match session.client.submit(request.clone()).await {
-        Err(error) if is_missing(&error) => upload(session, shipped).await?,
-        answer => return Ok(answer),
-    }
-    Ok(session.client.submit(request).await)
+    Ok(cluster.client.submit(request).await?)
 }
 
-async fn upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Failure> {
+async fn upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
     let mut tries = 1;
     loop {
-        match try_upload(session, shipped).await {
-            Err(failure)
-                if !matches!(failure.exit, exit::DENIED | exit::USAGE) && tries < TRIES =>
+        match try_upload(cluster, bundle).await {
+            Err(error)
+                if !matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
+                    && tries < TRIES =>
             {
                 tries += 1;
                 tokio::time::sleep(AGAIN).await;
@@ -72,28 +73,26 @@ async fn upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Failure
     }
 }
 
-async fn try_upload(session: &Session, shipped: &Arc<Shipped>) -> Result<(), Failure> {
-    let upload = session.client.upload(shipped.list.clone()).await?;
-    let contents = shipped.manifest.contents();
+async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
+    let upload = cluster.client.upload(bundle.list.clone()).await?;
+    let contents = bundle.manifest.contents();
     let wanted = upload.missing.iter().filter_map(|at| contents.get(*at as usize));
     let bytes = wanted.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
-    if bytes >= TOLD_BYTES {
-        say(&format!("note: uploads {} of {}", text::bytes(bytes), shipped.root.display()));
-    }
+    cluster.notify(Notice::Uploading { bytes, root: bundle.root.clone() });
     let wanted: HashSet<Hash> = wanted.map(|content| content.sha256).collect();
-    let (inputs, shipped) = (upload.inputs(), Arc::clone(shipped));
+    let (inputs, bundle) = (upload.inputs(), Arc::clone(bundle));
     let write = move || {
         let is_wanted = |content: &archive::Content| wanted.contains(&content.sha256);
-        let Shipped { root, manifest, generated, .. } = &*shipped;
+        let CodeBundle { root, manifest, generated, .. } = &*bundle;
         archive::write_with(root, manifest, generated, is_wanted, &mut Pieces(inputs))
     };
     let written = tokio::task::spawn_blocking(write).await;
-    let written = written.map_err(|error| Failure::local(&error, ""))?;
+    let written = written.map_err(|error| Error::local(&error, ""))?;
     match written {
         // Whoever does not take it any more says why.
         Ok(()) | Err(ArchiveError::Stream(_)) => {}
         // The list says what it was.
-        Err(error) => return Err(Failure::usage(chain(&error), "submit again once it is at rest")),
+        Err(error) => return Err(Error::invalid(chain(&error), "submit again once it is at rest")),
     }
     upload.finish().await?;
     Ok(())

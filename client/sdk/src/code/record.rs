@@ -1,9 +1,8 @@
 //! Records the exclusions of recent uploads in the user's cache, so that `yard run` and `yard why`
 //! can explain a failure on an excluded file. The cluster never learns the names of those files.
 
-use super::Shipped;
-use super::known;
 use super::select::Excluded;
+use super::{CodeBundle, hash_cache};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use yard_proto::v1::CodeRef;
@@ -27,12 +26,12 @@ impl UploadRecord {
     }
 
     /// Saves the record of an upload. A failure only costs a hint.
-    pub(crate) fn save(shipped: &Shipped) {
-        let notable = shipped.excluded.iter().filter(|one| one.is_notable());
+    pub(crate) fn save(bundle: &CodeBundle) {
+        let notable = bundle.excluded.iter().filter(|one| one.is_notable());
         let excluded = notable.take(EXCLUDED_MAX).cloned().collect();
-        let record = UploadRecord { root: shipped.root.clone(), excluded };
-        if let (Some(path), Ok(bytes)) = (path(&shipped.code), serde_json::to_vec(&record)) {
-            known::replace(&path, &bytes);
+        let record = UploadRecord { root: bundle.root.clone(), excluded };
+        if let (Some(path), Ok(bytes)) = (path(&bundle.code), serde_json::to_vec(&record)) {
+            hash_cache::replace(&path, &bytes);
             path.parent().into_iter().for_each(prune);
         }
     }
@@ -49,7 +48,7 @@ impl UploadRecord {
 
 fn path(code: &CodeRef) -> Option<PathBuf> {
     let name: String = code.tree.iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(known::cache()?.join("uploads").join(name))
+    Some(hash_cache::cache()?.join("uploads").join(name))
 }
 
 fn prune(directory: &Path) {

@@ -1,9 +1,9 @@
 //! Reports which files are uploaded and which are left out.
 
-use super::Shipped;
+use super::CodeBundle;
 use super::select::{ALWAYS, Excluded};
-use crate::text;
 use serde_json::{Value, json};
+use yard_present::text;
 use yard_runtime::archive::{Entry, Kind};
 
 /// Exclusions that the summary names.
@@ -22,9 +22,9 @@ impl Excluded {
     }
 }
 
-impl Shipped {
+impl CodeBundle {
     /// One line about the exclusions, if there are any.
-    pub(crate) fn summary(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         let mut notable: Vec<&Excluded> =
             self.excluded.iter().filter(|it| it.is_notable()).collect();
         // The likeliest to be missed come first.
@@ -40,7 +40,7 @@ impl Shipped {
     }
 
     /// Every uploaded file and every exclusion, as YAML comments.
-    pub(crate) fn listing(&self) -> String {
+    pub fn listing(&self) -> String {
         let (root, bytes) = (self.root.display(), text::bytes(self.code.bytes));
         let count = self.uploaded().count();
         let noun = if count == 1 { "file" } else { "files" };
@@ -60,7 +60,7 @@ impl Shipped {
     }
 
     /// The listing for programs.
-    pub(crate) fn value(&self) -> Value {
+    pub fn value(&self) -> Value {
         json!({
             "root": self.root.to_string_lossy(),
             "bytes": self.code.bytes,

@@ -5,7 +5,7 @@
 
 use super::git::{Repository, Tracked};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
-use crate::failure::Failure;
+use crate::error::Error;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{DirEntry, Metadata};
@@ -19,7 +19,7 @@ const SEARCHED_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct SelectedEntry {
     /// Relative to the root.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
@@ -29,21 +29,21 @@ pub(super) struct Found {
 
 /// A file or directory that is not uploaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Excluded {
+pub struct Excluded {
     /// Relative to the root; a directory ends with `/`.
-    pub(crate) path: String,
+    pub path: String,
     /// The file and line of the rule, such as `.gitignore:3`, or another reason.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Whether git tracks it, or a file in it, and `.yardignore` overrides that.
-    pub(crate) tracked: bool,
+    pub tracked: bool,
     /// Whether some files of this directory are uploaded nevertheless.
-    pub(crate) partial: bool,
+    pub partial: bool,
 }
 
 /// The result of a walk.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
-    pub(super) found: Vec<Found>,
+    pub(super) selected: Vec<SelectedEntry>,
     pub(super) excluded: Vec<Excluded>,
     pub(super) warnings: Vec<String>,
 }
@@ -78,7 +78,7 @@ struct Walk<'a> {
 }
 
 /// Walks a directory, whose path is canonical.
-pub(super) fn select(root: &Path) -> Result<Selection, Failure> {
+pub(super) fn select(root: &Path) -> Result<Selection, Error> {
     let top = root.ancestors().find(|above| above.join(".git").exists());
     let mut walk = Walk {
         root,
@@ -112,9 +112,9 @@ pub(super) fn select(root: &Path) -> Result<Selection, Failure> {
     Ok(walk.selection)
 }
 
-pub(super) fn unreadable(at: &Path, error: &dyn std::error::Error) -> Failure {
+pub(super) fn unreadable(at: &Path, error: &dyn std::error::Error) -> Error {
     let message = format!("code: cannot read {}: {error}", at.display());
-    Failure::usage(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
+    Error::invalid(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
 }
 
 impl Scope {
@@ -160,7 +160,7 @@ impl Walk<'_> {
         path: &Path,
         base: &Path,
         files: &mut Vec<Rc<IgnoreFile>>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         if let Some(mut file) = IgnoreFile::read(path, base, &self.name(path))? {
             // The global file is loaded once for each repository.
             file.warnings.retain(|warning| !self.selection.warnings.contains(warning));
@@ -175,7 +175,7 @@ impl Walk<'_> {
         top: &Path,
         directory: &Path,
         scope: &mut Scope,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let Repository { tracked, exclude_files } = Repository::read(top, directory);
         if tracked.is_none() {
             self.unlisted.push(top.to_path_buf());
@@ -188,7 +188,7 @@ impl Walk<'_> {
         exclude_files.iter().try_for_each(|path| self.load(path, top, &mut scope.git))
     }
 
-    fn directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Failure> {
+    fn directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Error> {
         let entries = std::fs::read_dir(directory).and_then(Iterator::collect);
         let mut entries: Vec<DirEntry> = entries.map_err(|error| unreadable(directory, &error))?;
         entries.sort_by_cached_key(DirEntry::file_name);
@@ -207,7 +207,7 @@ impl Walk<'_> {
         entries.iter().try_for_each(|entry| self.entry(entry, &scope))
     }
 
-    fn entry(&mut self, entry: &DirEntry, scope: &Scope) -> Result<(), Failure> {
+    fn entry(&mut self, entry: &DirEntry, scope: &Scope) -> Result<(), Error> {
         let path = entry.path();
         let kind = entry.file_type().map_err(|error| unreadable(&path, &error))?;
         let is_dir = kind.is_dir();
@@ -239,17 +239,17 @@ impl Walk<'_> {
         is_dir: bool,
         exclusion: Exclusion,
         scope: &Scope,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let path = entry.path();
         let has_tracked = scope.tracked.contains(&path) || is_dir && scope.tracked.any_below(&path);
-        let (before, listed) = (self.selection.found.len(), self.selection.excluded.len());
+        let (before, listed) = (self.selection.selected.len(), self.selection.excluded.len());
         let is_always = exclusion.reason == ALWAYS;
         let may_include = |file: &Rc<IgnoreFile>| !is_always && file.may_include_below(&path);
         if is_dir && (has_tracked && !exclusion.overrides_git || scope.yard.iter().any(may_include))
         {
             self.directory(&path, Scope { inherited: Some(exclusion.clone()), ..scope.clone() })?;
         }
-        let partial = self.selection.found.len() > before;
+        let partial = self.selection.selected.len() > before;
         if partial {
             self.add(entry, false)?;
         }
@@ -273,21 +273,21 @@ impl Walk<'_> {
     /// Whether `found[from..]`, a directory and its uploaded contents, and `excluded[listed..]`
     /// are all that the directory has.
     fn is_accounted_for(&self, from: usize, listed: usize) -> bool {
-        let found = &self.selection.found[from..];
+        let selected = &self.selection.selected[from..];
         let excluded = self.selection.excluded[listed..].iter().filter(|one| !one.partial);
-        let known = found.len() + excluded.count();
-        let count = |one: &Found| {
+        let known = selected.len() + excluded.count();
+        let count = |one: &SelectedEntry| {
             let entries = std::fs::read_dir(self.root.join(&one.path));
             entries.map_or(0, |entries| entries.take(known).count())
         };
-        found.iter().filter(|one| one.metadata.is_dir()).map(count).sum::<usize>() < known
+        selected.iter().filter(|one| one.metadata.is_dir()).map(count).sum::<usize>() < known
     }
 
-    fn add(&mut self, entry: &DirEntry, is_requested: bool) -> Result<(), Failure> {
+    fn add(&mut self, entry: &DirEntry, is_requested: bool) -> Result<(), Error> {
         let path = entry.path();
         let metadata = entry.metadata().map_err(|error| unreadable(&path, &error))?;
         let path = path.strip_prefix(self.root).unwrap_or(&path).to_path_buf();
-        self.selection.found.push(Found { path, metadata, is_requested });
+        self.selection.selected.push(SelectedEntry { path, metadata, is_requested });
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! What a valid job would do otherwise than its author thinks, as far as its text tells.
 
-use crate::failure::Failure;
+use crate::error::Error;
 use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::{self, Interpreter};
 use yard_common::spec::run::Command;
@@ -12,25 +12,25 @@ const ARGUMENTS: [&str; 8] = ["$@", "${@", "$*", "${*", "$#", "getopts", "BASH_A
 ///
 /// # Errors
 /// If it would go without something that its author has typed.
-pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Failure> {
-    let mut told = Vec::new();
+pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Error> {
+    let mut warnings = Vec::new();
     match &spec.command {
         Some(Command::Exec(words)) => {
             let words = words.iter().chain(&spec.args).map(|word| word.as_str());
-            told.extend(not_replaced(&words.collect::<Vec<_>>()));
+            warnings.extend(not_replaced(&words.collect::<Vec<_>>()));
         }
         Some(Command::Shell(text)) => {
             let by = interpreter_of(spec);
             let drops = !spec.args.is_empty() && drops_arguments(by, text.as_str());
             match (drops, is_script) {
                 (false, _) => {}
-                (true, true) => told.push(
+                (true, true) => warnings.push(
                     "the script does not look at its arguments; a shell has them in \"$@\"".into(),
                 ),
                 (true, false) => return Err(dropped(spec, text.as_str())),
             }
             if is_script && looks_beside_itself(by, text.as_str()) {
-                told.push(
+                warnings.push(
                     "the script looks for files beside itself, and a copy of it is what runs: name \
                      them from the working directory, or run it where it is, as a command behind --"
                         .into(),
@@ -39,7 +39,7 @@ pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Fai
         }
         None => {}
     }
-    Ok(told)
+    Ok(warnings)
 }
 
 fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
@@ -82,14 +82,14 @@ fn drops_arguments(by: Option<&Interpreter>, text: &str) -> bool {
     is_shell && text.trim().contains('\n') && !takes
 }
 
-fn dropped(spec: &JobSpec, text: &str) -> Failure {
+fn dropped(spec: &JobSpec, text: &str) -> Error {
     let words: Vec<&str> = spec.args.iter().map(|word| word.as_str()).collect();
     let last = text.trim().lines().last().unwrap_or_default().trim();
     let message = format!(
         "the command has several lines, and none of them takes its arguments: {}",
         words.join(" ")
     );
-    Failure::usage(message, format!("write \"$@\" where they belong, such as: {last} \"$@\""))
+    Error::invalid(message, format!("write \"$@\" where they belong, such as: {last} \"$@\""))
 }
 
 /// Whether a script asks where it lies, to find something there.
@@ -114,30 +114,30 @@ fn looks_beside_itself(by: Option<&Interpreter>, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn told(yaml: &str, is_script: bool) -> Result<Vec<String>, Failure> {
+    fn warnings(yaml: &str, is_script: bool) -> Result<Vec<String>, Error> {
         advice(&JobSpec::from_yaml(yaml).unwrap(), is_script)
     }
 
     #[test]
     fn arguments_that_no_line_takes_are_refused_with_what_to_write() {
         let two = "command: |\n  cd src\n  python3 train.py\nargs: [--lr, '0.1']";
-        let failure = told(two, false).unwrap_err();
-        assert!(failure.message.ends_with("--lr 0.1"), "{}", failure.message);
-        assert!(failure.hint.ends_with("python3 train.py \"$@\""), "{}", failure.hint);
-        assert_eq!(told(two, true).unwrap().len(), 1);
+        let error = warnings(two, false).unwrap_err();
+        assert!(error.message.ends_with("--lr 0.1"), "{}", error.message);
+        assert!(error.fix.ends_with("python3 train.py \"$@\""), "{}", error.fix);
+        assert_eq!(warnings(two, true).unwrap().len(), 1);
         for takes in ["f \"$@\"", "f ${1:-x}", "f $2", "while shift; do f; done"] {
             let yaml = format!("command: |\n  cd src\n  {takes}\nargs: [a]");
-            assert_eq!(told(&yaml, false).unwrap(), [""; 0], "{takes}");
+            assert_eq!(warnings(&yaml, false).unwrap(), [""; 0], "{takes}");
         }
         // They stand on a single line, and Python has them in any case.
-        assert_eq!(told("command: f\nargs: [a]", false).unwrap(), [""; 0]);
+        assert_eq!(warnings("command: f\nargs: [a]", false).unwrap(), [""; 0]);
         let python = "shell: [/usr/bin/python3, -c]\ncommand: |\n  import a\n  a.f()\nargs: [a]";
-        assert_eq!(told(python, false).unwrap(), [""; 0]);
+        assert_eq!(warnings(python, false).unwrap(), [""; 0]);
     }
 
     #[test]
     fn placeholders_in_programs_are_told_where_no_shell_reads_them() {
-        let of = |command: &str| told(&format!("command: {command}"), false).unwrap();
+        let of = |command: &str| warnings(&format!("command: {command}"), false).unwrap();
         assert_eq!(of("[bash, -c, 'echo ${YARD_RANK}']"), [""; 0]);
         assert!(of("[python3, -c, 'print(${YARD_RANK})']")[0].contains("program of python"));
         assert!(of("[ssh, host, 'echo ${YARD_RANK}']")[0].contains("what ssh runs elsewhere"));
@@ -153,8 +153,8 @@ mod tests {
             ("# dirname $0", 0),
         ] {
             let yaml = format!("command: |\n  #!/bin/bash\n  {text}");
-            assert_eq!(told(&yaml, true).unwrap().len(), count, "{text}");
-            assert_eq!(told(&yaml, false).unwrap().len(), 0, "{text}");
+            assert_eq!(warnings(&yaml, true).unwrap().len(), count, "{text}");
+            assert_eq!(warnings(&yaml, false).unwrap().len(), 0, "{text}");
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Flags that set fields of a job.
 
-use crate::args::FieldFlags;
-use crate::failure::Failure;
+use super::JobFields;
+use crate::error::Error;
 use yard_common::spec::Draft;
 
 /// Sets the fields that have flags of their own.
-pub(super) fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), Failure> {
+pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Error> {
     let fields: [(&str, &str, &Option<String>); 15] = [
         ("name", "--name", &flags.name),
         ("queue", "--queue", &flags.queue),
@@ -40,8 +40,8 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &FieldFlags) -> Result<(), F
     Ok(())
 }
 
-pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Failure> {
-    let hint = format!("write {flag} NAME=VALUE");
-    let bad = || Failure::usage(format!("{flag} {assignment:?} has no ="), hint);
+pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Error> {
+    let fix = format!("write {flag} NAME=VALUE");
+    let bad = || Error::invalid(format!("{flag} {assignment:?} has no ="), fix);
     assignment.split_once('=').ok_or_else(bad)
 }

@@ -3,9 +3,9 @@
 //! The files are added to the job's code, and the job gets their directory as an input. So the rows
 //! do not count towards the size of the spec, and the cluster needs no new feature.
 
-use super::{HERE, Unchecked};
-use crate::code::Generated;
-use crate::failure::Failure;
+use super::{HERE, UncheckedJob};
+use crate::code::GeneratedFiles;
+use crate::error::Error;
 use serde_json::{Map, Value};
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -14,13 +14,13 @@ use yard_common::spec::each::Row;
 use yard_common::spec::{Draft, JobSpec};
 
 /// The directory of the files, below the root of the code.
-pub(crate) const ROWS_DIRECTORY: &str = ".yard-rows";
+pub const ROWS_DIRECTORY: &str = ".yard-rows";
 pub(super) const FLAG: &str = "--rows-per-task";
 
 /// The files of all tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grouped {
-    pub(super) files: Generated,
+    pub(super) files: GeneratedFiles,
     pub(super) tasks: usize,
     pub(super) note: Option<String>,
 }
@@ -58,7 +58,7 @@ pub(super) fn group(draft: &mut Draft, per_task: NonZeroUsize) -> Grouped {
     }
 }
 
-impl Unchecked {
+impl UncheckedJob {
     /// Makes the rows the only code of the job, which still starts where it would without them.
     pub(super) fn upload_rows_alone(&mut self) {
         self.draft.set_text("code", ROWS_DIRECTORY, FLAG);
@@ -73,13 +73,13 @@ impl Unchecked {
     }
 
     /// Refuses indices of `--array` that `--rows-per-task` has no rows for.
-    pub(super) fn check_groups(&self, spec: &JobSpec) -> Result<(), Failure> {
+    pub(super) fn check_groups(&self, spec: &JobSpec) -> Result<(), Error> {
         let last = spec.array.as_ref().and_then(|array| array.indices.as_ref()?.ranges().last());
         let tasks = self.grouped.tasks;
         if tasks > 0 && last.is_some_and(|range| range.end() as usize > tasks) {
             let message =
                 format!("{} makes the tasks 0 to {}, and the array has others", FLAG, tasks - 1);
-            return Err(Failure::usage(message, "the indices count tasks, not rows"));
+            return Err(Error::invalid(message, "the indices count tasks, not rows"));
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Scripts as jobs: which files are scripts, and what runs them.
 
-use crate::failure::Failure;
+use crate::error::Error;
 use yard_common::spec::Draft;
 use yard_common::spec::interpreter::plain_text;
 
@@ -51,11 +51,7 @@ pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
 }
 
 /// Makes the whole script the command, run by the interpreter that its first line names.
-pub(super) fn add_script(
-    draft: &mut Draft,
-    name: Option<&str>,
-    bytes: &[u8],
-) -> Result<(), Failure> {
+pub(super) fn add_script(draft: &mut Draft, name: Option<&str>, bytes: &[u8]) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
     let text = &*plain_text(&text);
     let shebang = text.lines().next().and_then(|first| first.strip_prefix("#!"));
@@ -71,8 +67,8 @@ pub(super) fn add_script(
         rest.is_some_and(|rest| rest.chars().all(|c| c.is_ascii_digit() || c == '.'))
     };
     let Some((_, flag)) = INTERPRETERS.iter().find(known) else {
-        let hint = format!("run it as a command: yard submit -- {program} SCRIPT");
-        return Err(Failure::usage(format!("no script can be handed to {program:?}"), hint));
+        let fix = format!("run it as a command: yard submit -- {program} SCRIPT");
+        return Err(Error::invalid(format!("no script can be handed to {program:?}"), fix));
     };
     words.push(flag);
     draft.set_words("shell", &words, "script");

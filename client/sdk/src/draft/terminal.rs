@@ -1,29 +1,29 @@
 //! `run --pty FILE`: the command of a script or job file, as a program for an exec session.
 
-use super::Unchecked;
-use crate::failure::Failure;
-use crate::text::quoted;
+use super::UncheckedJob;
+use crate::error::Error;
 use yard_common::spec::interpreter::{self, Interpreter, plain_text};
 use yard_common::spec::placeholder::{Piece, pieces};
 use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::{Draft, JobSpec};
+use yard_present::text::quoted;
 
 /// Writes `$1` to the file named `$0` in the scratch directory, whose path it leaves in `$f`. A
 /// debugger needs the file to list the source.
 const FROM_FILE: &str = "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
-impl Unchecked {
-    /// Makes the job run `holder`, and moves its own command to `Prepared::on_terminal`.
-    pub(crate) fn hold_terminal(&mut self, holder: &[&str]) {
+impl UncheckedJob {
+    /// Makes the job run `holder`, and moves its own command to `PreparedJob::on_terminal`.
+    pub fn hold_terminal(&mut self, holder: &[&str]) {
         self.holder = Some(holder.iter().map(|word| (*word).to_string()).collect());
     }
 
-    /// Applies [`Unchecked::hold_terminal`] to a draft, and returns the job's own command.
+    /// Applies [`UncheckedJob::hold_terminal`] to a draft, and returns the job's own command.
     pub(super) fn swap_command(
         &self,
         draft: &mut Draft,
         spec: &JobSpec,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, Error> {
         let Some(holder) = &self.holder else { return Ok(Vec::new()) };
         let words = words(spec)?;
         draft.set_words("command", &holder.iter().map(String::as_str).collect::<Vec<_>>(), "--pty");
@@ -38,12 +38,12 @@ impl Unchecked {
 }
 
 /// The program and arguments that run the job's command as its first rank would.
-fn words(spec: &JobSpec) -> Result<Vec<String>, Failure> {
+fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let is_single = spec.array.is_none() && spec.sweep.is_none();
     let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
     let Some(command) = spec.command.as_ref().filter(|_| is_single && !has_launcher) else {
         let message = "--pty runs one process, and the job has a launcher, roles or several tasks";
-        return Err(Failure::usage(message, "remove those fields, or submit it without --pty"));
+        return Err(Error::invalid(message, "remove those fields, or submit it without --pty"));
     };
     let args = spec.args.iter().map(|word| word.as_str());
     Ok(match command {

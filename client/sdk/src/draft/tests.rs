@@ -1,6 +1,7 @@
 //! Jobs from files, scripts, commands and flags, without any file.
 
 use super::*;
+use crate::error::ErrorKind;
 
 fn source(file: Option<&str>, words: &[&str]) -> JobSource {
     JobSource {
@@ -10,27 +11,27 @@ fn source(file: Option<&str>, words: &[&str]) -> JobSource {
     }
 }
 
-fn no_rows(path: &Path) -> Result<Vec<u8>, Failure> {
+fn no_rows(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("{} is asked for", path.display())
 }
 
-fn checked(source: &JobSource, content: Option<&[u8]>) -> Result<Prepared, Failure> {
+fn checked(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Error> {
     checked_with(source, content, no_rows)
 }
 
 fn checked_with(
     source: &JobSource,
     content: Option<&[u8]>,
-    rows: impl Fn(&Path) -> Result<Vec<u8>, Failure>,
-) -> Result<Prepared, Failure> {
+    rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
+) -> Result<PreparedJob, Error> {
     assemble(source, content, rows)?.check(&Features::all())
 }
 
-fn job(source: &JobSource, content: &str) -> Prepared {
+fn job(source: &JobSource, content: &str) -> PreparedJob {
     checked(source, Some(content.as_bytes())).unwrap()
 }
 
-fn json(prepared: &Prepared) -> String {
+fn json(prepared: &PreparedJob) -> String {
     prepared.spec.to_json()
 }
 
@@ -74,11 +75,11 @@ fn every_problem_comes_with_its_line_and_nothing_is_sent() {
     let mut source = source(Some("job.yaml"), &[]);
     source.fields.memory = Some("64".into());
     let text = "command: x\nndoes: 2\npriority: 2000\n";
-    let failure = checked(&source, Some(text.as_bytes())).unwrap_err();
-    assert_eq!(failure.exit, 64);
-    assert!(failure.message.starts_with("3 problems in the job\n"), "{}", failure.message);
+    let error = checked(&source, Some(text.as_bytes())).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Invalid);
+    assert!(error.message.starts_with("3 problems in the job\n"), "{}", error.message);
     for part in ["job.yaml:2:1  ndoes", "  2 | ndoes: 2", "  3 | priority: 2000", "--memory  "] {
-        assert!(failure.message.contains(part), "{part}: {}", failure.message);
+        assert!(error.message.contains(part), "{part}: {}", error.message);
     }
 }
 
@@ -152,7 +153,7 @@ fn a_script_without_a_first_line_runs_under_bash_unless_its_name_says_otherwise(
 fn a_script_for_an_unknown_program_is_refused() {
     let source = source(Some("a.awk"), &[]);
     let failure = checked(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
-    assert!(failure.message.contains("awk") && failure.hint.contains("yard submit -- awk"));
+    assert!(failure.message.contains("awk") && failure.fix.contains("yard submit -- awk"));
 }
 
 #[test]
@@ -168,7 +169,10 @@ fn an_assignment_needs_its_sign() {
     let mut source = source(None, &["x"]);
     source.set = vec!["nodes".into()];
     let failure = checked(&source, None).unwrap_err();
-    assert_eq!((failure.exit, failure.hint.as_str()), (64, "write --set NAME=VALUE"));
+    assert_eq!(
+        (failure.kind, failure.fix.as_str()),
+        (ErrorKind::Invalid, "write --set NAME=VALUE")
+    );
 }
 
 #[test]
@@ -215,16 +219,16 @@ fn problems_of_rows_come_with_file_and_line_beside_those_of_the_job() {
     let mut source = source(Some("job.yaml"), &[]);
     source.each = Some("p.jsonl".into());
     let rows = b"{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n{\"lr\" 1}\n{\"seed\": 1}\n";
-    let failure =
+    let error =
         checked_with(&source, Some(b"command: x\nndoes: 2\n"), |_| Ok(rows.to_vec())).unwrap_err();
-    assert_eq!(failure.exit, 64);
+    assert_eq!(error.kind, ErrorKind::Invalid);
     for part in ["job.yaml:2:1  ndoes", "p.jsonl:2:8  array.each[1].lr", "p.jsonl:3", "p.jsonl:4"] {
-        assert!(failure.message.contains(part), "{part}: {}", failure.message);
+        assert!(error.message.contains(part), "{part}: {}", error.message);
     }
     source.file = Some("-".into());
     source.each = Some("-".into());
-    let failure = checked(&source, Some(b"command: x\n")).unwrap_err();
-    assert!(failure.message.contains("standard input"), "{}", failure.message);
+    let error = checked(&source, Some(b"command: x\n")).unwrap_err();
+    assert!(error.message.contains("standard input"), "{}", error.message);
 }
 
 #[test]
@@ -237,8 +241,8 @@ fn relative_paths_count_from_here_and_those_of_another_system_nowhere() {
     };
     assert!(json(&here("exp").unwrap()).contains(r#""workdir":"/nowhere/ann/exp""#));
     for windows in [r"C:\Users\ann", "c:/Users/ann", r"\\nas\ann"] {
-        let failure = here(windows).unwrap_err();
-        assert!(failure.message.contains("[Y1015]"), "{}", failure.message);
+        let error = here(windows).unwrap_err();
+        assert!(error.message.contains("[Y1015]"), "{}", error.message);
     }
 }
 
@@ -325,9 +329,9 @@ fn flags_add_outputs_packages_and_secrets_to_the_file() {
 
     source.fields.secret = vec!["X".into()];
     source.fields.outputs = vec!["/a/out".into(), "/b/out".into()];
-    let failure = checked(&source, Some(b"command: x\ncode: .")).unwrap_err();
+    let error = checked(&source, Some(b"command: x\ncode: .")).unwrap_err();
     for part in ["--secret VARIABLE=SECRET", "two outputs are named out"] {
-        assert!(failure.message.contains(part), "{}", failure.message);
+        assert!(error.message.contains(part), "{}", error.message);
     }
 }
 

@@ -1,20 +1,34 @@
-//! `files get` and `run --fetch`: downloads from all nodes and all selected tasks. A download is
-//! complete, or names what is missing and fails.
+//! Downloads from all nodes and all selected tasks. A download is complete, or names what is
+//! missing.
 
-use super::places::{Place, stored_outputs};
-use super::remote_files::{RemoteFiles, TaskFiles};
-use crate::args::{FilesGetArgs, FilesSpot};
-use crate::draft::Prepared;
-use crate::failure::{Failure, exit};
-use crate::output::say;
-use crate::select::choose_one;
-use crate::session::Session;
-use crate::text;
+use super::place::{FileScope, Place, stored_outputs};
+use super::remote::{RemoteFiles, TaskFiles};
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
+use crate::notice::Notice;
+use crate::select::resolve_one;
 use std::path::{Component, Path, PathBuf};
+use yard_present::text;
 use yard_runtime::download::{Kind, Located, Options, Remote, Report, download, download_file};
 
-/// Notes, and missing files, that are printed for one directory. The rest is counted.
-const LINES_MAX: usize = 100;
+/// What a download delivered. [`Notice`]s give the same for each directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Files and symlinks that were delivered.
+    pub files: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+    /// What was not delivered, each with the cause. Empty if the download is complete.
+    pub missing: Vec<String>,
+}
+
+impl Summary {
+    fn add(&mut self, other: Summary) {
+        self.files += other.files;
+        self.bytes += other.bytes;
+        self.missing.extend(other.missing);
+    }
+}
 
 /// How a download is laid out.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,63 +39,56 @@ struct Layout {
     skips_empty: bool,
 }
 
-/// Runs `files get`.
-pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
-    let (named, rest) = Place::read(&args.words)?;
-    let to = match rest {
-        [] => None,
-        [to] => Some(Path::new(to)),
-        [_, more, ..] => {
-            return Err(Failure::usage(format!("{more:?} is one word too many"), "name one place"));
-        }
-    };
-    if let Place::Job(job, _) = &named
-        && named.is_whole_job()
+/// Downloads a file, a directory, or all outputs of a job, by default into the current directory.
+/// With `per_node`, each node that has files gets a directory of its own.
+///
+/// # Errors
+/// If nothing can be downloaded. Files that are missing are listed in the summary.
+pub async fn get(
+    cluster: &Cluster,
+    place: &Place,
+    scope: &FileScope,
+    to: Option<&Path>,
+    per_node: bool,
+) -> Result<Summary, Error> {
+    if let Place::Job { job, .. } = place
+        && place.is_whole_job()
     {
-        let to = to.unwrap_or(Path::new("."));
-        return outputs(session, job, &args.spot, to, args.per_node).await;
+        return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
-    let layout = Layout { per_node: args.per_node, skips_empty: false };
-    let (tasks, name) = (named.tasks(session, &args.spot, true).await?, named.name());
+    let layout = Layout { per_node, skips_empty: false };
+    let tasks = place.tasks(cluster, scope, true).await?;
+    let name = place.name();
     let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
-        return each_task(&tasks, name, &destination(to, name, true), layout).await;
+        return each_task(cluster, &tasks, name, &destination(to, name, true), layout).await;
     };
     let files = files.as_ref().map_err(Clone::clone)?;
-    let found = files.locate().await?;
-    copy(files, &found, &destination(to, name, found.kind == Kind::Directory), layout).await
-}
-
-/// Refuses `--fetch` for a job without outputs, and where it would overwrite files.
-pub(super) fn check_fetch(prepared: &Prepared, to: &Path) -> Result<(), Failure> {
-    if prepared.spec.outputs.0.is_empty() {
-        let hint = "write outputs: [model] in the job file, and have the job write into \
-                    $YARD_OUTPUT_MODEL";
-        return Err(Failure::usage("--fetch: the job has no outputs", hint));
-    }
-    let is_taken = |at: &PathBuf| at.read_dir().is_ok_and(|mut found| found.next().is_some());
-    let places = prepared.spec.outputs.0.keys().map(|name| to.join(name.as_str()));
-    if let Some(taken) = places.into_iter().find(is_taken) {
-        let message = format!("--fetch: {} is there already, with files in it", taken.display());
-        return Err(Failure::usage(message, "move it away, or name another place: --fetch=DIR"));
-    }
-    Ok(())
+    let located = files.locate().await?;
+    copy(cluster, files, &located, &destination(to, name, located.kind == Kind::Directory), layout)
+        .await
 }
 
 /// Downloads every output that the cluster stores for a job into `to/NAME`.
-pub(super) async fn outputs(
-    session: &Session,
+///
+/// # Errors
+/// If the job has no outputs, or a call fails. Missing files are listed in the summary.
+pub async fn outputs(
+    cluster: &Cluster,
     job: &str,
-    spot: &FilesSpot,
+    scope: &FileScope,
     to: &Path,
     per_node: bool,
-) -> Result<u8, Failure> {
-    let chosen = choose_one(session, job).await?;
-    let (layout, mut worst) = (Layout { per_node, skips_empty: true }, 0);
-    for name in stored_outputs(session, chosen.job).await? {
-        let tasks = Place::Job(chosen.to_string(), name.clone()).tasks(session, spot, true).await?;
-        worst = worst.max(each_task(&tasks, &name, &to.join(&name), layout).await?);
+) -> Result<Summary, Error> {
+    let chosen = resolve_one(cluster, job).await?;
+    let layout = Layout { per_node, skips_empty: true };
+    let mut total = Summary::default();
+    for name in stored_outputs(cluster, chosen.job).await? {
+        let tasks = Place::Job { job: chosen.to_string(), path: name.clone() }
+            .tasks(cluster, scope, true)
+            .await?;
+        total.add(each_task(cluster, &tasks, &name, &to.join(&name), layout).await?);
     }
-    Ok(worst)
+    Ok(total)
 }
 
 /// Where a download goes: `to` itself, or `name` within it.
@@ -105,112 +112,101 @@ fn goes_into(to: &Path) -> bool {
 /// Downloads each of several tasks into `to/INDEX`, and a single one into `to`. A task that fails
 /// does not stop the others.
 async fn each_task(
+    cluster: &Cluster,
     tasks: &[TaskFiles<'_>],
     name: &str,
     to: &Path,
     layout: Layout,
-) -> Result<u8, Failure> {
+) -> Result<Summary, Error> {
+    let mut total = Summary::default();
     let mut incomplete = Vec::new();
     for TaskFiles { index, is_alone, files } in tasks {
         let to = if *is_alone { to.into() } else { to.join(index.to_string()) };
         let copied = async {
             let files = files.as_ref().map_err(Clone::clone)?;
-            let found = files.locate().await?;
-            if found.kind == Kind::Directory {
-                return copy(files, &found, &to, layout).await;
+            let located = files.locate().await?;
+            if located.kind == Kind::Directory {
+                return copy(cluster, files, &located, &to, layout).await;
             }
-            let hint = format!("can {} be written?", to.display());
-            std::fs::create_dir_all(&to).map_err(|error| Failure::local(&error, hint))?;
-            copy(files, &found, &to.join(name), layout).await
+            let fix = format!("can {} be written?", to.display());
+            std::fs::create_dir_all(&to).map_err(|error| Error::local(&error, fix))?;
+            copy(cluster, files, &located, &to.join(name), layout).await
         };
-        match copied.await {
-            Ok(0) => continue,
-            Ok(_) => {}
-            Err(failure) if failure.exit == exit::UNREACHABLE && tasks.len() == 1 => {
-                return Err(failure);
+        let summary = match copied.await {
+            Ok(summary) => summary,
+            Err(error) if error.kind == ErrorKind::Unreachable && tasks.len() == 1 => {
+                return Err(error);
             }
-            Err(failure) => {
-                let cause = text::harmless(&failure.message);
-                say(&format!("missing: {}: {cause}", to.display()));
+            Err(error) => {
+                let missing = format!("{}: {}", to.display(), error.message);
+                cluster.notify(Notice::Missing(missing.clone()));
+                Summary { missing: vec![missing], ..Summary::default() }
             }
+        };
+        if !summary.missing.is_empty() {
+            incomplete.push(*index);
         }
-        incomplete.push(index.to_string());
+        total.add(summary);
     }
     if tasks.len() > 1 && !incomplete.is_empty() {
-        let (count, all) = (incomplete.len(), tasks.len());
-        incomplete.truncate(LINES_MAX);
-        let (to, which) = (to.display(), incomplete.join(", "));
-        say(&format!("error: {to} is incomplete for {count} of {all} tasks: {which}"));
+        let path = to.into();
+        cluster.notify(Notice::TasksIncomplete { path, incomplete, tasks: tasks.len() });
     }
-    Ok(if incomplete.is_empty() { 0 } else { exit::REFUSED })
+    Ok(total)
 }
 
-/// Downloads one file or directory, and prints the result.
+/// Downloads one file or directory, and sends a notice with the result.
 async fn copy(
+    cluster: &Cluster,
     files: &RemoteFiles<'_>,
-    found: &Located,
+    located: &Located,
     to: &Path,
     layout: Layout,
-) -> Result<u8, Failure> {
-    if found.kind != Kind::Directory {
-        files.note_other_versions(found);
-        let (len, resumed) = download_file(files, found, to, Options::default()).await?;
+) -> Result<Summary, Error> {
+    if located.kind != Kind::Directory {
+        files.note_other_versions(located);
+        let (bytes, resumed) = download_file(files, located, to, Options::default()).await?;
         if resumed > 0 {
-            say(&format!("note: resumed after {} that were already here", text::bytes(resumed)));
+            cluster.note(format!("resumed after {} that were already here", text::bytes(resumed)));
         }
-        say(&format!("{}: {}", to.display(), text::bytes(len)));
-        return Ok(0);
+        cluster.notify(Notice::FileDownloaded { path: to.into(), bytes });
+        return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
-    let mut filled = found.nodes.clone();
+    let mut filled = located.nodes.clone();
     if layout.per_node || layout.skips_empty {
         filled.clear();
-        for node in &found.nodes {
-            let first = files.list(*node, &found.path, "", 1).await?;
+        for node in &located.nodes {
+            let first = files.list(*node, &located.path, "", 1).await?;
             if first.more || !first.entries.is_empty() {
                 filled.push(*node);
             }
         }
     }
     if filled.is_empty() && layout.skips_empty {
-        return Ok(print(to, &Report { missing: found.missing.clone(), ..Report::default() }));
+        return Ok(report(
+            cluster,
+            to,
+            Report { missing: located.missing.clone(), ..Report::default() },
+        ));
     }
     if !layout.per_node || filled.len() < 2 {
-        return Ok(print(to, &download(files, found, to, Options::default()).await?));
+        return Ok(report(cluster, to, download(files, located, to, Options::default()).await?));
     }
-    let (mut worst, mut missing) = (0, found.missing.clone());
+    let mut total = Summary::default();
+    let mut missing = located.missing.clone();
     for node in filled {
         let missing = std::mem::take(&mut missing);
-        let one = Located { nodes: vec![node], missing, ..found.clone() };
+        let one = Located { nodes: vec![node], missing, ..located.clone() };
         let to = to.join(&files.nodes()[node]);
-        worst = worst.max(print(&to, &download(files, &one, &to, Options::default()).await?));
+        total.add(report(cluster, &to, download(files, &one, &to, Options::default()).await?));
     }
-    Ok(worst)
+    Ok(total)
 }
 
-/// Prints the result of a download, and returns its exit code.
-fn print(to: &Path, report: &Report) -> u8 {
-    lines(to, report).iter().for_each(|line| say(&text::harmless(line)));
-    if report.missing.is_empty() { 0 } else { exit::REFUSED }
-}
-
-fn lines(to: &Path, report: &Report) -> Vec<String> {
-    let (to, files) = (to.display(), report.files);
-    let noun = if files == 1 { "file" } else { "files" };
-    let mut summary = format!("{to}: {files} {noun}, {}", text::bytes(report.bytes));
-    let nodes = report.by_node.iter().filter(|(_, count)| *count > 0);
-    let nodes: Vec<String> = nodes.map(|(node, count)| format!("{count} on {node}")).collect();
-    if nodes.len() > 1 {
-        summary.push_str(&format!(", merged from {}", nodes.join(", ")));
-    }
-    let mut lines = vec![summary];
-    for (label, all) in [("note", &report.notes), ("missing", &report.missing)] {
-        lines.extend(all.iter().take(LINES_MAX).map(|line| format!("{label}: {line}")));
-        if all.len() > LINES_MAX {
-            lines.push(format!("{label}: and {} more", all.len() - LINES_MAX));
-        }
-    }
-    if !report.missing.is_empty() {
-        lines.push(format!("error: {to} is incomplete"));
-    }
-    lines
+/// Sends the notice for a downloaded directory.
+fn report(cluster: &Cluster, to: &Path, report: Report) -> Summary {
+    let summary =
+        Summary { files: report.files, bytes: report.bytes, missing: report.missing.clone() };
+    cluster.notify(Notice::DirectoryDownloaded { path: to.into(), report });
+    summary
 }

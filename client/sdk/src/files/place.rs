@@ -1,15 +1,13 @@
-//! Places of files on the command line: `812:model/a`, `mount:sets/imagenet`.
+//! Names of remote files: `812:model/a`, `mount:sets/imagenet`.
 //!
 //! A job that is called `mount` is named by its id here: so nobody takes a volume for what a job
 //! has left, or the other way round. Before a colon there is always a job or `mount`.
 
-use super::remote_files::{RemoteFiles, TaskFiles};
-use super::tasks;
-use crate::args::FilesSpot;
-use crate::failure::{Failure, exit};
-use crate::output::say;
-use crate::select::{SelectedJob, choose_one};
-use crate::session::Session;
+use super::remote::{RemoteFiles, TaskFiles};
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
+use crate::select::{SelectedJob, resolve_one};
+use crate::tasks;
 use yard_common::name::is_name;
 use yard_common::spec::JobSpec;
 use yard_common::spec::text::Ident;
@@ -18,91 +16,123 @@ use yard_proto::v1;
 /// What stands before the colon of a volume.
 const MOUNT: &str = "mount";
 /// The uploaded code of a job, unless the job has an output of this name.
-pub(super) const CODE: &str = "code";
+pub const CODE: &str = "code";
 
-/// What a command line names.
+/// Narrows a [`Place`] to an attempt, a node or a workspace.
+#[derive(Clone, Debug)]
+pub struct FileScope {
+    /// The attempt; by default the last.
+    pub attempt: Option<u32>,
+    /// The only node to use; by default all nodes of the attempt.
+    pub node: Option<String>,
+    /// The workspace of a volume.
+    pub workspace: String,
+}
+
+impl Default for FileScope {
+    fn default() -> FileScope {
+        FileScope { attempt: None, node: None, workspace: "default".into() }
+    }
+}
+
+/// A file or directory in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    /// A job, and a path among its directories.
-    Job(String, String),
-    /// A volume, and a path below it.
-    Volume(String, String),
+pub enum Place {
+    /// Files of a job.
+    Job {
+        /// A selector.
+        job: String,
+        /// A path that begins with the name of an output, `code`, `logs` or `scratch`.
+        path: String,
+    },
+    /// Files on a volume.
+    Volume {
+        /// The name of the volume.
+        name: String,
+        /// A path below its root.
+        path: String,
+    },
 }
 
 impl Place {
     /// Reads the place at the beginning of some words. Returns the others.
-    pub(super) fn read(words: &[String]) -> Result<(Place, &[String]), Failure> {
-        let hint = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
-        let (first, rest) = words.split_first().ok_or_else(|| Failure::usage("no place", hint))?;
+    ///
+    /// # Errors
+    /// If there is no word, or the name of a volume is invalid.
+    pub fn read(words: &[String]) -> Result<(Place, &[String]), Error> {
+        let fix = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
+        let (first, rest) = words.split_first().ok_or_else(|| Error::invalid("no place", fix))?;
         let Some((whose, path)) = first.split_once(':') else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
-            return Ok((Place::Job(first.clone(), path.into()), rest));
+            return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
         };
         if whose != MOUNT {
-            return Ok((Place::Job(whose.into(), path.into()), rest));
+            return Ok((Place::Job { job: whose.into(), path: path.into() }, rest));
         }
         let (name, path) = path.split_once('/').unwrap_or((path, ""));
         match is_name(name) {
-            true => Ok((Place::Volume(name.into(), path.into()), rest)),
+            true => Ok((Place::Volume { name: name.into(), path: path.into() }, rest)),
             false => {
                 let message = format!("{name:?} is no name of a volume");
-                Err(Failure::usage(message, "`yard mount ls` lists them"))
+                Err(Error::invalid(message, "`yard mount ls` lists them"))
             }
         }
     }
 
     /// The same, where nothing else follows.
-    pub(super) fn read_all(words: &[String]) -> Result<Place, Failure> {
+    ///
+    /// # Errors
+    /// If the place is invalid, or more words follow.
+    pub fn read_all(words: &[String]) -> Result<Place, Error> {
         match Place::read(words)? {
             (place, []) => Ok(place),
             (_, [more, ..]) => {
-                Err(Failure::usage(format!("{more:?} is one word too many"), "write JOB:PATH"))
+                Err(Error::invalid(format!("{more:?} is one word too many"), "write JOB:PATH"))
             }
         }
     }
 
     /// Whether it names all directories of a job.
-    pub(super) fn is_whole_job(&self) -> bool {
-        matches!(self, Place::Job(_, path) if matches!(path.as_str(), "" | "." | "/"))
+    pub fn is_whole_job(&self) -> bool {
+        matches!(self, Place::Job { path, .. } if matches!(path.as_str(), "" | "." | "/"))
     }
 
     /// The last part of its path, which a copy is called.
-    pub(super) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         let (above, path) = match self {
-            Place::Job(job, path) => (job, path),
-            Place::Volume(name, path) => (name, path),
+            Place::Job { job, path } => (job, path),
+            Place::Volume { name, path } => (name, path),
         };
         let path = path.trim_end_matches('/');
         if path.is_empty() { above } else { path.rsplit('/').next().unwrap_or(path) }
     }
 
     /// As the cluster is asked for it.
-    pub(super) async fn find(
-        &self,
-        session: &Session,
-        spot: &FilesSpot,
-    ) -> Result<v1::FilePlace, Failure> {
-        let node = spot.node.clone().unwrap_or_default();
+    ///
+    /// # Errors
+    /// If the path is invalid, or the selector does not name one job or task.
+    pub async fn find(&self, cluster: &Cluster, scope: &FileScope) -> Result<v1::FilePlace, Error> {
+        let node = scope.node.clone().unwrap_or_default();
         let (job, path) = match self {
-            Place::Volume(volume, path) => {
+            Place::Volume { name: volume, path } => {
                 return Ok(v1::FilePlace {
                     node,
                     path: path.trim_start_matches('/').into(),
                     volume: volume.clone(),
-                    workspace: spot.workspace.clone(),
+                    workspace: scope.workspace.clone(),
                     ..v1::FilePlace::default()
                 });
             }
-            Place::Job(job, path) => (job, path),
+            Place::Job { job, path } => (job, path),
         };
         let (root, path) = split(path)?;
-        let chosen = choose_one(session, job).await?;
+        let chosen = resolve_one(cluster, job).await?;
         let task = chosen.only_task()?;
         Ok(v1::FilePlace {
             job_id: chosen.job,
             task_index: task.unwrap_or(0),
             task,
-            attempt: spot.attempt.unwrap_or(0),
+            attempt: scope.attempt.unwrap_or(0),
             node,
             root: root.into(),
             path: path.into(),
@@ -112,32 +142,37 @@ impl Place {
 
     /// The files of each selected task, on all its nodes. For an array without indices that is
     /// every task with `all_by_default`, else the first one.
-    pub(super) async fn tasks<'a>(
+    ///
+    /// # Errors
+    /// If the path is invalid, the tasks do not exist, or a call fails.
+    pub async fn tasks<'a>(
         &self,
-        session: &'a Session,
-        spot: &FilesSpot,
+        cluster: &'a Cluster,
+        scope: &FileScope,
         all_by_default: bool,
-    ) -> Result<Vec<TaskFiles<'a>>, Failure> {
+    ) -> Result<Vec<TaskFiles<'a>>, Error> {
         let single = |place| {
-            let files = Ok(RemoteFiles::new(session, place, Vec::new()));
+            let files = Ok(RemoteFiles::new(cluster, place, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
-        let Place::Job(job, path) = self else { return single(self.find(session, spot).await?) };
+        let Place::Job { job, path } = self else {
+            return single(self.find(cluster, scope).await?);
+        };
         let (root, path) = split(path)?;
-        let chosen = choose_one(session, job).await?;
-        let (job_id, node) = (chosen.job, spot.node.clone().unwrap_or_default());
+        let chosen = resolve_one(cluster, job).await?;
+        let (job_id, node) = (chosen.job, scope.node.clone().unwrap_or_default());
         let (root, path) = (root.into(), path.into());
         let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
         let mut is_declared = true;
         if place.root() == v1::FileRoot::Output {
             let (name, below) = place.path.split_once('/').unwrap_or((&place.path, ""));
-            is_declared = declares(session, job_id, name).await?;
+            is_declared = declares(cluster, job_id, name).await?;
             if name == CODE && !is_declared {
                 let (root, path) = (v1::FileRoot::Code.into(), below.into());
                 return single(v1::FilePlace { root, path, ..place.clone() });
             }
         }
-        let all = files_of(session, &chosen, place, spot.attempt, all_by_default).await?;
+        let all = files_of(cluster, &chosen, place, scope.attempt, all_by_default).await?;
         Ok(if is_declared { all } else { with_undeclared_files(all).await })
     }
 }
@@ -160,38 +195,37 @@ async fn with_undeclared_files(all: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
 }
 
 async fn files_of<'a>(
-    session: &'a Session,
+    cluster: &'a Cluster,
     chosen: &SelectedJob,
     place: v1::FilePlace,
     attempt: Option<u32>,
     all_by_default: bool,
-) -> Result<Vec<TaskFiles<'a>>, Failure> {
-    let (job, mut tasks) = (chosen.job, tasks::selected(session, chosen).await?);
+) -> Result<Vec<TaskFiles<'a>>, Error> {
+    let (job, mut tasks) = (chosen.job, tasks::selected(cluster, chosen).await?);
     if chosen.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
         let (first, last, count) = (tasks[0].index, tasks[tasks.len() - 1].index, tasks.len());
-        say(&format!(
-            "note: this is the first of {count} tasks; '{job}[{first}-{last}]' names all"
-        ));
+        cluster
+            .note(format!("this is the first of {count} tasks; '{job}[{first}-{last}]' names all"));
         tasks.truncate(1);
     }
     let is_writing =
         |task: &tasks::Task| matches!(task.state, v1::TaskState::Running | v1::TaskState::Stopping);
     if all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing) {
-        say(&format!("note: job {job} is still running, so its outputs may not be final"));
+        cluster.note(format!("job {job} is still running, so its outputs may not be final"));
     }
-    let mut nodes = tasks::nodes(session, job, &tasks).await?;
+    let mut nodes = tasks::nodes(cluster, job, &tasks).await?;
     let files = |task: &tasks::Task| {
         let (index, attempt) = (task.index, attempt.filter(|n| *n > 0).unwrap_or(task.attempt));
         let nodes = nodes.remove(&(index, attempt)).filter(|_| place.node.is_empty());
         let place =
             v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
         let files = match attempt {
-            0 => Err(Failure::new(
-                exit::REFUSED,
+            0 => Err(Error::new(
+                ErrorKind::Refused,
                 format!("{job}[{index}] has had no attempt yet"),
                 "",
             )),
-            _ => Ok(RemoteFiles::new(session, place, nodes.unwrap_or_default())),
+            _ => Ok(RemoteFiles::new(cluster, place, nodes.unwrap_or_default())),
         };
         TaskFiles { index, is_alone: tasks.len() == 1, files }
     };
@@ -199,39 +233,39 @@ async fn files_of<'a>(
 }
 
 /// The spec of a job; `None`: it has fields of a newer version.
-async fn spec_of(session: &Session, job_id: u64) -> Result<Option<JobSpec>, Failure> {
-    Ok(JobSpec::from_json(&session.client.job(v1::GetJobRequest { job_id }).await?.spec).ok())
+async fn spec_of(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
+    Ok(JobSpec::from_json(&cluster.client.job(v1::GetJobRequest { job_id }).await?.spec).ok())
 }
 
 /// Whether a job declares an output. Fails for one that the cluster does not store.
-async fn declares(session: &Session, job_id: u64, name: &str) -> Result<bool, Failure> {
-    let Some(spec) = spec_of(session, job_id).await? else { return Ok(false) };
+async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
+    let Some(spec) = spec_of(cluster, job_id).await? else { return Ok(false) };
     match spec.outputs.0.iter().find(|(other, _)| other.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");
-            Err(Failure::new(exit::NOT_FOUND, message, format!("yard show {job_id} prints it")))
+            Err(Error::new(ErrorKind::NotFound, message, format!("yard show {job_id} prints it")))
         }
         found => Ok(found.is_some()),
     }
 }
 
-/// The outputs of a job that the cluster stores. Prints a note for each of the others.
-pub(super) async fn stored_outputs(session: &Session, job_id: u64) -> Result<Vec<String>, Failure> {
-    let Some(spec) = spec_of(session, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
+/// The outputs of a job that the cluster stores. Sends a note for each of the others.
+pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec<String>, Error> {
+    let Some(spec) = spec_of(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
     else {
-        let hint = format!("name one of the directories that yard files ls {job_id} lists");
-        return Err(Failure::usage(format!("job {job_id} has no outputs"), hint));
+        let fix = format!("name one of the directories that yard files ls {job_id} lists");
+        return Err(Error::invalid(format!("job {job_id} has no outputs"), fix));
     };
     let (stored, others): (Vec<_>, Vec<_>) =
         spec.outputs.0.iter().partition(|(_, output)| output.is_stored());
     for (name, _) in others {
-        say(&format!("note: {name} is not downloaded: yard show {job_id} prints its path"));
+        cluster.note(format!("{name} is not downloaded: yard show {job_id} prints its path"));
     }
     Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
 /// The directory that the first part of a path names, and the path below it.
-fn split(path: &str) -> Result<(v1::FileRoot, &str), Failure> {
+fn split(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     let path = path.trim_start_matches("./");
     let (root, rest) = path.split_once('/').unwrap_or((path, ""));
     match root {
@@ -241,8 +275,8 @@ fn split(path: &str) -> Result<(v1::FileRoot, &str), Failure> {
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
         _ => {
             let message = format!("{path:?} is in no directory of a job");
-            let hint = "begin it with the name of an output, or with code/, logs/ or scratch/";
-            Err(Failure::usage(message, hint))
+            let fix = "begin it with the name of an output, or with code/, logs/ or scratch/";
+            Err(Error::invalid(message, fix))
         }
     }
 }
@@ -253,24 +287,27 @@ mod tests {
 
     #[test]
     fn a_place_is_of_a_job_or_of_a_volume() {
-        let job = |job: &str, path: &str| Place::Job(job.into(), path.into());
+        let job = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
         for (line, expected, rest) in [
             ("812:model/a home", job("812", "model/a"), 1),
             ("812 model/a home", job("812", "model/a"), 1),
             ("last", job("last", ""), 0),
             ("8[3]:scratch/a:b", job("8[3]", "scratch/a:b"), 0),
             ("mount model", job("mount", "model"), 0),
-            ("mount:sets/a/b", Place::Volume("sets".into(), "a/b".into()), 0),
-            ("mount:sets", Place::Volume("sets".into(), String::new()), 0),
+            ("mount:sets/a/b", Place::Volume { name: "sets".into(), path: "a/b".into() }, 0),
+            ("mount:sets", Place::Volume { name: "sets".into(), path: String::new() }, 0),
         ] {
             let words: Vec<String> = line.split(' ').map(String::from).collect();
             let (place, left) = Place::read(&words).unwrap();
             assert_eq!((place, left.len()), (expected, rest), "{line}");
         }
         for bad in ["mount:", "mount:/etc", "mount:../a"] {
-            assert_eq!(Place::read(&[bad.into()]).unwrap_err().exit, 64, "{bad}");
+            assert_eq!(Place::read(&[bad.into()]).unwrap_err().kind, ErrorKind::Invalid, "{bad}");
         }
-        assert_eq!(Place::read_all(&["8:a".into(), "b".into()]).unwrap_err().exit, 64);
+        assert_eq!(
+            Place::read_all(&["8:a".into(), "b".into()]).unwrap_err().kind,
+            ErrorKind::Invalid
+        );
     }
 
     #[test]
@@ -298,7 +335,7 @@ mod tests {
             assert_eq!(split(path).unwrap(), expected, "{path}");
         }
         for path in ["/etc/passwd", "../x", "0.out", ""] {
-            assert_eq!(split(path).unwrap_err().exit, 64, "{path}");
+            assert_eq!(split(path).unwrap_err().kind, ErrorKind::Invalid, "{path}");
         }
     }
 }

@@ -3,13 +3,13 @@
 use super::*;
 use std::process::Command;
 
-fn scanned(root: &Path) -> Shipped {
-    scan(root, &Generated::new()).unwrap()
+fn scanned(root: &Path) -> CodeBundle {
+    scan(root, &GeneratedFiles::new()).unwrap()
 }
 
 /// The uploaded files and symlinks.
-fn files(shipped: &Shipped) -> String {
-    let files = shipped.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+fn files(bundle: &CodeBundle) -> String {
+    let files = bundle.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
     files.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
 }
 
@@ -49,12 +49,12 @@ fn yardignore_takes_precedence_over_gitignore() {
     );
     std::os::unix::fs::symlink("../x", root.path().join("away")).unwrap();
     std::os::unix::fs::symlink("data/a", root.path().join("input")).unwrap();
-    let shipped = scanned(root.path());
-    assert_eq!(files(&shipped), ".env .gitignore .yardignore away input lib/a.py small.ckpt");
-    assert_eq!(shipped.warnings.len(), 2, "{:?}", shipped.warnings);
-    assert_eq!((shipped.code.files, shipped.code.bytes), (8, 31));
+    let bundle = scanned(root.path());
+    assert_eq!(files(&bundle), ".env .gitignore .yardignore away input lib/a.py small.ckpt");
+    assert_eq!(bundle.warnings.len(), 2, "{:?}", bundle.warnings);
+    assert_eq!((bundle.code.files, bundle.code.bytes), (8, 31));
     assert_eq!(
-        shipped.summary().unwrap(),
+        bundle.summary().unwrap(),
         "left out of the code: data/ (.gitignore:2), notes (.yardignore:2), \
          lib/large.ckpt (.gitignore:1)"
     );
@@ -71,14 +71,14 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
     }
     git(root, "init -q");
     git(root, "add -f data/labels src/data src/a.bin vendor/lib");
-    let shipped = scanned(root);
+    let bundle = scanned(root);
     assert_eq!(
-        files(&shipped),
+        files(&bundle),
         ".gitignore data/labels src/a.bin src/data/__init__.py vendor/lib/.gitignore \
          vendor/lib/c.bin vendor/lib/kept.txt"
     );
     assert_eq!(
-        shipped.summary().unwrap(),
+        bundle.summary().unwrap(),
         "left out of the code: part of data/ (.gitignore:1), src/b.bin (.gitignore:2), \
          vendor/lib/log.txt (vendor/lib/.gitignore:1)"
     );
@@ -88,10 +88,10 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
     assert_eq!(below.summary().unwrap(), "left out of the code: b.bin (../.gitignore:2)");
 
     write(root, &[(".yardignore", "labels\nsrc/\nvendor\n")]);
-    let shipped = scanned(root);
-    assert_eq!(files(&shipped), ".gitignore .yardignore");
+    let bundle = scanned(root);
+    assert_eq!(files(&bundle), ".gitignore .yardignore");
     for line in ["data/labels (.yardignore:1, tracked", "src/ (.yardignore:2, tracked"] {
-        assert!(shipped.listing().contains(line), "{}", shipped.listing());
+        assert!(bundle.listing().contains(line), "{}", bundle.listing());
     }
 }
 
@@ -101,12 +101,12 @@ fn yardignore_includes_paths_inside_excluded_directories() {
     let root = directory(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
     touch(root.path(), "data/a.csv data/b.csv data/deep/x/y/c.txt data/deep/d.txt data/deep/e");
     touch(root.path(), "runs/best/w runs/last/w .venv/lib/meta.json");
-    let shipped = scanned(root.path());
+    let bundle = scanned(root.path());
     assert_eq!(
-        files(&shipped),
+        files(&bundle),
         ".gitignore .yardignore data/a.csv data/deep/d.txt data/deep/x/y/c.txt runs/best/w"
     );
-    let [warning] = &shipped.warnings[..] else { panic!("{:?}", shipped.warnings) };
+    let [warning] = &bundle.warnings[..] else { panic!("{:?}", bundle.warnings) };
     assert!(warning.starts_with(".yardignore:5: the line does not include .venv/lib/meta.json"));
 }
 
@@ -153,10 +153,10 @@ fn the_revision_is_marked_if_the_upload_differs_from_it() {
         git(root, line);
     }
     let revision = || {
-        let shipped = scanned(root);
-        let omits = shipped.excluded.iter().any(|one| one.tracked);
+        let bundle = scanned(root);
+        let omits = bundle.excluded.iter().any(|one| one.tracked);
         let timeout = Duration::from_secs(60);
-        Revision::start(root).unwrap().finish(&shipped.manifest, omits, timeout).unwrap()
+        Revision::start(root).unwrap().finish(&bundle.manifest, omits, timeout).unwrap()
     };
     let clean = revision();
     assert_eq!(clean.len(), 40);
@@ -181,12 +181,12 @@ fn a_file_that_did_not_change_is_not_read_again() {
     let root = directory(&[("a", "1")]);
     let (at, place) = (root.path().join("a"), root.path().join("known"));
     let content = || hash_file(&at);
-    let mut known = Known::load(Some(place.clone()));
+    let mut known = HashCache::load(Some(place.clone()));
     let metadata = at.metadata().unwrap();
     let first = known.content(b"a", &metadata, content).unwrap();
     known.save();
     // It was changed just now: whatever was kept, it is read.
-    let mut known = Known::load(Some(place));
+    let mut known = HashCache::load(Some(place));
     let mut reads = 0;
     let counted = || {
         reads += 1;

@@ -1,0 +1,72 @@
+//! `config ls`, `set` and `unset`. No cluster setting has an effect in this version, so `set`
+//! accepts none. Values that earlier versions stored can still be listed and removed.
+
+use crate::args::ConfigCommand;
+use crate::failure::Failure;
+use crate::output::say;
+use crate::session::{Session, all_pages};
+use yard_present::view;
+use yard_proto::v1;
+use yard_sdk::pages::Rows;
+
+/// Settings of the cluster.
+pub(crate) async fn config(
+    session: &Session,
+    command: &ConfigCommand,
+    valid: &[&str],
+) -> Result<u8, Failure> {
+    match command {
+        ConfigCommand::Ls => {
+            let Rows { rows: settings, .. } = all_pages(|page| async move {
+                let request = v1::ListSettingsRequest { page: Some(page) };
+                let answer = session.client.settings(request).await?;
+                Ok((answer.settings, answer.page))
+            })
+            .await?;
+            session.list(&view::admin::settings(&settings))?;
+        }
+        ConfigCommand::Set { name, value } => {
+            check_name(name, valid)?;
+            set_setting(session, name, Some(value.clone())).await?;
+            say(&format!("{name} = {value}"));
+        }
+        ConfigCommand::Unset { name } => {
+            set_setting(session, name, None).await?;
+            say(&format!("{name} has its default"));
+        }
+        // Of this machine; answered before a cluster is asked.
+        ConfigCommand::Contexts | ConfigCommand::Use { .. } => {}
+    }
+    Ok(0)
+}
+
+async fn set_setting(session: &Session, name: &str, value: Option<String>) -> Result<(), Failure> {
+    let request = v1::SetSettingRequest { name: name.to_string(), value, ..Default::default() };
+    session.client.set_setting(request).await?;
+    Ok(())
+}
+
+/// Refuses a setting that nothing would read.
+fn check_name(name: &str, valid: &[&str]) -> Result<(), Failure> {
+    if valid.contains(&name) {
+        return Ok(());
+    }
+    let list = if valid.is_empty() { "none in this version".into() } else { valid.join(", ") };
+    let hint = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
+                file of the daemon";
+    Err(Failure::usage(format!("unknown setting {name:?}; valid settings: {list}"), hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_setting_is_refused_with_the_valid_ones() {
+        assert_eq!(check_name("a", &["a", "b"]), Ok(()));
+        let failure = check_name("c", &["a", "b"]).unwrap_err();
+        assert_eq!(failure.exit, 64);
+        assert_eq!(failure.message, "unknown setting \"c\"; valid settings: a, b");
+        assert!(check_name("c", &[]).unwrap_err().message.ends_with("none in this version"));
+    }
+}

@@ -1,0 +1,25 @@
+//! The command line of `yard`, and its client commands. It links neither daemon: the package
+//! `yard` adds the commands that need one.
+//!
+//! - [`args`] parses the command line; [`run`] dispatches to a module of `command`.
+//! - [`session`] connects to a cluster through `yard-sdk`; `yard-present` formats the results.
+//! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks.
+//! - [`failure`] is an error with its exit code.
+//!
+//! Results go to standard output, messages to standard error.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::unwrap_used))]
+
+pub mod args;
+mod command;
+mod error_pages;
+pub mod failure;
+pub mod input;
+mod outcome;
+pub mod output;
+mod output_writer;
+mod secret_value;
+pub mod session;
+mod terminal;
+
+pub use command::{Program, run};

@@ -1,0 +1,91 @@
+//! The connection of a command to its cluster, with the output format and the SDK's callbacks.
+
+use crate::args::Global;
+use crate::failure::Failure;
+use crate::input::all_of_standard_input;
+use crate::output::{put, say};
+use std::io::IsTerminal;
+use std::ops::Deref;
+use std::sync::Arc;
+use yard_client::ClientError;
+use yard_present::output::{Format, Item, Listing, Row, render_one};
+use yard_proto::v1;
+use yard_sdk::pages::{self, Rows};
+use yard_sdk::{Cluster, ConnectOptions, Error, Notice};
+
+/// Smaller uploads are over too soon to be worth a note.
+const UPLOAD_NOTE_BYTES_MIN: u64 = 16 << 20;
+
+/// A cluster, and the format in which results are printed.
+#[derive(Debug)]
+pub struct Session {
+    cluster: Cluster,
+    pub(crate) format: Format,
+}
+
+impl Deref for Session {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl Session {
+    /// Connects to the cluster that the flags and the environment select.
+    ///
+    /// # Errors
+    /// If no context is configured, or its certificate cannot be read.
+    pub async fn open(global: &Global) -> Result<Session, Failure> {
+        Ok(Session { cluster: connect(global).await?, format: global.output.unwrap_or_default() })
+    }
+
+    /// Prints a list.
+    pub(crate) fn list(&self, listing: &Listing) -> Result<(), Failure> {
+        put(&listing.render(self.format))
+    }
+
+    /// Prints one object.
+    pub(crate) fn show(&self, item: &Item) -> Result<(), Failure> {
+        put(&item.render(self.format))
+    }
+
+    /// Prints one row; the table formats print `text`.
+    pub(crate) fn one(&self, kind: &'static str, row: &Row, text: &str) -> Result<(), Failure> {
+        put(&render_one(kind, row, text, self.format))
+    }
+}
+
+/// Connects with callbacks that use the standard streams.
+pub(crate) async fn connect(global: &Global) -> Result<Cluster, Error> {
+    let options = ConnectOptions {
+        context: global.context.clone(),
+        address: global.address.clone(),
+        on_notice: Arc::new(print_notice),
+        on_wait,
+        job_list: all_of_standard_input,
+    };
+    Cluster::connect_with(options).await
+}
+
+/// Prints a notice of the SDK on standard error.
+pub(crate) fn print_notice(notice: Notice) {
+    if !matches!(notice, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
+        say(&notice.to_string());
+    }
+}
+
+/// Reports on a terminal that no coordinator has answered yet.
+pub fn on_wait(why: &str) {
+    if std::io::stderr().is_terminal() {
+        say(&format!("note: waiting for a coordinator ({why})"));
+    }
+}
+
+/// The rows of all pages of a list. Prints a note if there are too many.
+pub(crate) async fn all_pages<T, F>(page: impl FnMut(v1::Page) -> F) -> Result<Rows<T>, Failure>
+where
+    F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
+{
+    Ok(pages::all_pages(print_notice, page).await?)
+}

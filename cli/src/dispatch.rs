@@ -1,0 +1,59 @@
+//! Runs the commands that need a daemon's code, and passes the others to `yard-cli`.
+
+use crate::{backup, daemon, dev, install, report};
+use yard_cli::Program;
+use yard_cli::args::{AgentCommand, Cli, ClusterCommand, Command, CoordinatorCommand};
+use yard_cli::failure::Failure;
+use yard_cli::output::put;
+use yard_coordinator::Build;
+
+/// Runs a command, and returns its exit code.
+pub(crate) async fn run(
+    cli: Cli,
+    build: Build,
+    settings: &'static [&'static str],
+) -> Result<u8, Failure> {
+    match &cli.command {
+        Command::Dev(args) => dev::dev(args, &cli.global, build).await,
+        Command::Coordinator(command) => of_coordinator(command, build).await,
+        Command::Agent(command) => of_agent(command, build).await,
+        Command::Cluster(ClusterCommand::Snapshot(command)) => {
+            backup::run(&cli.global, command).await
+        }
+        Command::Report(args) => report::report(args),
+        Command::Schema => {
+            put(&yard_common::spec::schema(&yard_coordinator::features())).map(|()| 0)
+        }
+        _ => {
+            let check_registry_login = yard_agent::images::check_login;
+            yard_cli::run(cli, Program { settings, check_registry_login }).await
+        }
+    }
+}
+
+/// Runs a subcommand of `yard coordinator`.
+async fn of_coordinator(command: &CoordinatorCommand, build: Build) -> Result<u8, Failure> {
+    match command {
+        CoordinatorCommand::Init(args) => daemon::coordinator::init(args).await,
+        CoordinatorCommand::Run(args) => daemon::coordinator::run(args, build).await,
+        CoordinatorCommand::Join(args) => daemon::coordinator::join(args, build).await,
+        CoordinatorCommand::Login(args) => daemon::login::login(args).await,
+        CoordinatorCommand::Address(args) => daemon::address::address(args, build).await,
+        CoordinatorCommand::Restore(args) => daemon::restore::restore(args, build).await,
+        CoordinatorCommand::Reset(args) => daemon::coordinator::reset(args),
+        CoordinatorCommand::Install(args) => {
+            install::coordinator(&args.install, args.user.as_deref())
+        }
+        CoordinatorCommand::Uninstall(args) => install::uninstall_coordinator(args),
+    }
+}
+
+/// Runs a subcommand of `yard agent`.
+async fn of_agent(command: &AgentCommand, build: Build) -> Result<u8, Failure> {
+    match command {
+        AgentCommand::Join(args) => daemon::agent::join(args).await,
+        AgentCommand::Run(args) => daemon::agent::run(args, build).await,
+        AgentCommand::Install(args) => install::agent(args),
+        AgentCommand::Uninstall(args) => install::uninstall_agent(&args.uninstall, args.force),
+    }
+}

@@ -1,0 +1,16 @@
+//! How Trainyard presents API messages: the stable JSON shapes, tables and explanations.
+//!
+//! Everything here is a pure function of its arguments, with no I/O and no clock, so that the CLI,
+//! the SDKs and the coordinator produce the same text and the same JSON.
+//!
+//! - [`view`] has a module for each kind of object.
+//! - [`output`] renders its rows as a table, JSON, YAML or CSV.
+//! - [`problems`] formats the problems of a job file.
+//! - [`text`] formats amounts, times and enums.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::unwrap_used))]
+
+pub mod output;
+pub mod problems;
+pub mod text;
+pub mod view;

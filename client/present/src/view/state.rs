@@ -1,0 +1,24 @@
+//! Predicates on the state of a job.
+
+use yard_proto::v1;
+
+/// Whether a job has ended.
+pub fn has_ended(job: &v1::Job) -> bool {
+    matches!(
+        v1::JobState::try_from(job.state),
+        Ok(v1::JobState::Succeeded | v1::JobState::Failed | v1::JobState::Cancelled)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_terminal_states_have_ended() {
+        let job = |state: i32| v1::Job { state, ..v1::Job::default() };
+        assert!(!has_ended(&job(v1::JobState::Stopping.into())));
+        assert!(has_ended(&job(v1::JobState::Cancelled.into())));
+        assert!(!has_ended(&job(99)));
+    }
+}

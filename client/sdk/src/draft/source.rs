@@ -1,0 +1,105 @@
+//! What a job is made from: a file or a command, and the fields that override it.
+
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+/// The description of a job. The fields correspond to the arguments of `yard submit`.
+#[derive(Clone, Debug, Default)]
+pub struct JobSource {
+    /// A job file (YAML or JSON), or a script with `#YARD key=value` lines.
+    pub file: Option<PathBuf>,
+    /// The command, or arguments for the command of `file`. A single word that contains white space
+    /// is a shell line.
+    pub words: Vec<String>,
+    /// `FIELD=VALUE` for any field of the job file. These are applied last.
+    pub set: Vec<String>,
+    /// The indices of an array, such as `0-199%16`.
+    pub array: Option<String>,
+    /// A file with a row of parameters for each task.
+    pub each: Option<PathBuf>,
+    /// With `each`, the number of rows that one task gets.
+    pub rows_per_task: Option<NonZeroUsize>,
+    /// Selectors of the jobs that must succeed first.
+    pub after: Vec<String>,
+    /// The most common fields.
+    pub fields: JobFields,
+    /// Whether warnings are errors.
+    pub strict: bool,
+}
+
+/// Values for common fields of the job file, in its syntax.
+#[derive(Clone, Debug, Default)]
+pub struct JobFields {
+    /// Sets `name`.
+    pub name: Option<String>,
+    /// Sets `queue`.
+    pub queue: Option<String>,
+    /// Sets `pool`.
+    pub pool: Option<String>,
+    /// Sets `priority`.
+    pub priority: Option<String>,
+    /// Sets `time_limit`.
+    pub time_limit: Option<String>,
+    /// Sets `nodes`.
+    pub nodes: Option<String>,
+    /// Sets `ranks_per_node`.
+    pub ranks_per_node: Option<String>,
+    /// Sets `resources.gpus`.
+    pub gpus: Option<String>,
+    /// Sets `resources.cpus`.
+    pub cpus: Option<String>,
+    /// Sets `resources.memory`.
+    pub memory: Option<String>,
+    /// Sets `launch`.
+    pub launch: Option<String>,
+    /// Sets `workdir`.
+    pub workdir: Option<String>,
+    /// Sets `code`, relative to the current directory.
+    pub code: Option<String>,
+    /// Sets `python`.
+    pub python: Option<String>,
+    /// Sets `image.ref`.
+    pub image: Option<String>,
+    /// Environment variables, each as `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// Outputs, each as `NAME`, `./PATH` or `NAME=PATH`.
+    pub outputs: Vec<String>,
+    /// Secrets, each as `VARIABLE=SECRET`.
+    pub secret: Vec<String>,
+    /// Whether the job starts held.
+    pub hold: bool,
+}
+
+impl JobSource {
+    /// A job that runs a shell line.
+    pub fn command(line: impl Into<String>) -> JobSource {
+        JobSource { words: vec![line.into()], ..JobSource::default() }
+    }
+
+    /// The job of a job file or script.
+    pub fn file(path: impl Into<PathBuf>) -> JobSource {
+        JobSource { file: Some(path.into()), ..JobSource::default() }
+    }
+
+    /// Uploads a directory, and runs the job in it.
+    #[must_use]
+    pub fn code(mut self, directory: impl Into<String>) -> JobSource {
+        self.fields.code = Some(directory.into());
+        self
+    }
+
+    /// Declares an output: `NAME` for the directory `$YARD_OUTPUT_<NAME>`, or `./PATH` or
+    /// `NAME=PATH` for a path below the working directory.
+    #[must_use]
+    pub fn output(mut self, output: impl Into<String>) -> JobSource {
+        self.fields.outputs.push(output.into());
+        self
+    }
+
+    /// Sets any field of the job file by its path, such as `resources.gpus`.
+    #[must_use]
+    pub fn set(mut self, field: &str, value: impl std::fmt::Display) -> JobSource {
+        self.set.push(format!("{field}={value}"));
+        self
+    }
+}

@@ -1,0 +1,163 @@
+//! The error type of the SDK.
+
+use std::fmt::{self, Write};
+use yard_client::ClientError;
+use yard_present::problems::{self, Problem};
+
+/// The class of an error, for programs to match on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// An argument, job file or configuration file is invalid.
+    Invalid,
+    /// The job, context or file does not exist.
+    NotFound,
+    /// No coordinator answered in time, or none is configured.
+    Unreachable,
+    /// The user lacks the permission, or a certificate was not accepted.
+    Denied,
+    /// The cluster refused the request for another reason.
+    Refused,
+    /// An operation on this machine failed, such as writing a file.
+    Local,
+    /// A download lacks some files.
+    Incomplete,
+    /// A job failed or was cancelled.
+    JobFailed,
+}
+
+/// An error, with what to do about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error {
+    /// Its class.
+    pub kind: ErrorKind,
+    /// The stable code, such as `Y2003`, if the cluster sent one.
+    pub code: Option<String>,
+    /// What is wrong; may have several lines.
+    pub message: String,
+    /// What to do; may be empty.
+    pub fix: String,
+    /// For an invalid job, each problem with its field. `message` lists them too.
+    pub problems: Vec<Problem>,
+}
+
+impl Error {
+    /// An error without a code.
+    pub fn new(kind: ErrorKind, message: impl Into<String>, fix: impl Into<String>) -> Error {
+        Error { kind, code: None, message: message.into(), fix: fix.into(), problems: Vec::new() }
+    }
+
+    /// An error of kind [`ErrorKind::Invalid`].
+    pub fn invalid(message: impl Into<String>, fix: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Invalid, message, fix)
+    }
+
+    /// An error of kind [`ErrorKind::Local`], whose message includes every cause.
+    pub fn local(error: &dyn std::error::Error, fix: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Local, chain(error), fix)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(code) = &self.code {
+            write!(f, "[{code}] ")?;
+        }
+        f.write_str(self.message.trim_end())?;
+        if !self.fix.is_empty() {
+            write!(f, "\n  fix: {}", self.fix)?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// An error with everything that caused it.
+pub fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let _ = write!(text, ": {error}");
+        cause = error.source();
+    }
+    text
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        let message = chain(&error);
+        match error {
+            ClientError::Unreachable(_) | ClientError::NoAddress => {
+                let fix = "is the coordinator running? `yard dev` starts your own; \
+                            `yard doctor` looks closer; if it has a new address, say it once: \
+                            `yard --address HOST:PORT cluster status`";
+                Error::new(ErrorKind::Unreachable, message, fix)
+            }
+            ClientError::Distrusted(_) => {
+                let fix = "is the address right? Tokens are good at their own cluster alone: \
+                            an administrator there makes one with `yard user invite`";
+                Error::new(ErrorKind::Denied, message, fix)
+            }
+            ClientError::TimedOut(_) => {
+                let fix = "the coordinators may be electing a leader; `yard cluster status`";
+                Error::new(ErrorKind::Unreachable, message, fix)
+            }
+            ClientError::Denied(refusal) => {
+                let fix = match refusal.code.as_deref() {
+                    Some("Y2015") if refusal.status == yard_client::UNAUTHENTICATED => {
+                        "log in anew: an administrator makes a token with `yard user invite`, \
+                         after `yard user enable` if you were disabled"
+                    }
+                    Some("Y2015") => "an administrator enables a user with `yard user enable`",
+                    _ => "`yard user show` says who you are and what you may do",
+                };
+                let error = Error::new(ErrorKind::Denied, message, fix);
+                Error { code: refusal.code, ..error }
+            }
+            ClientError::Refused(refusal) => {
+                let missing = refusal.status == yard_client::NOT_FOUND;
+                let kind = if missing { ErrorKind::NotFound } else { ErrorKind::Refused };
+                Error { code: refusal.code, ..Error::new(kind, message, "") }
+            }
+            ClientError::Problems { message, problems } => {
+                let list = problems::from_server(&problems);
+                let mut text = problems::render(&list, None, None);
+                if problems.left_out > 0 {
+                    text.push_str(&format!("\nand {} more, not shown\n", problems.left_out));
+                }
+                Error { problems: list, ..Error::invalid(format!("{message}\n\n{text}"), "") }
+            }
+            ClientError::Token(_) => Error::invalid(message, "ask for a new token"),
+            ClientError::Address(_) => Error::invalid(message, "write HOST:PORT"),
+            ClientError::Tls(_) => {
+                let fix = "log in again: an administrator makes a token with `yard user invite`";
+                Error::new(ErrorKind::Denied, message, fix)
+            }
+            ClientError::Identity(_) | ClientError::Incomplete(_) => {
+                Error::new(ErrorKind::Refused, message, "")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_proto::v1;
+
+    #[test]
+    fn a_refused_job_keeps_the_field_of_each_problem() {
+        let problem = v1::Problem { field: "nodes".into(), ..v1::Problem::default() };
+        let problems = v1::ProblemList { problems: vec![problem], left_out: 2 };
+        let error = Error::from(ClientError::Problems { message: "3 problems".into(), problems });
+        assert_eq!(error.kind, ErrorKind::Invalid);
+        assert_eq!(error.problems[0].field, "nodes");
+        assert!(error.message.ends_with("and 2 more, not shown\n"), "{error}");
+    }
+
+    #[test]
+    fn an_error_displays_its_code_message_and_fix() {
+        let error = Error { code: Some("Y1002".into()), ..Error::invalid("bad\n", "edit it") };
+        assert_eq!(error.to_string(), "[Y1002] bad\n  fix: edit it");
+    }
+}

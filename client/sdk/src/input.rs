@@ -1,0 +1,48 @@
+//! Reads and decodes the files that a user names.
+
+use crate::error::{Error, ErrorKind, chain};
+use std::borrow::Cow;
+use std::path::Path;
+use yard_common::decode::{self, NoText};
+use yard_runtime::files::{self, FileError};
+
+/// The fix for an input that exceeds its limit.
+pub const TOO_LARGE_FIX: &str = "put data into files of their own, and name them in the job";
+
+/// The content of a file.
+///
+/// # Errors
+/// If the file cannot be read, or is larger than `bytes_max`.
+pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
+    files::read(path, bytes_max).map_err(|error| match error {
+        FileError::TooLarge(..) => Error::invalid(error.to_string(), TOO_LARGE_FIX),
+        error => Error::new(ErrorKind::NotFound, chain(&error), "is the path right?"),
+    })
+}
+
+/// Bytes as text, however an editor saved them. `name` identifies the source in errors.
+///
+/// # Errors
+/// If the bytes are not text.
+pub fn text(bytes: &[u8], name: &str) -> Result<String, Error> {
+    let invalid = |NoText { line, column, message, fix }| {
+        let place = if line == 0 { String::new() } else { format!(":{line}:{column}") };
+        Error::invalid(format!("{name}{place}: {message}"), fix)
+    };
+    decode::text(bytes).map(Cow::into_owned).map_err(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standard_input_is_read_as_files_are() {
+        assert_eq!(text("\u{feff}812\r\n".as_bytes(), "x").unwrap(), "812\r\n");
+        assert_eq!(text(b"\xff\xfe8\x001\x00", "x").unwrap(), "81");
+        let error = text(b"a\ngr\xfc", "standard input").unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Invalid);
+        assert!(error.message.starts_with("standard input:2:3: "), "{}", error.message);
+        assert_eq!(error.fix, "save the file as UTF-8");
+    }
+}

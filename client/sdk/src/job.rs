@@ -1,0 +1,130 @@
+//! The high-level API: submit a job, follow it, and download its files.
+
+use crate::cluster::Cluster;
+use crate::draft::{self, JobSource};
+use crate::error::{Error, ErrorKind};
+use crate::files::download::{self, Summary};
+use crate::files::{FileScope, Place};
+use crate::follow::LogFollower;
+use crate::select::resolve_one;
+use crate::{hints, submit, wait};
+use std::path::Path;
+use yard_client::ClientError;
+use yard_present::view;
+use yard_proto::v1;
+
+/// A handle to a job. Dropping it does not affect the job.
+#[derive(Clone, Debug)]
+pub struct Job {
+    cluster: Cluster,
+    id: u64,
+}
+
+impl Cluster {
+    /// Checks a job, uploads its code, and submits it. Relative paths count from the current
+    /// directory. It blocks its thread while it hashes the code.
+    ///
+    /// # Errors
+    /// If the job is invalid, its code cannot be uploaded, or the cluster refuses it.
+    pub async fn submit(&self, source: &JobSource) -> Result<Job, Error> {
+        let connect = || std::future::ready(Ok(self.clone()));
+        let prepared = submit::prepare(draft::read(source)?, connect).await?;
+        prepared.unchecked.notes().for_each(|note| self.note(note.clone()));
+        let answer = submit::send(self, &prepared, source.strict).await?;
+        self.remember_members();
+        Ok(Job { cluster: self.clone(), id: answer.job_id })
+    }
+
+    /// The job that a selector names: an id, a name, `last` or `@2`.
+    ///
+    /// # Errors
+    /// If the selector is invalid, or no job has that name. An id is not looked up.
+    pub async fn job(&self, selector: &str) -> Result<Job, Error> {
+        let selected = resolve_one(self, selector).await?;
+        if !selected.tasks.is_empty() {
+            let message = format!("{selected} names tasks, not a job");
+            return Err(Error::invalid(message, format!("name {}", selected.job)));
+        }
+        Ok(Job { cluster: self.clone(), id: selected.job })
+    }
+}
+
+impl Job {
+    /// The id of the job.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The current state of the job.
+    ///
+    /// # Errors
+    /// If the call fails.
+    pub async fn status(&self) -> Result<v1::Job, Error> {
+        let answer = self.cluster.client.job(v1::GetJobRequest { job_id: self.id }).await?;
+        Ok(answer.job.ok_or(ClientError::Incomplete("job"))?)
+    }
+
+    /// Follows the logs of the job; for an array, those of its first task.
+    pub fn logs(&self) -> LogFollower {
+        LogFollower::new(&self.cluster, self.id, None)
+    }
+
+    /// Waits until the job has ended, successfully or not, and returns its final state.
+    ///
+    /// # Errors
+    /// If the call fails.
+    pub async fn wait(&self) -> Result<v1::Job, Error> {
+        let mut ended = wait::until_ended(&self.cluster, &[self.id], false).await?;
+        Ok(ended.pop().ok_or(ClientError::Incomplete("job"))?)
+    }
+
+    /// Waits until the job has succeeded.
+    ///
+    /// # Errors
+    /// [`ErrorKind::JobFailed`] if it failed or was cancelled, or the error of a call.
+    pub async fn wait_for_success(&self) -> Result<v1::Job, Error> {
+        let job = self.wait().await?;
+        if job.state() == v1::JobState::Succeeded {
+            return Ok(job);
+        }
+        let message = format!("job {} is {}", self.id, view::job::summary(&job));
+        Err(Error::new(ErrorKind::JobFailed, message, format!("yard why {}", self.id)))
+    }
+
+    /// The text of `yard why`: why the job waits, or why it failed.
+    ///
+    /// # Errors
+    /// If the call fails.
+    pub async fn why(&self) -> Result<String, Error> {
+        let request = v1::ExplainRequest { job_id: self.id, task_index: None };
+        let mut answer = self.cluster.client.explain(request).await?;
+        let files = hints::add(&self.cluster, &mut answer).await.map(|line| line + "\n");
+        Ok(view::explain::render(&answer) + &files.unwrap_or_default())
+    }
+
+    /// Cancels the job, without waiting until it has stopped.
+    ///
+    /// # Errors
+    /// If the call fails.
+    pub async fn cancel(&self) -> Result<(), Error> {
+        let request = v1::CancelRequest { job_id: self.id, ..v1::CancelRequest::default() };
+        self.cluster.client.cancel(request).await?;
+        Ok(())
+    }
+
+    /// Downloads an output, or a path in it, as `yard files get JOB:PATH TO` does. The future is
+    /// not `Send`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Incomplete`] if some files are missing, or the error of a call.
+    pub async fn download(&self, path: &str, to: impl AsRef<Path>) -> Result<Summary, Error> {
+        let place = Place::Job { job: self.id.to_string(), path: path.into() };
+        let to = to.as_ref();
+        let summary =
+            download::get(&self.cluster, &place, &FileScope::default(), Some(to), false).await?;
+        let Some(first) = summary.missing.first() else { return Ok(summary) };
+        let count = summary.missing.len();
+        let message = format!("{} is incomplete ({count} missing): {first}", to.display());
+        Err(Error::new(ErrorKind::Incomplete, message, "repeat the download to resume it"))
+    }
+}

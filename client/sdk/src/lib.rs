@@ -1,0 +1,69 @@
+//! The Rust SDK of Trainyard: everything that a client needs between a job file and the API.
+//!
+//! Start with [`Cluster::connect`], [`Cluster::submit`] and [`Job`]; `docs/rust-sdk.md` has an
+//! example. The SDK never prints or reads the terminal: it returns an [`Error`], and passes each
+//! [`Notice`] to a callback.
+//!
+//! The modules are the steps that the high-level API and the `yard` program are built from:
+//!
+//! - [`context`] reads the user's clusters and certificates; [`select`] and [`tasks`] resolve names
+//!   such as `last` and `812[3-7]`.
+//! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
+//!   [`submit`] sends it.
+//! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
+//!   downloads.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::unwrap_used))]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+mod cluster;
+pub mod code;
+pub mod context;
+pub mod draft;
+pub mod error;
+pub mod files;
+pub mod follow;
+pub mod hints;
+pub mod input;
+mod job;
+mod members;
+mod notice;
+pub mod pages;
+pub mod select;
+pub mod submit;
+mod submit_context;
+pub mod tasks;
+pub mod wait;
+
+pub use cluster::{Cluster, ConnectOptions, now_wall_ms};
+pub use draft::{JobFields, JobSource};
+pub use error::{Error, ErrorKind};
+pub use job::Job;
+pub use notice::Notice;
+pub use yard_client as client;
+pub use yard_common::spec;
+pub use yard_present as present;
+pub use yard_proto::v1;
+
+/// Runs a future on a new single-threaded Tokio runtime, for programs that have none.
+///
+/// # Errors
+/// The error of the future, or [`ErrorKind::Local`] if the runtime cannot be created.
+///
+/// # Panics
+/// If it is called from within a runtime.
+pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| Error::local(&error, ""))?.block_on(future)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_guide_shows_the_example_which_fits_in_20_lines() {
+        let example = include_str!("../examples/submit.rs");
+        let guide = include_str!("../../../docs/rust-sdk.md");
+        assert!(guide.contains(&format!("```rust\n{example}```")), "copy the example to the guide");
+        assert!(example.lines().count() <= 20);
+    }
+}

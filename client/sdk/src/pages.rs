@@ -1,0 +1,50 @@
+//! Reads all pages of a list.
+
+use crate::error::Error;
+use crate::notice::Notice;
+use yard_client::ClientError;
+use yard_proto::v1;
+
+/// Rows of one page.
+const PAGE_SIZE: u32 = 1_000;
+/// Rows of one list.
+const ROWS_MAX: usize = 200_000;
+
+/// The rows of a list.
+#[derive(Clone, Debug)]
+pub struct Rows<T> {
+    /// The rows of all pages.
+    pub rows: Vec<T>,
+    /// The cluster's time when the last page was read.
+    pub now: v1::Stamp,
+}
+
+/// Calls `page` for each page of a list. After 200,000 rows it stops, with a notice.
+///
+/// # Errors
+/// If the call fails.
+pub async fn all_pages<T, F>(
+    notify: impl FnOnce(Notice),
+    mut page: impl FnMut(v1::Page) -> F,
+) -> Result<Rows<T>, Error>
+where
+    F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
+{
+    let mut rows = Vec::new();
+    let mut next = v1::Page { size: PAGE_SIZE, ..v1::Page::default() };
+    loop {
+        let (more, info) = page(next.clone()).await?;
+        rows.extend(more);
+        let info = info.unwrap_or_default();
+        let now = info.now.unwrap_or_default();
+        if info.next_key.is_empty() {
+            return Ok(Rows { rows, now });
+        }
+        if rows.len() >= ROWS_MAX {
+            notify(Notice::Note(format!("only the first {} rows are shown", rows.len())));
+            return Ok(Rows { rows, now });
+        }
+        next.after_key = info.next_key;
+        next.applied_index = info.applied_index;
+    }
+}
