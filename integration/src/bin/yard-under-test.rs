@@ -27,13 +27,14 @@ const LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1)
 
 fn main() -> ExitCode {
     if !has_mark().unwrap_or(false) {
-        return yard_cli::main(Build::CURRENT);
+        return yard_program::main(Build::CURRENT);
     }
-    yard_cli::main(Build {
+    let build = Build {
         version: concat!(env!("CARGO_PKG_VERSION"), "-next"),
         feature_level_max: LEVEL,
         commands: Vocabulary { requires, write, read },
-    })
+    };
+    yard_program::main_with_settings(build, &[SETTING])
 }
 
 /// Whether the running executable ends with the mark.

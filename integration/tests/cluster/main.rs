@@ -57,6 +57,7 @@ mod removal;
 mod repair;
 mod restore;
 mod run;
+mod sdk;
 mod secrets;
 mod setup;
 mod shim;

@@ -95,7 +95,7 @@ fn a_user_gets_in_works_and_is_shut_out() {
         &["user", "invite", "ann"],
         &["user", "set", "ann", "--role", "admin"],
         &["queue", "create", "mine"],
-        &["config", "set", "a", "b"],
+        &["config", "unset", "a"],
     ] {
         let ran = ann.yard(words).run();
         assert_eq!(ran.code, 77, "{ran}");
