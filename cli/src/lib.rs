@@ -38,7 +38,9 @@ pub fn main_with_settings(build: Build, settings: &'static [&'static str]) -> Ex
     if let Err(failure) = typos::check_dashes(&words) {
         return report(&failure);
     }
-    let cli = match Cli::of(build.version, std::env::args_os()) {
+    // clap takes only static strings.
+    let long_version: &'static str = build.long_version().leak();
+    let cli = match Cli::of(build.version, long_version, std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
             if let Some(failure) = typos::advice(&words, &error, |file| Path::new(file).is_file()) {

@@ -42,15 +42,17 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Reads the words of a program of this version.
+    /// Parses the arguments. `-V` prints `version`, and `--version` prints `long_version`.
     ///
     /// # Errors
     /// If the arguments are invalid, or ask for the help or the version.
     pub fn of(
         version: &'static str,
+        long_version: &'static str,
         words: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
-        let found = command().version(version).try_get_matches_from(typos::spelt(words))?;
+        let versioned = command().version(version).long_version(long_version);
+        let found = versioned.try_get_matches_from(typos::spelt(words))?;
         Cli::from_arg_matches(&found)
     }
 }
@@ -308,8 +310,12 @@ mod tests {
 
     #[test]
     fn the_version_is_that_of_the_program() {
-        let words = ["yard", "--version"].map(OsString::from);
-        assert_eq!(Cli::of("9.0.0", words).unwrap_err().to_string(), "yard 9.0.0\n");
+        let printed = |flag: &str| {
+            let words = ["yard", flag].map(OsString::from);
+            Cli::of("9.0.0", "9.0.0\nfeature level 12", words).unwrap_err().to_string()
+        };
+        assert_eq!(printed("-V"), "yard 9.0.0\n");
+        assert_eq!(printed("--version"), "yard 9.0.0\nfeature level 12\n");
     }
 
     #[test]

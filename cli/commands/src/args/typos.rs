@@ -310,7 +310,7 @@ mod tests {
         if let Err(failure) = check_dashes(&words) {
             return failure.hint;
         }
-        match Cli::of("1", words.iter().map(OsString::from)) {
+        match Cli::of("1", "1", words.iter().map(OsString::from)) {
             Ok(_) => "fine".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
