@@ -39,6 +39,7 @@ mod images;
 mod inputs;
 mod isolation;
 mod launch_warnings;
+mod manual;
 mod manual_setup;
 mod members;
 mod missing_paths;

@@ -1,0 +1,263 @@
+//! Runs the examples of the README, the tutorial and the guides, each page on its own cluster.
+//!
+//! STYLE.md describes how a page marks its examples. The argument parser also checks the `yard`
+//! commands that cannot run here, and those in prose and tables.
+
+mod page;
+
+use crate::world::{Cluster, Home, installed, yard};
+use page::{Script, Step};
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+/// The `PATH` of the examples after `yard`: the system's Python is the one that jobs find too.
+const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// The deadline for one block, which may run several training jobs.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// The pages whose `yard` commands the argument parser must accept.
+const PAGES: [&str; 26] = [
+    "README.md",
+    "docs/README.md",
+    "docs/checkpoints.md",
+    "docs/code.md",
+    "docs/coming-from-batch-ai.md",
+    "docs/coming-from-kubernetes.md",
+    "docs/coming-from-slurm.md",
+    "docs/concepts.md",
+    "docs/downloads.md",
+    "docs/elastic-jobs.md",
+    "docs/huggingface-lightning.md",
+    "docs/interactive.md",
+    "docs/jax.md",
+    "docs/job-runtime.md",
+    "docs/launchers.md",
+    "docs/nccl.md",
+    "docs/outputs.md",
+    "docs/pipelines.md",
+    "docs/python.md",
+    "docs/pytorch.md",
+    "docs/running-jobs.md",
+    "docs/secrets.md",
+    "docs/storage.md",
+    "docs/sweeps.md",
+    "docs/troubleshooting.md",
+    "docs/tutorial.md",
+];
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository")
+}
+
+fn read(page: &str) -> String {
+    fs::read_to_string(repository().join(page)).unwrap_or_else(|error| panic!("{page}: {error}"))
+}
+
+/// A user who follows a page on a local cluster.
+struct Reader {
+    cluster: Cluster,
+    /// The Python environment that is active in the user's shell.
+    environment: Option<PathBuf>,
+}
+
+impl Reader {
+    fn new(cluster: Cluster) -> Reader {
+        let home = &cluster.home;
+        fs::create_dir_all(home.programs()).expect("a directory can be created");
+        symlink(yard::program(), home.programs().join("yard")).expect("a symlink can be created");
+        // Pages name the default location of the development cluster.
+        fs::create_dir_all(home.path(".local")).expect("a directory can be created");
+        symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
+        Reader { cluster, environment: None }
+    }
+
+    /// Two nodes with a long lease, so that a busy machine does not cause a second attempt.
+    fn with_two_nodes() -> Reader {
+        Reader::new(Cluster::start(2))
+    }
+
+    fn activate(self, environment: &Path) -> Reader {
+        Reader { environment: Some(environment.to_path_buf()), ..self }
+    }
+
+    /// Copies `examples/`, for pages whose commands start in the root of the repository.
+    fn with_examples(self) -> Reader {
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(repository().join("examples")).arg(self.cluster.home.work());
+        assert!(copy.status().expect("cp is installed").success());
+        self
+    }
+
+    fn follow(&self, page: &str) {
+        self.follow_text(page, &read(page));
+    }
+
+    fn follow_text(&self, page: &str, text: &str) {
+        let steps = page::steps(text);
+        assert!(steps.iter().any(|step| matches!(step, Step::Run(_))), "{page} runs nothing");
+        for step in steps {
+            match step {
+                Step::Write { name, text } => {
+                    let path = self.cluster.home.work().join(name);
+                    fs::write(path, text).expect("a file can be written");
+                }
+                Step::Run(script) => self.run(page, &script),
+            }
+        }
+    }
+
+    fn run(&self, page: &str, script: &Script) {
+        let home = &self.cluster.home;
+        let mut path = format!("{}:{SYSTEM_PATH}", home.programs().display());
+        let mut prelude = String::from("set -euo pipefail\nunset VIRTUAL_ENV CONDA_PREFIX\n");
+        if let Some(environment) = &self.environment {
+            path = format!("{}/bin:{path}", environment.display());
+            prelude += &format!("export VIRTUAL_ENV='{}'\n", environment.display());
+        }
+        // The file is outside the working directory, which `--code .` uploads.
+        let file = home.path("example.sh");
+        fs::write(&file, prelude + &script.text).expect("a file can be written");
+        let file = file.display().to_string();
+
+        let shell = home.yard::<&str>(&[]).env("PATH", Path::new(&path));
+        let shell = match &script.typed {
+            Some(line) => shell
+                .replaced(&["script", "-qec", &format!("bash '{file}'"), "/dev/null"])
+                .input(&format!("{line}\n")),
+            None => shell.replaced(&["bash", &file]),
+        };
+        let place = format!("{page}:{}", script.line);
+        // A timeout panics without naming the block.
+        eprintln!("running {place}");
+        let ran = shell.timeout(BLOCK_TIMEOUT).run();
+        assert!(ran.code == 0, "{place} failed:\n{}{ran}", script.text);
+        for line in &script.expected {
+            let printed = ran.out.contains(line.as_str()) || ran.err.contains(line.as_str());
+            assert!(printed, "{place} did not print {line:?}: {ran}");
+        }
+    }
+}
+
+/// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
+fn require_python(modules: &[&str]) {
+    let check = "import importlib.util, sys; \
+                 sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
+    let status = Command::new("/usr/bin/python3").args(["-c", check]).args(modules).status();
+    let found = status.is_ok_and(|status| status.success());
+    assert!(found, "/usr/bin/python3 needs {modules:?}: run scripts/test");
+}
+
+/// The error of the argument parser for a command. `--help` keeps the command from running.
+fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
+    let ran = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
+    (ran.code != 0).then(|| ran.to_string())
+}
+
+#[test]
+fn readme() {
+    require_python(&["mpi4py", "numpy", "sklearn"]);
+    Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow("README.md");
+}
+
+#[test]
+fn tutorial() {
+    require_python(&["torch"]);
+    let reader = Reader::new(Cluster::start_with_short_lease(2));
+    reader.follow("docs/tutorial.md");
+    let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).ok();
+    assert!(attempts.out.contains("NodeLost"), "{attempts}");
+}
+
+#[test]
+fn pytorch() {
+    require_python(&["torch"]);
+    Reader::with_two_nodes().with_examples().follow("docs/pytorch.md");
+}
+
+#[test]
+#[ignore = "slow: needs PyTorch 2, transformers and Lightning"]
+fn huggingface_and_lightning() {
+    let named = std::env::var_os("YARD_TRAINING");
+    let environment = named.map_or_else(|| installed("training"), PathBuf::from);
+    let reader = Reader::with_two_nodes().with_examples().activate(&environment);
+    reader.follow("docs/huggingface-lightning.md");
+}
+
+#[test]
+#[ignore = "slow: needs JAX"]
+fn jax() {
+    Reader::with_two_nodes().activate(&installed("frameworks/today")).follow("docs/jax.md");
+}
+
+/// Defines a test for each page that needs nothing but two nodes.
+macro_rules! guides {
+    ($($test:ident: $page:literal,)*) => {
+        $(
+            #[test]
+            fn $test() {
+                Reader::with_two_nodes().follow($page);
+            }
+        )*
+    };
+}
+
+guides! {
+    checkpoints: "docs/checkpoints.md",
+    code: "docs/code.md",
+    concepts: "docs/concepts.md",
+    downloads: "docs/downloads.md",
+    elastic_jobs: "docs/elastic-jobs.md",
+    interactive: "docs/interactive.md",
+    job_runtime: "docs/job-runtime.md",
+    launchers: "docs/launchers.md",
+    nccl: "docs/nccl.md",
+    outputs: "docs/outputs.md",
+    pipelines: "docs/pipelines.md",
+    running_jobs: "docs/running-jobs.md",
+    secrets: "docs/secrets.md",
+    storage: "docs/storage.md",
+    sweeps: "docs/sweeps.md",
+    troubleshooting: "docs/troubleshooting.md",
+}
+
+#[test]
+fn the_argument_parser_accepts_every_command() {
+    let home = Home::new();
+    let mut seen = BTreeSet::new();
+    let mut errors = Vec::new();
+    for name in PAGES {
+        for arguments in page::commands(&read(name)) {
+            if seen.insert(arguments.clone()) {
+                errors.extend(usage_error(&home, &arguments).map(|text| format!("{name}: {text}")));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    assert!(seen.len() >= 100, "only {} commands were found", seen.len());
+}
+
+#[test]
+fn the_argument_parser_rejects_a_wrong_command() {
+    let home = Home::new();
+    for line in ["`yard run --ndoes 2`", "`yard node list-all`", "`yard ls -o xml`"] {
+        assert!(usage_error(&home, &page::commands(line)[0]).is_some(), "{line}");
+    }
+}
+
+#[test]
+#[should_panic(expected = "page:1 failed")]
+fn a_failing_command_fails_its_page() {
+    Reader::new(Cluster::start(1)).follow_text("page", "```sh\nyard run -- false\ntrue\n```\n");
+}
+
+#[test]
+#[should_panic(expected = "page:1 did not print \"b\"")]
+fn missing_output_fails_its_page() {
+    let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
+    Reader::new(Cluster::start(1)).follow_text("page", text);
+}

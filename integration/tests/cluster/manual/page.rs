@@ -1,0 +1,156 @@
+//! Extracts the examples and the `yard` commands from a Markdown page.
+
+/// One thing that the reader of a page does.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Write { name: String, text: String },
+    Run(Script),
+}
+
+/// An `sh` block that runs in a test.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Script {
+    /// The line of the opening fence, from 1.
+    pub(super) line: usize,
+    pub(super) text: String,
+    /// The line to type, if the block needs a terminal.
+    pub(super) typed: Option<String>,
+    /// Texts that the block must print.
+    pub(super) expected: Vec<String>,
+}
+
+/// A fenced block.
+struct Block<'a> {
+    line: usize,
+    language: &'a str,
+    /// The text of an HTML comment on the line before the block.
+    marker: Option<&'a str>,
+    text: String,
+}
+
+/// A page, split into fenced blocks and everything else.
+struct Parts<'a> {
+    blocks: Vec<Block<'a>>,
+    prose: String,
+}
+
+fn split(page: &str) -> Parts<'_> {
+    let mut parts = Parts { blocks: Vec::new(), prose: String::new() };
+    let mut marker = None;
+    let mut lines = page.lines().enumerate();
+    while let Some((index, line)) = lines.next() {
+        if let Some(language) = line.strip_prefix("```") {
+            let mut text = String::new();
+            for (_, line) in lines.by_ref().take_while(|(_, line)| *line != "```") {
+                text.push_str(line);
+                text.push('\n');
+            }
+            parts.blocks.push(Block { line: index + 1, language, marker: marker.take(), text });
+        } else {
+            assert!(marker.is_none(), "line {index}: a marker must directly precede its block");
+            marker = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
+            parts.prose.push_str(line);
+            parts.prose.push(' ');
+        }
+    }
+    parts
+}
+
+/// The name in a first line such as `# train.py`.
+fn file_name(text: &str) -> Option<&str> {
+    let name = text.lines().next()?.strip_prefix("# ")?;
+    (name.contains('.') && !name.contains(' ')).then_some(name)
+}
+
+/// The steps of a page, in order.
+pub(super) fn steps(page: &str) -> Vec<Step> {
+    let mut steps: Vec<Step> = Vec::new();
+    for Block { line, language, marker, text } in split(page).blocks {
+        let typed = marker.and_then(|marker| marker.strip_prefix("terminal: "));
+        match marker {
+            Some("expect") => match steps.last_mut() {
+                Some(Step::Run(script)) => script.expected.extend(text.lines().map(String::from)),
+                _ => panic!("line {line}: expected output must follow a block that runs"),
+            },
+            Some(marker) if marker.starts_with("not run: ") => {}
+            Some(marker) if typed.is_none() => panic!("line {line}: unknown marker {marker:?}"),
+            _ if language == "sh" => {
+                let typed = typed.map(String::from);
+                steps.push(Step::Run(Script { line, text, typed, expected: Vec::new() }));
+            }
+            _ => {
+                if let Some(name) = file_name(&text).map(String::from) {
+                    steps.push(Step::Write { name, text });
+                }
+            }
+        }
+    }
+    steps
+}
+
+/// The arguments, up to `--`, of each `yard` command in `sh` blocks and in inline code.
+pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
+    let Parts { blocks, prose } = split(page);
+    let scripts = blocks.iter().filter(|block| block.language == "sh");
+    let scripts: String = scripts.map(|block| block.text.replace("\\\n", " ")).collect();
+    let inline = prose.split('`').skip(1).step_by(2).filter(|code| code.starts_with("yard "));
+
+    let mut commands = Vec::new();
+    for line in scripts.lines().chain(inline) {
+        let tokens = tokens(line);
+        for command in tokens.split(|token| token == ";") {
+            if let Some(start) = command.iter().position(|token| token == "yard") {
+                let arguments = command[start + 1..].iter().take_while(|token| *token != "--");
+                commands.push(arguments.cloned().collect());
+            }
+        }
+    }
+    commands
+}
+
+/// Splits a shell line into arguments without expanding them. Each operator becomes `;`.
+fn tokens(line: &str) -> Vec<String> {
+    let mut tokens = Vec::new();
+    let mut token = String::new();
+    let mut quote: Option<char> = None;
+    for character in line.chars() {
+        match (quote, character) {
+            (Some(open), _) if character == open => quote = None,
+            (Some(_), _) => token.push(character),
+            (None, '\'' | '"') => quote = Some(character),
+            (None, '#') if token.is_empty() => break,
+            (None, ' ') => tokens.push(std::mem::take(&mut token)),
+            (None, ';' | '|' | '&' | '<' | '>' | '(' | ')') => {
+                tokens.extend([std::mem::take(&mut token), ";".to_string()]);
+            }
+            (None, _) => token.push(character),
+        }
+    }
+    tokens.push(token);
+    tokens.retain(|token| !token.is_empty());
+    tokens
+}
+
+#[test]
+fn markers_select_the_steps() {
+    let page = "```python\n# a.py\n```\n```yaml\n# job: not a file.\n```\n\
+                <!-- not run: needs GPUs -->\n```sh\nskipped\n```\n\
+                <!-- terminal: exit -->\n```sh\nbash\n```\n<!-- expect -->\n```text\nexit\n```\n";
+    let file = Step::Write { name: "a.py".into(), text: "# a.py\n".into() };
+    let script = Script {
+        line: 12,
+        text: "bash\n".into(),
+        typed: Some("exit".into()),
+        expected: vec!["exit".into()],
+    };
+    assert_eq!(steps(page), [file, Step::Run(script)]);
+}
+
+#[test]
+fn commands_are_found_in_scripts_and_prose() {
+    let page = "Run `yard why\nlast`, not `ls`.\n<!-- not run: needs GPUs -->\n```sh\n\
+                id=$(yard submit \\\n --set 'a={b: c}' -- yard x) # yard y\n\
+                yard ls | grep a\n```\n";
+    let expected = [vec!["submit", "--set", "a={b: c}"], vec!["ls"], vec!["why", "last"]];
+    assert_eq!(commands(page), expected);
+}
