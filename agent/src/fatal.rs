@@ -1,6 +1,6 @@
 //! Errors that end the agent.
 
-use crate::node_files::NodeFilesError;
+use yard_agent_base::node_files::NodeFilesError;
 
 /// Why a part of the agent ends all of it.
 #[derive(Debug, thiserror::Error)]

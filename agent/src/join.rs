@@ -4,19 +4,20 @@
 //! least of all. The request and its key are on disk before it is sent: a retry, also after a
 //! crash, asks for the very same and finds the same node. With another key it would be refused.
 
-use crate::cgroup::Support;
+use crate::cluster::link;
+use crate::cluster::roster::Roster;
 use crate::health::{self, OwnProcesses};
 use crate::inventory::{self, InventoryError};
-use crate::node_files::{JoinFile, NodeFile, NodeFiles, NodeFilesError};
 use crate::session::certificate::{self, CertificateError};
-use crate::session::roster::Roster;
-use crate::session::{inventory_report, link};
+use crate::session::inventory_report;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::node_files::{JoinFile, NodeFile, NodeFiles, NodeFilesError};
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_convert::wire::{Payload, PayloadError};

@@ -4,24 +4,24 @@
 //! Shims die first: what they have not recorded then counts as lost with the machine, so that no
 //! job is billed for it.
 
-use crate::cgroup::Support;
 use crate::driver::Orphans;
 use crate::file_server;
-use crate::launch::{self, Orders};
-use crate::mounts;
-use crate::paths::{Paths, from_tag, tag};
-use crate::process;
-use crate::secret_files;
-use crate::shim::record::History;
-use crate::shim::{DETAIL, LOCK, RECORD, SOCKET};
-use crate::wire::short_path;
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use thiserror::Error;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::paths::{Paths, from_tag, tag};
+use yard_agent_base::shim_dir::{DETAIL, LOCK, RECORD, SOCKET};
+use yard_agent_base::wire::short_path;
+use yard_agent_base::{process, secret_files};
+use yard_agent_shim::launch::{self, Orders};
+use yard_agent_shim::shim::record::History;
+use yard_agent_volumes::mounts;
 use yard_core::agent::AssignmentId;
 
 /// How long the kernel may take to end what was killed.

@@ -1,41 +1,41 @@
 //! The account that ranks run as.
 
-use super::error::PrepareError;
-use crate::sys::Identity;
+use crate::prepare_error::PrepareError;
 use nix::unistd::{Uid, User, geteuid, getgrouplist};
 use std::ffi::CString;
 use std::path::Path;
+use yard_agent_sys::Identity;
 
 /// User and group that copies for all accounts are made by: nobody's, and so without any right but
 /// those that everybody has. systemd and distributions leave this number out.
-pub(crate) const EVERYBODY: u32 = 65_533;
+pub const EVERYBODY: u32 = 65_533;
 
 /// A unix account, as the node's name service knows it.
 #[derive(Clone, Debug)]
-pub(crate) struct Account {
+pub struct Account {
     /// Login.
-    pub(crate) name: String,
+    pub name: String,
     /// Home directory.
-    pub(crate) home: String,
+    pub home: String,
     /// Login shell.
-    pub(crate) shell: String,
+    pub shell: String,
     /// User and main group.
-    pub(crate) uid: u32,
+    pub uid: u32,
     /// Main group.
-    pub(crate) gid: u32,
+    pub gid: u32,
     /// Whom a process becomes; none: it already is.
-    pub(crate) identity: Option<Identity>,
+    pub identity: Option<Identity>,
 }
 
 impl Account {
     /// Whoever makes copies for all accounts.
-    pub(crate) fn everybody() -> Account {
+    pub fn everybody() -> Account {
         let (name, home, shell) = (String::new(), "/".into(), "/bin/false".into());
         Account { name, home, shell, uid: EVERYBODY, gid: EVERYBODY, identity: None }
     }
 
     /// Gives a file to it. Only root gives away; anybody else keeps what is theirs anyway.
-    pub(crate) fn give(&self, path: &Path) -> Result<(), PrepareError> {
+    pub fn give(&self, path: &Path) -> Result<(), PrepareError> {
         if !geteuid().is_root() {
             return Ok(());
         }
@@ -43,9 +43,9 @@ impl Account {
             .map_err(|source| PrepareError::Scratch { path: path.into(), source })
     }
 
-    /// Somebody else, where that is possible.
-    #[cfg(test)]
-    pub(crate) fn nobody() -> Account {
+    /// For tests: an unprivileged account if this process is root, or else its own.
+    #[doc(hidden)]
+    pub fn nobody() -> Account {
         let (uid, gid) = match User::from_name("nobody").ok().flatten() {
             Some(nobody) if geteuid().is_root() => (nobody.uid.as_raw(), nobody.gid.as_raw()),
             _ => (geteuid().as_raw(), nix::unistd::getegid().as_raw()),
@@ -56,22 +56,25 @@ impl Account {
 }
 
 /// What a node says of the accounts that its jobs run as.
-pub(super) struct Policy<'a> {
+pub struct Policy<'a> {
     /// The node's name.
-    pub(super) node: &'a str,
+    pub node: &'a str,
     /// An owner without a login gets that of the agent, and the agent's own account is one as any
     /// other, even if it is root.
-    pub(super) as_agent: bool,
+    pub as_agent: bool,
     /// Accounts with the rights of root that jobs may run as.
-    pub(super) roots: &'a [String],
+    pub roots: &'a [String],
 }
 
 /// The same, for those who keep it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AccountPolicy {
-    pub(crate) node: String,
-    pub(crate) as_agent: bool,
-    pub(crate) roots: Vec<String>,
+pub struct AccountPolicy {
+    /// The node's name.
+    pub node: String,
+    /// Whether an owner without a login gets the agent's account.
+    pub as_agent: bool,
+    /// Accounts with root privileges that jobs may run as.
+    pub roots: Vec<String>,
 }
 
 /// The account on this node of somebody who runs nothing there: that which a job of theirs would
@@ -79,16 +82,13 @@ pub(crate) struct AccountPolicy {
 ///
 /// # Errors
 /// If there is none, or jobs may not run as it.
-pub(crate) fn account_of(
-    login: Option<&str>,
-    policy: &AccountPolicy,
-) -> Result<Account, PrepareError> {
+pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
     let AccountPolicy { node, as_agent, roots } = policy;
     resolve(login, &Policy { node, as_agent: *as_agent, roots })
 }
 
 /// The account of a job's owner on this node.
-pub(super) fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
+pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
     let Policy { node, as_agent, roots } = *policy;
     let own = geteuid();
     let user = match login {
@@ -134,7 +134,7 @@ pub(super) fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Accoun
 ///
 /// # Errors
 /// If there is no such account here, or this process cannot become it.
-pub(crate) fn identity_of(login: &str) -> Result<Option<Identity>, PrepareError> {
+pub fn identity_of(login: &str) -> Result<Option<Identity>, PrepareError> {
     let policy = Policy { node: "this", as_agent: true, roots: &[login.to_string()] };
     Ok(resolve(Some(login), &policy)?.identity)
 }

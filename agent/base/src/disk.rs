@@ -10,7 +10,8 @@ use yard_common::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES, DISK_RESERVE_PERCENT
 
 /// What a disk can be short of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shortage {
+pub enum Shortage {
+    /// Free space.
     Bytes,
     /// A file takes an inode, however short it is, and some disks have few of them.
     Inodes,
@@ -27,7 +28,7 @@ impl std::fmt::Display for Shortage {
 
 /// Of what so little is free that nothing new may come to a disk. One that cannot be asked is not
 /// short of anything.
-pub(crate) fn shortage(at: &Path) -> Option<Shortage> {
+pub fn shortage(at: &Path) -> Option<Shortage> {
     lack(at, DISK_RESERVE_PERCENT)
 }
 
@@ -37,13 +38,13 @@ pub(crate) fn is_short_of(at: &Path, percent: u32) -> bool {
 }
 
 /// So many bytes are a part of a disk, in percent.
-pub(crate) fn share(at: &Path, percent: u64) -> u64 {
+pub fn share(at: &Path, percent: u64) -> u64 {
     let bytes = statvfs(at).map_or(0, |found| found.f_blocks.saturating_mul(found.f_frsize));
     bytes / 100 * percent
 }
 
 /// Bytes that are free beyond a part of the disk that stays free, in percent.
-pub(crate) fn free_beyond(at: &Path, percent: u32) -> u64 {
+pub fn free_beyond(at: &Path, percent: u32) -> u64 {
     let free = statvfs(at).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
     free.saturating_sub(share(at, percent.into()))
 }
@@ -65,7 +66,7 @@ fn lack(at: &Path, percent: u32) -> Option<Shortage> {
 /// `bytes_max`. What cannot be read, or is gone by now, counts nothing. Files that are open but
 /// have no name are not seen; those with two names count twice. A tree that is deeper than
 /// `DISK_DEPTH_MAX` is beyond any bound.
-pub(crate) fn usage(at: &Path, bytes_max: u64) -> u64 {
+pub fn usage(at: &Path, bytes_max: u64) -> u64 {
     let Ok(open) = Root::of(at).and_then(|root| root.entry().enter()) else { return 0 };
     let mut sum = 0u64;
     let mut count = |Entry { above, name }: Entry<'_>, met| {

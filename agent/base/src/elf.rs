@@ -22,13 +22,13 @@ const STRINGS: u64 = 5;
 const RUN_PATHS: [u64; 2] = [15, 29];
 
 /// The names of the libraries that a file needs by itself; none if it is no program of this kind.
-pub(crate) fn needed(path: &Path) -> Vec<String> {
+pub fn needed(path: &Path) -> Vec<String> {
     texts(path, &[NEEDED])
 }
 
 /// The directories in which a program looks for libraries before it looks elsewhere. `file` is
 /// where this process finds it.
-pub(crate) fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
+pub fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
     let own = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
     let all = texts(file, &RUN_PATHS);
     let parts = all.iter().flat_map(|path| path.split(':'));
@@ -115,40 +115,8 @@ impl Image {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
-
-    /// A file with these entries, by tag and text, and nothing that could run.
-    pub(in crate::launch) fn program(entries: &[(u64, &str)]) -> Vec<u8> {
-        const STRINGS_AT: u64 = 4_096;
-        let (mut table, mut strings) = (vec![STRINGS, STRINGS_AT], vec![0]);
-        for (tag, text) in entries {
-            table.extend([*tag, strings.len() as u64]);
-            strings.extend([text.as_bytes(), b"\0"].concat());
-        }
-        table.extend([END, 0]);
-        let mut file = vec![0; STRINGS_AT as usize];
-        let mut put = |at: usize, number: u64, bytes: usize| {
-            file[at..at + bytes].copy_from_slice(&number.to_le_bytes()[..bytes]);
-        };
-        put(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"), 8);
-        // Two segments behind the header: all of the file, and the table.
-        for (at, number, bytes) in [(32, 64, 8), (54, 56, 2), (56, 2, 2)] {
-            put(at, number, bytes);
-        }
-        let len = STRINGS_AT + strings.len() as u64;
-        for (at, kind, offset, len) in
-            [(64, LOAD, 0, len), (120, DYNAMIC, 1_024, 8 * table.len() as u64)]
-        {
-            put(at, kind, 4);
-            for (field, number) in [(8, offset), (16, offset), (32, len)] {
-                put(at + field, number, 8);
-            }
-        }
-        table.iter().enumerate().for_each(|(at, number)| put(1_024 + 8 * at, *number, 8));
-        file.extend(strings);
-        file
-    }
 
     #[test]
     fn a_program_names_its_libraries() {

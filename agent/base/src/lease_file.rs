@@ -9,6 +9,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use yard_agent_sys::boot_ms;
 use yard_common::id::{BootId, LeaseId};
 use yard_core::agent::Lease;
 
@@ -101,6 +102,16 @@ fn is_whole(bytes: &[u8; LEN]) -> bool {
     bytes[LEN - 4..] == crc.to_le_bytes()
 }
 
+/// The lease, if it is held now.
+pub fn held_now(lease: &Lease) -> Option<LeaseId> {
+    (boot_ms() < lease.strict_ms).then_some(lease.id)
+}
+
+/// The deadlines of a lease for which no majority has answered yet.
+pub fn not_held(id: LeaseId) -> Lease {
+    Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0, grace_ms: 0 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,7 +149,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = LeaseFile::create(&directory.path().join("lease"), BootId::from_u128(7));
         let file = file.unwrap();
-        file.advance(crate::session::lease::not_held(LeaseId(2))).unwrap();
+        file.advance(not_held(LeaseId(2))).unwrap();
         assert_eq!(file.read(), None);
     }
 }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 const LISTENS: &str = "0A";
 
 /// Addresses on which any of these processes listens.
-pub(crate) fn of(pids: &[i32]) -> Vec<SocketAddr> {
+pub fn of(pids: &[i32]) -> Vec<SocketAddr> {
     let theirs: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let tables = tables.iter().filter_map(|path| fs::read_to_string(path).ok());
@@ -24,7 +24,7 @@ pub(crate) fn of(pids: &[i32]) -> Vec<SocketAddr> {
 }
 
 /// How to reach from this machine whoever listens on an address.
-pub(crate) fn reached_at(address: SocketAddr) -> SocketAddr {
+pub fn reached_at(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(Ipv6Addr::LOCALHOST),

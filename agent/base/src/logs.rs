@@ -18,18 +18,17 @@ mod stream_layout;
 mod times;
 mod write_order;
 
-pub(crate) use export_offset::ExportOffset;
-pub(crate) use hole_support::makes_holes;
-pub(crate) use parts::Parted;
+pub use export_offset::ExportOffset;
+pub use hole_support::makes_holes;
+pub use parts::Parted;
 pub use retention::{Freed, Retention};
-pub(crate) use size_limit::{bound, bound_all, bound_behind, share_of};
-pub(crate) use times::Times;
-pub(crate) use write_order::{Turn, WriteOrder, stream_of};
+pub use size_limit::{bound, bound_all, bound_behind, share_of};
+pub use times::Times;
+pub use write_order::{Turn, WriteOrder, stream_of};
 
 use stream_layout::StreamLayout;
 
 use crate::paths::Paths;
-use crate::sys;
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -37,12 +36,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use thiserror::Error;
+use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
 /// The file of an attempt's findings ([`yard_core::launch::Finding`]). It is not a stream, so users
 /// do not see it: the finding of one node alone may be no reason for a warning.
-pub(crate) const FINDINGS: &str = "findings";
+pub const FINDINGS: &str = "findings";
 
 /// Who wrote a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -98,7 +98,7 @@ pub enum Piece {
 }
 
 /// Of a hole that bounds a file.
-pub(crate) const BOUNDED: &str = "left out, as the output is longer than logs.max_per_rank";
+pub const BOUNDED: &str = "left out, as the output is longer than logs.max_per_rank";
 /// Of a file that became shorter.
 const TRUNCATED: &str = "the job cut its output off";
 
@@ -173,20 +173,20 @@ impl AttemptLogs {
     }
 
     /// Opens the findings for reading; none: there are none.
-    pub(crate) fn findings(&self) -> Option<Reader> {
+    pub fn findings(&self) -> Option<Reader> {
         let path = self.directory.join(FINDINGS);
         let file = open_plain(&path, OpenOptions::new().read(true)).ok()?;
         Some(Reader { file, path })
     }
 
     /// The file of a stream.
-    pub(crate) fn path(&self, writer: Writer, kind: Kind) -> PathBuf {
+    pub fn path(&self, writer: Writer, kind: Kind) -> PathBuf {
         self.directory.join(name(writer, kind))
     }
 
     /// A stream was longer than its file says: what the job writes from now on follows what was
     /// known of it.
-    pub(crate) fn rebase(&self, stream: Stream, known: u64) -> io::Result<()> {
+    pub fn rebase(&self, stream: Stream, known: u64) -> io::Result<()> {
         rebase(&self.path(stream.writer, stream.kind), known)
     }
 }
@@ -210,7 +210,7 @@ impl Reader {
     }
 
     /// When it was written last, in milliseconds since 1970.
-    pub(crate) fn modified_wall_ms(&self) -> Option<u64> {
+    pub fn modified_wall_ms(&self) -> Option<u64> {
         let found = match parts::end(&self.path) {
             Some((_, found)) => found,
             None => self.file.metadata().ok()?,
@@ -220,7 +220,7 @@ impl Reader {
     }
 
     /// When its bytes were written, also beside those of the other streams.
-    pub(crate) fn times(&self) -> Times {
+    pub fn times(&self) -> Times {
         let times = Times::read(&self.path);
         let Some((directory, stream)) = stream_of(&self.path) else { return times };
         times.refined(&WriteOrder::read(&directory), stream)

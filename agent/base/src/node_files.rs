@@ -36,85 +36,89 @@ use yard_runtime::files::{self, FileError};
 
 /// Who the machine is in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct NodeFile {
+pub struct NodeFile {
     /// The cluster.
     #[n(0)]
-    pub(crate) cluster: ClusterId,
+    pub cluster: ClusterId,
     /// Its number.
     #[n(1)]
-    pub(crate) node: NodeId,
+    pub node: NodeId,
     /// Its name.
     #[n(2)]
-    pub(crate) name: String,
+    pub name: String,
     /// The lease that it got when it joined.
     #[n(3)]
-    pub(crate) lease: LeaseId,
+    pub lease: LeaseId,
     /// The life of the cluster in which it joined.
     #[n(4)]
-    pub(crate) incarnation: Incarnation,
+    pub incarnation: Incarnation,
     /// The desired set that it began with, which was empty.
     #[n(5)]
-    pub(crate) generation: Generation,
+    pub generation: Generation,
     /// What its lease is counted on for.
     #[n(6)]
-    pub(crate) lease_ms: u64,
+    pub lease_ms: u64,
     /// The token that it joined with.
     #[n(7)]
-    pub(crate) token: TokenId,
+    pub token: TokenId,
     /// Where it asked to join: tried when no member is where it was.
     #[n(8)]
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 impl NodeFile {
     /// Where an agent without memory begins.
-    pub(crate) fn fence(&self) -> Fence {
+    pub fn fence(&self) -> Fence {
         Fence { incarnation: self.incarnation, generation: self.generation }
     }
 }
 
 /// The request to join, kept so that a retry asks for the very same.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct JoinFile {
+pub struct JoinFile {
+    /// The id of the join token.
     #[n(0)]
-    pub(crate) token: TokenId,
+    pub token: TokenId,
+    /// The id of the request.
     #[n(1)]
-    pub(crate) request: RequestId,
+    pub request: RequestId,
+    /// The requested node name.
     #[n(2)]
-    pub(crate) name: String,
+    pub name: String,
+    /// The inventory that was sent.
     #[n(3)]
-    pub(crate) inventory: Inventory,
+    pub inventory: Inventory,
 }
 
 /// Where the members are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct MembersFile {
+pub struct MembersFile {
     /// The log position of the list.
     #[n(0)]
-    pub(crate) index: u64,
+    pub index: u64,
     /// Member and `host:port`.
     #[n(1)]
-    pub(crate) members: Vec<(u64, String)>,
+    pub members: Vec<(u64, String)>,
 }
 
 /// Which lease the node renews. Written before the set that brings a new one is obeyed; which of
 /// the two counts after a crash is told by the fence that was obeyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct LeaseFile {
+pub struct LeaseFile {
     /// The set that brings it.
     #[n(0)]
-    pub(crate) fence: Fence,
+    pub fence: Fence,
     /// The lease from that set on.
     #[n(1)]
-    pub(crate) lease: LeaseId,
+    pub lease: LeaseId,
     /// The lease before.
     #[n(2)]
-    pub(crate) before: LeaseId,
+    pub before: LeaseId,
 }
 
 impl LeaseFile {
     /// The lease of a node that obeys this set.
-    pub(crate) fn lease_at(&self, obeyed: Fence) -> LeaseId {
+    pub fn lease_at(&self, obeyed: Fence) -> LeaseId {
         if obeyed >= self.fence { self.lease } else { self.before }
     }
 }
@@ -122,13 +126,13 @@ impl LeaseFile {
 /// The agent had to begin anew in a boot: to the cluster, which ends whatever ran in it, it is
 /// another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct BootFile {
+pub struct BootFile {
     /// The boot, as the kernel calls it.
     #[n(0)]
-    pub(crate) boot: BootId,
+    pub boot: BootId,
     /// As the cluster is told.
     #[n(1)]
-    pub(crate) told: BootId,
+    pub told: BootId,
 }
 
 /// What went wrong with a file of the agent's own.
@@ -165,18 +169,18 @@ pub enum NodeFilesError {
 
 /// The files.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeFiles {
+pub struct NodeFiles {
     folder: PathBuf,
 }
 
 impl NodeFiles {
     /// The files of the agent with this directory.
-    pub(crate) fn new(root: &Path) -> NodeFiles {
+    pub fn new(root: &Path) -> NodeFiles {
         NodeFiles { folder: root.join("identity") }
     }
 
     /// The same, with their folder made if need be.
-    pub(crate) fn create(root: &Path) -> Result<NodeFiles, NodeFilesError> {
+    pub fn create(root: &Path) -> Result<NodeFiles, NodeFilesError> {
         // Ranks pass through the directory of the agent on their way to their own.
         let made = DirBuilder::new().recursive(true).mode(0o711).create(root);
         made.map_err(|source| NodeFilesError::Make { path: root.into(), source })?;
@@ -186,90 +190,103 @@ impl NodeFiles {
     }
 
     /// The folder, which holds certificate and key too.
-    pub(crate) fn folder(&self) -> &Path {
+    pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    pub(crate) fn node(&self) -> Result<Option<NodeFile>, NodeFilesError> {
+    /// Reads the node's identity; none: the machine has not joined.
+    pub fn node(&self) -> Result<Option<NodeFile>, NodeFilesError> {
         self.read("node")
     }
 
-    pub(crate) fn save_node(&self, node: &NodeFile) -> Result<(), NodeFilesError> {
+    /// Stores the node's identity.
+    pub fn save_node(&self, node: &NodeFile) -> Result<(), NodeFilesError> {
         self.write("node", node)
     }
 
-    pub(crate) fn join(&self) -> Result<Option<JoinFile>, NodeFilesError> {
+    /// Reads the pending join request.
+    pub fn join(&self) -> Result<Option<JoinFile>, NodeFilesError> {
         self.read("join")
     }
 
-    pub(crate) fn save_join(&self, join: &JoinFile) -> Result<(), NodeFilesError> {
+    /// Stores the pending join request.
+    pub fn save_join(&self, join: &JoinFile) -> Result<(), NodeFilesError> {
         self.write("join", join)
     }
 
-    pub(crate) fn remove_join(&self) -> Result<(), NodeFilesError> {
+    /// Removes the pending join request.
+    pub fn remove_join(&self) -> Result<(), NodeFilesError> {
         self.remove("join")
     }
 
-    pub(crate) fn members(&self) -> Result<Option<MembersFile>, NodeFilesError> {
+    /// Reads the addresses of the coordinators.
+    pub fn members(&self) -> Result<Option<MembersFile>, NodeFilesError> {
         self.read("members")
     }
 
-    pub(crate) fn save_members(&self, members: &MembersFile) -> Result<(), NodeFilesError> {
+    /// Stores the addresses of the coordinators.
+    pub fn save_members(&self, members: &MembersFile) -> Result<(), NodeFilesError> {
         self.write("members", members)
     }
 
-    pub(crate) fn lease(&self) -> Result<Option<LeaseFile>, NodeFilesError> {
+    /// Reads which lease the node renews.
+    pub fn lease(&self) -> Result<Option<LeaseFile>, NodeFilesError> {
         self.read("lease")
     }
 
-    pub(crate) fn save_lease(&self, lease: &LeaseFile) -> Result<(), NodeFilesError> {
+    /// Stores which lease the node renews.
+    pub fn save_lease(&self, lease: &LeaseFile) -> Result<(), NodeFilesError> {
         self.write("lease", lease)
     }
 
-    pub(crate) fn inventory(&self) -> Result<Option<Inventory>, NodeFilesError> {
+    /// Reads the last stored inventory.
+    pub fn inventory(&self) -> Result<Option<Inventory>, NodeFilesError> {
         self.read("inventory")
     }
 
-    pub(crate) fn save_inventory(&self, inventory: &Inventory) -> Result<(), NodeFilesError> {
+    /// Stores the inventory.
+    pub fn save_inventory(&self, inventory: &Inventory) -> Result<(), NodeFilesError> {
         self.write("inventory", inventory)
     }
 
     /// The last check of itself that the node was asked for.
-    pub(crate) fn asked(&self) -> Result<u32, NodeFilesError> {
+    pub fn asked(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
 
-    pub(crate) fn save_asked(&self, check: u32) -> Result<(), NodeFilesError> {
+    /// Stores the number of the last self-check that was requested.
+    pub fn save_asked(&self, check: u32) -> Result<(), NodeFilesError> {
         self.write("check", &check)
     }
 
     /// How the cluster is told this boot is called, if not as the kernel calls it.
-    pub(crate) fn boot(&self, boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
+    pub fn boot(&self, boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
         let file: Option<BootFile> = self.read("boot")?;
         Ok(file.filter(|file| file.boot == boot).map(|file| file.told))
     }
 
-    pub(crate) fn save_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
+    /// Stores the boot id that the cluster is given in place of the kernel's.
+    pub fn save_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
         self.write("boot", boot)
     }
 
-    pub(crate) fn is_away(&self) -> bool {
+    /// Whether the agent has yet to announce its return from maintenance.
+    pub fn is_away(&self) -> bool {
         self.folder.join("away").exists()
     }
 
-    pub(crate) fn save_away(&self) -> Result<(), NodeFilesError> {
+    /// Records that the next agent must announce its return.
+    pub fn save_away(&self) -> Result<(), NodeFilesError> {
         Ok(files::write_durably(&self.folder.join("away"), b"", files::PRIVATE)?)
     }
 
-    pub(crate) fn remove_away(&self) -> Result<(), NodeFilesError> {
+    /// Records that the return was announced.
+    pub fn remove_away(&self) -> Result<(), NodeFilesError> {
         self.remove("away")
     }
 
     /// A file of a part of the agent; none: it is not there.
-    pub(crate) fn read<T: for<'b> Decode<'b, ()>>(
-        &self,
-        name: &str,
-    ) -> Result<Option<T>, NodeFilesError> {
+    pub fn read<T: for<'b> Decode<'b, ()>>(&self, name: &str) -> Result<Option<T>, NodeFilesError> {
         let path = self.folder.join(name);
         let bytes = match files::read(&path, SMALL_PAYLOAD_BYTES_MAX) {
             Ok(bytes) => bytes,
@@ -287,7 +304,8 @@ impl NodeFiles {
         minicbor::decode(body).map(Some).map_err(|_| NodeFilesError::Damaged(path))
     }
 
-    pub(crate) fn write<T: Encode<()>>(&self, name: &str, value: &T) -> Result<(), NodeFilesError> {
+    /// Stores a value with a checksum in the file with this name.
+    pub fn write<T: Encode<()>>(&self, name: &str, value: &T) -> Result<(), NodeFilesError> {
         let body = minicbor::to_vec(value).expect("a value is encoded into memory");
         let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
         bytes.extend_from_slice(&body);

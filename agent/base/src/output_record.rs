@@ -12,64 +12,66 @@ use yard_runtime::files::{self, PRIVATE};
 
 const RECORD: &str = ".outputs";
 
+/// The outputs that a node keeps of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Record {
+pub struct Record {
     /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970.
     #[n(0)]
-    pub(crate) until_wall_ms: u64,
+    pub until_wall_ms: u64,
+    /// The assignment that ran the attempt.
     #[n(1)]
-    pub(crate) assignment: AssignmentId,
+    pub assignment: AssignmentId,
     /// The account that owns the files; none: that of the agent.
     #[n(2)]
-    pub(crate) login: Option<String>,
+    pub login: Option<String>,
+    /// The declared outputs.
     #[n(3)]
-    pub(crate) outputs: Vec<KeptOutput>,
+    pub outputs: Vec<KeptOutput>,
+    /// New files that belong to no declared output.
     #[n(4)]
-    pub(crate) undeclared: Option<Undeclared>,
+    pub undeclared: Option<Undeclared>,
 }
 
 /// A declared output.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct KeptOutput {
+pub struct KeptOutput {
+    /// The name of the output.
     #[n(0)]
-    pub(crate) name: String,
+    pub name: String,
     /// What went wrong when it was collected; empty: nothing.
     #[n(1)]
-    pub(crate) note: String,
+    pub note: String,
     /// The coordinators that have received a copy.
     #[n(2)]
-    pub(crate) holders: Vec<MemberId>,
+    pub holders: Vec<MemberId>,
     /// Why the last copy failed; empty: it did not.
     #[n(3)]
-    pub(crate) copy_problem: String,
+    pub copy_problem: String,
 }
 
 /// Files from the working directory that are in no output.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Undeclared {
+pub struct Undeclared {
     /// The name of their directory among the outputs.
     #[n(0)]
-    pub(crate) name: String,
+    pub name: String,
     /// What went wrong when they were collected; empty: nothing.
     #[n(1)]
-    pub(crate) note: String,
+    pub note: String,
     /// When they are deleted, in milliseconds since 1970.
     #[n(2)]
-    pub(crate) until_wall_ms: u64,
+    pub until_wall_ms: u64,
 }
 
 impl Record {
     /// Reads the record in an attempt's directory; none: the attempt runs, or has left no files.
-    pub(crate) fn read(attempt: &Path) -> Option<Record> {
+    pub fn read(attempt: &Path) -> Option<Record> {
         minicbor::decode(&files::read(&attempt.join(RECORD), DETAIL_BYTES_MAX).ok()?).ok()
     }
 
     /// Replaces the record by a function of the stored one. Several assignments of one gang may
     /// share the directory, so it is locked meanwhile.
-    pub(crate) fn update(
-        attempt: &Path,
-        change: impl FnOnce(Option<Record>) -> Record,
-    ) -> io::Result<()> {
+    pub fn update(attempt: &Path, change: impl FnOnce(Option<Record>) -> Record) -> io::Result<()> {
         let directory = File::open(attempt)?;
         // The job's user can open the directory too, so the wait for its lock is bounded.
         for _ in 0..100 {
@@ -87,7 +89,8 @@ impl Record {
         files::write_durably(&attempt.join(RECORD), &bytes, PRIVATE).map_err(io::Error::other)
     }
 
-    pub(crate) fn output(&self, name: &str) -> Option<&KeptOutput> {
+    /// The output with this name.
+    pub fn output(&self, name: &str) -> Option<&KeptOutput> {
         self.outputs.iter().find(|output| output.name == name)
     }
 }

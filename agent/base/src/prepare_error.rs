@@ -1,6 +1,5 @@
 //! Why an assignment cannot be prepared on this node: each names the value and the fix.
 
-use super::mpi_kind::MpiError;
 use std::path::PathBuf;
 use thiserror::Error;
 use yard_common::ExitCause;
@@ -197,10 +196,49 @@ impl PrepareError {
 
     /// How an attempt ends for it.
     #[must_use]
-    pub(crate) fn cause(&self) -> ExitCause {
+    pub fn cause(&self) -> ExitCause {
         match self {
             PrepareError::Input { at, .. } => ExitCause::InputMissing(*at),
             error => ExitCause::PrepareFailed(error.step()),
         }
     }
 }
+
+/// Why ranks are not started.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MpiError {
+    /// The job, or whoever starts its ranks, has another one than its program.
+    #[error(
+        "{program} uses {built} ({library}), and its ranks are started for {started}: set \
+        launch_options.mpi: {word}"
+    )]
+    Other {
+        /// The program.
+        program: PathBuf,
+        /// What it is linked against.
+        library: String,
+        /// Its family, as people know it.
+        built: &'static str,
+        /// The same as job files have it.
+        word: &'static str,
+        /// The family of whoever starts it.
+        started: &'static str,
+    },
+    /// A rank has loaded another Open MPI than the one that was found, and finds nobody.
+    #[error(
+        "{program} uses the Open MPI of {library}, and its ranks are started for that of {known}: \
+        set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
+    )]
+    Elsewhere {
+        /// The program.
+        program: PathBuf,
+        /// The library that it has loaded.
+        library: PathBuf,
+        /// The one that was found before.
+        known: PathBuf,
+    },
+}
+
+/// The exit code of a preparation program if the job names something that is missing or that its
+/// user may not access. Another node would fail in the same way.
+pub const MISTAKE: u8 = 65;

@@ -3,8 +3,7 @@
 
 mod may_hang;
 
-#[cfg(test)]
-pub(crate) use may_hang::hang;
+pub use may_hang::simulate_hang;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -63,23 +62,23 @@ pub(crate) fn cpu_us(pid: i32) -> u64 {
 
 /// What one process has used, and its children that were waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProcessUsage {
+pub struct ProcessUsage {
     /// Its parent.
-    pub(crate) parent: i32,
+    pub parent: i32,
     /// When it started, in ticks since the boot.
-    pub(crate) started: u64,
+    pub started: u64,
     /// CPU time in microseconds.
-    pub(crate) cpu_us: u64,
+    pub cpu_us: u64,
     /// Bytes that it read and wrote, whatever from and to; 0: the kernel does not tell.
-    pub(crate) io_bytes: u64,
+    pub io_bytes: u64,
     /// Those of them that came from disks.
-    pub(crate) read_bytes: u64,
+    pub read_bytes: u64,
     /// Those that went to disks.
-    pub(crate) written_bytes: u64,
+    pub written_bytes: u64,
 }
 
 /// What a process has used; none if it is gone.
-pub(crate) fn usage(pid: i32) -> Option<ProcessUsage> {
+pub fn usage(pid: i32) -> Option<ProcessUsage> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
@@ -101,7 +100,7 @@ pub(crate) fn usage(pid: i32) -> Option<ProcessUsage> {
 }
 
 /// The value of the first of these variables that a process was started with.
-pub(crate) fn variable(pid: i32, names: &[&str]) -> Option<String> {
+pub fn variable(pid: i32, names: &[&str]) -> Option<String> {
     let (_, bytes) = may_hang::ask(&[pid], environment).pop()?;
     let bytes = bytes?;
     let entries = || bytes.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
@@ -112,14 +111,14 @@ pub(crate) fn variable(pid: i32, names: &[&str]) -> Option<String> {
 }
 
 /// Every process of the machine.
-pub(crate) fn all() -> BTreeMap<i32, ProcessStat> {
+pub fn all() -> BTreeMap<i32, ProcessStat> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return BTreeMap::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     pids.filter_map(|pid: i32| Some((pid, stat(pid)?))).collect()
 }
 
 /// Every living process below this one, itself left out.
-pub(crate) fn descendants(of: i32) -> Vec<i32> {
+pub fn descendants(of: i32) -> Vec<i32> {
     let all = all();
     let below = |pid: i32| {
         let mut at = pid;
@@ -137,7 +136,7 @@ pub(crate) fn descendants(of: i32) -> Vec<i32> {
 }
 
 /// Direct children of a process of one thread, zombies too.
-pub(crate) fn children(of: i32) -> Vec<i32> {
+pub fn children(of: i32) -> Vec<i32> {
     let list = std::fs::read_to_string(format!("/proc/{of}/task/{of}/children"));
     match list {
         Ok(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
@@ -147,35 +146,35 @@ pub(crate) fn children(of: i32) -> Vec<i32> {
 }
 
 /// Sends a signal by its number; a process that is gone already does not matter.
-pub(crate) fn send(pid: i32, signal: i32) {
+pub fn send(pid: i32, signal: i32) {
     if let Ok(signal) = Signal::try_from(signal) {
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }
 
 /// Whether a process lives that started at this time. Another one may have its id by now.
-pub(crate) fn is_still(pid: i32, started: u64) -> bool {
+pub fn is_still(pid: i32, started: u64) -> bool {
     stat(pid).is_some_and(|stat| stat.started == started && !stat.zombie)
 }
 
 /// What a search for a mark comes to: living processes, and when they started.
 #[derive(Debug, Default)]
-pub(crate) struct Marked {
+pub struct Marked {
     /// Those that carry it.
-    pub(crate) found: Vec<(i32, u64)>,
+    pub found: Vec<(i32, u64)>,
     /// Those of which nobody could tell in time.
-    pub(crate) unknown: Vec<(i32, u64)>,
+    pub unknown: Vec<(i32, u64)>,
 }
 
 /// Living processes that were started with this variable in their environment. What cleared it is
 /// not found.
-pub(crate) fn marked(variable: &str) -> Marked {
+pub fn marked(variable: &str) -> Marked {
     let variable = variable.to_string();
     living_with(move |entry| entry == variable.as_bytes())
 }
 
 /// Living processes that were started with a variable that begins so.
-pub(crate) fn marked_below(begin: &str) -> Vec<i32> {
+pub fn marked_below(begin: &str) -> Vec<i32> {
     let begin = begin.to_string();
     let marked = living_with(move |entry| entry.starts_with(begin.as_bytes()));
     marked.found.into_iter().map(|(pid, _)| pid).collect()
@@ -197,12 +196,12 @@ fn living_with(is_mark: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Mark
 }
 
 /// Whom a process runs as; none if it is gone.
-pub(crate) fn user(pid: i32) -> Option<u32> {
+pub fn user(pid: i32) -> Option<u32> {
     Some(std::fs::metadata(format!("/proc/{pid}")).ok()?.uid())
 }
 
 /// Whether the first argument of a process is this word.
-pub(crate) fn runs_as(pid: i32, word: &str) -> bool {
+pub fn runs_as(pid: i32, word: &str) -> bool {
     let read = |pid: i32| std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let told = may_hang::ask(&[pid], read).pop();
     told.is_some_and(|(_, line)| line.split(|byte| *byte == 0).nth(1) == Some(word.as_bytes()))
@@ -239,14 +238,14 @@ fn is_in_exec(pid: i32) -> bool {
 }
 
 /// Kills processes; those that are gone already do not matter.
-pub(crate) fn kill_all(pids: &[i32]) {
+pub fn kill_all(pids: &[i32]) {
     for pid in pids {
         let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 }
 
 /// What processes wait for, for people: of a few of them.
-pub(crate) fn describe(pids: &[i32]) -> String {
+pub fn describe(pids: &[i32]) -> String {
     const SHOWN: usize = 4;
     let mut pids = pids.to_vec();
     pids.sort_unstable();
@@ -271,7 +270,7 @@ pub(crate) fn describe(pids: &[i32]) -> String {
 }
 
 /// The program that a process runs, as the kernel calls it.
-pub(crate) fn name(pid: i32) -> Option<String> {
+pub fn name(pid: i32) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     Some(text.trim().chars().filter(|letter| !letter.is_control()).collect())
 }

@@ -24,6 +24,9 @@ use std::process::ExitCode;
 use yard_core::agent::AssignmentId;
 use yard_runtime::digest::Sha256;
 
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::secret_files";
+
 /// Where machines have memory that looks like a disk; the first that is one and can be written to.
 const PLACES: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
@@ -37,24 +40,26 @@ const FILES: &str = "files";
 
 /// What a job is told in confidence, by name.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Values(#[n(0)] pub(crate) Vec<Value>);
+pub struct Values(#[n(0)] pub Vec<Value>);
 
 /// One of them.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Value {
+pub struct Value {
+    /// The name of the secret.
     #[n(0)]
-    pub(crate) name: String,
+    pub name: String,
+    /// Its content.
     #[n(1)]
     #[cbor(with = "minicbor::bytes")]
-    pub(crate) data: Vec<u8>,
+    pub data: Vec<u8>,
 }
 
 /// The place of one assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place(PathBuf);
+pub struct Place(PathBuf);
 
 /// What a machine lacks that cannot keep secrets.
-pub(crate) const LACKS: &str = "there is no memory to keep secrets in: mount a tmpfs at /run";
+pub const LACKS: &str = "there is no memory to keep secrets in: mount a tmpfs at /run";
 
 /// The directories in which an agent may keep secrets. `root`: its own.
 fn homes(root: &Path) -> impl Iterator<Item = PathBuf> {
@@ -70,7 +75,7 @@ fn is_memory(path: &Path) -> bool {
 }
 
 /// Whether this machine can keep secrets.
-pub(crate) fn is_possible() -> bool {
+pub fn is_possible() -> bool {
     PLACES.iter().any(|place| is_writable(Path::new(place)))
 }
 
@@ -81,33 +86,33 @@ fn is_writable(place: &Path) -> bool {
 
 impl Place {
     /// That of an assignment; none: the machine has no such memory.
-    pub(crate) fn of(root: &Path, id: AssignmentId) -> Option<Place> {
+    pub fn of(root: &Path, id: AssignmentId) -> Option<Place> {
         let mut good = homes(root).zip(PLACES).filter(|(_, place)| is_writable(Path::new(place)));
         good.next().map(|(home, _)| Place(home.join(tag(id))))
     }
 
     /// Where the job finds a secret.
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
+    pub fn file(&self, name: &str) -> PathBuf {
         self.files().join(name)
     }
 
     /// Where it finds all of them.
-    pub(crate) fn files(&self) -> PathBuf {
+    pub fn files(&self) -> PathBuf {
         self.0.join(FILES)
     }
 
     /// What the agent left, as a file for the program.
-    pub(crate) fn open(&self) -> io::Result<fs::File> {
+    pub fn open(&self) -> io::Result<fs::File> {
         fs::File::open(self.0.join(VALUES))
     }
 
     /// The same, read.
-    pub(crate) fn read(&self) -> io::Result<Values> {
+    pub fn read(&self) -> io::Result<Values> {
         minicbor::decode(&fs::read(self.0.join(VALUES))?).map_err(io::Error::other)
     }
 
     /// Leaves what a job is told. An agent that died may have left it already.
-    pub(crate) fn write(&self, values: &Values) -> io::Result<()> {
+    pub fn write(&self, values: &Values) -> io::Result<()> {
         self.make()?;
         let path = self.0.join(VALUES);
         let _ = fs::remove_file(&path);
@@ -154,13 +159,13 @@ fn is_own(path: &Path) -> io::Result<bool> {
 }
 
 /// Removes what there is of an assignment.
-pub(crate) fn remove(root: &Path, id: AssignmentId) {
+pub fn remove(root: &Path, id: AssignmentId) {
     sweep(root, |other| other != id);
 }
 
 /// Removes what there is of assignments, but for those that `stay`. A job may have left a tree of
 /// any depth, and a link in the place of all may lead anywhere.
-pub(crate) fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
+pub fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
     for home in homes(root).filter(|home| is_own(home).unwrap_or(false)) {
         for entry in fs::read_dir(&home).into_iter().flatten().flatten() {
             let id = entry.file_name().to_str().and_then(from_tag);
@@ -169,7 +174,7 @@ pub(crate) fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
             }
             if let Removed::Refused(why) = tree::remove(&entry.path(), &mut || true) {
                 let place = entry.path();
-                tracing::warn!(place = %place.display(), why, "secrets of a job are not removed");
+                tracing::warn!(target: LOG_TARGET, place = %place.display(), why, "secrets of a job are not removed");
             }
         }
         // Unless there are others.

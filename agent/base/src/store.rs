@@ -26,6 +26,9 @@ use yard_common::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES
 use yard_core::agent::{Change, PersistentState};
 use yard_runtime::reserved_space::{exchange, is_full, write_over};
 
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::store";
+
 const MAGIC: [u8; 8] = *b"yardkept";
 const VERSION: u32 = 1;
 const BASE: u16 = 1;
@@ -146,7 +149,7 @@ impl Store {
     ///
     /// # Errors
     /// If the system refuses; what was there is then still there.
-    pub(crate) fn replace(path: &Path, kept: &PersistentState) -> Result<(), StoreError> {
+    pub fn replace(path: &Path, kept: &PersistentState) -> Result<(), StoreError> {
         Store::write(path, kept).map(drop)
     }
 
@@ -208,7 +211,7 @@ impl Store {
         // Without it, a full disk may end the agent; there is nothing that could be done instead.
         let kept = keep_spare(path, at);
         if let Err(error) = &kept {
-            tracing::warn!(%error, "no room is kept for when the disk is full");
+            tracing::warn!(target: LOG_TARGET, %error, "no room is kept for when the disk is full");
         }
         let grown_max = if is_spare || kept.is_err() { SHORT_BYTES } else { room(at) };
         Ok(Store { path: path.into(), file, chain, at, grown: 0, grown_max, is_spare })

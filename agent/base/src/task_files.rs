@@ -3,24 +3,24 @@
 //! Output goes to a directory that the job cannot write: so a file in it can be opened as root
 //! without meeting a link that somebody planted.
 
-use super::account::Account;
-use super::error::PrepareError;
-use crate::sys;
+use crate::account::Account;
+use crate::prepare_error::PrepareError;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use yard_agent_sys as sys;
 
 /// Where the output of one task goes.
 #[derive(Clone, Debug)]
-pub(crate) struct TaskFiles {
+pub struct TaskFiles {
     /// The directory of the attempt on this node.
-    pub(crate) directory: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// Makes the directory of a task's output. The job's user may list it, and so may the user's main
 /// group, which may be that of all users: each file in it is for its owner alone.
-pub(super) fn make_task(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
+pub fn make_task(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
     make_output(&directory)?;
     if nix::unistd::geteuid().is_root() {
         let shown = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
@@ -39,7 +39,7 @@ fn make_output(directory: &Path) -> Result<(), PrepareError> {
 
 /// Says for people why an attempt does not begin, where its output would be. Its cause is told in
 /// any case, and on a full disk there may be no room for more.
-pub(crate) fn explain(directory: &Path, why: &str) {
+pub fn explain(directory: &Path, why: &str) {
     if make_output(directory).is_ok() {
         let file = open_stream(&directory.join("prepare.err"));
         let file = file.and_then(|file| file.set_len(0).map(|()| file));
@@ -49,7 +49,7 @@ pub(crate) fn explain(directory: &Path, why: &str) {
 
 impl TaskFiles {
     /// Writes down for people what the task does not get.
-    pub(super) fn note(&self, notes: &[String], account: &Account) {
+    pub fn note(&self, notes: &[String], account: &Account) {
         if notes.is_empty() {
             return;
         }
@@ -60,13 +60,13 @@ impl TaskFiles {
     }
 
     /// The two files of a stream's owner: a rank, or the launcher.
-    pub(crate) fn streams(&self, owner: &str) -> [PathBuf; 2] {
+    pub fn streams(&self, owner: &str) -> [PathBuf; 2] {
         [self.directory.join(format!("{owner}.out")), self.directory.join(format!("{owner}.err"))]
     }
 }
 
 /// Opens an output file for appending.
-pub(crate) fn open_stream(path: &Path) -> io::Result<File> {
+pub fn open_stream(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     // Its user may hold a lease on it: nobody waits for that.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
@@ -75,7 +75,7 @@ pub(crate) fn open_stream(path: &Path) -> io::Result<File> {
 }
 
 /// The same for what a job of this user and group writes, and may read there.
-pub(crate) fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
+pub fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     let file = open_stream(path)?;
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
@@ -84,7 +84,7 @@ pub(crate) fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<Fil
 }
 
 /// Makes a directory, and those above it.
-pub(crate) fn make_dir(path: &Path, mode: u32) -> Result<(), PrepareError> {
+pub fn make_dir(path: &Path, mode: u32) -> Result<(), PrepareError> {
     let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
     made.map_err(|source| PrepareError::Scratch { path: path.into(), source })
 }

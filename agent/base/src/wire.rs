@@ -9,7 +9,7 @@ use yard_common::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 
 /// Why a connection is over.
 #[derive(Debug, Error)]
-pub(crate) enum WireError {
+pub enum WireError {
     /// The peer is gone.
     #[error("the peer closed the connection")]
     Closed,
@@ -25,7 +25,7 @@ pub(crate) enum WireError {
 }
 
 /// A message as it is sent.
-pub(crate) fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
+pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
     let mut frame = vec![0; 4];
     minicbor::encode(message, &mut frame).expect("writing to memory does not fail");
     let len = (frame.len() - 4) as u32;
@@ -34,10 +34,7 @@ pub(crate) fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
 }
 
 /// Waits for a message on a stream that waits. One of at most so many bytes is taken.
-pub(crate) fn read<T: for<'b> Decode<'b, ()>>(
-    stream: &mut UnixStream,
-    bytes_max: usize,
-) -> io::Result<T> {
+pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize) -> io::Result<T> {
     let mut head = [0; 4];
     stream.read_exact(&mut head)?;
     let len = u32::from_le_bytes(head) as usize;
@@ -51,7 +48,7 @@ pub(crate) fn read<T: for<'b> Decode<'b, ()>>(
 
 /// One connection.
 #[derive(Debug)]
-pub(crate) struct Wire {
+pub struct Wire {
     stream: UnixStream,
     /// The longest message that is taken.
     bytes_max: usize,
@@ -63,45 +60,45 @@ pub(crate) struct Wire {
 
 impl Wire {
     /// Takes a connection over.
-    pub(crate) fn new(stream: UnixStream) -> io::Result<Wire> {
+    pub fn new(stream: UnixStream) -> io::Result<Wire> {
         Wire::bounded(stream, SHIM_MESSAGE_BYTES_MAX)
     }
 
     /// Takes over one from which no longer messages are taken.
-    pub(crate) fn bounded(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
+    pub fn bounded(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         stream.set_nonblocking(true)?;
         let sent_max = (SHIM_MESSAGE_BYTES_MAX, SHIM_BACKLOG_BYTES_MAX);
         Ok(Wire { stream, bytes_max, sent_max, input: Vec::new(), output: Vec::new() })
     }
 
     /// Takes over one on which so long messages go both ways.
-    pub(crate) fn wide(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
+    pub fn wide(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         Ok(Wire { sent_max: (bytes_max, 2 * bytes_max), ..Wire::bounded(stream, bytes_max)? })
     }
 
     /// What to poll.
-    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+    pub fn fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 
     /// Whether something waits to be sent.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub fn is_waiting(&self) -> bool {
         !self.output.is_empty()
     }
 
     /// Whether a part of a message has come.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub fn has_begun(&self) -> bool {
         !self.input.is_empty()
     }
 
     /// Queues a message and sends what goes.
-    pub(crate) fn send<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
+    pub fn send<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
         self.queue(message)?;
         self.flush()
     }
 
     /// Queues a message, to be sent together with the next one.
-    pub(crate) fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
+    pub fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
         let (frame, (bytes_max, backlog_max)) = (frame(message), self.sent_max);
         if frame.len() > bytes_max + 4 {
             return Err(WireError::TooLong(frame.len() - 4));
@@ -114,7 +111,7 @@ impl Wire {
     }
 
     /// Sends what goes.
-    pub(crate) fn flush(&mut self) -> Result<(), WireError> {
+    pub fn flush(&mut self) -> Result<(), WireError> {
         let mut sent = 0;
         let result = loop {
             if sent == self.output.len() {
@@ -134,7 +131,7 @@ impl Wire {
 
     /// Reads what is there. Messages that this release does not know are left out. What came
     /// before the end is given too; the end is told by the next call.
-    pub(crate) fn receive<T: for<'b> Decode<'b, ()>>(&mut self) -> Result<Vec<T>, WireError> {
+    pub fn receive<T: for<'b> Decode<'b, ()>>(&mut self) -> Result<Vec<T>, WireError> {
         let mut end = None;
         let mut chunk = [0; 16 * 1024];
         // Bounded, so that one peer that never stops does not keep the loop.
@@ -179,7 +176,7 @@ impl Wire {
 }
 
 /// Whether the peer of a socket may give orders: it is root, or who we are.
-pub(crate) fn is_trusted(stream: &UnixStream, also: Option<u32>) -> bool {
+pub fn is_trusted(stream: &UnixStream, also: Option<u32>) -> bool {
     use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
     let own = nix::unistd::geteuid().as_raw();
     match getsockopt(stream, PeerCredentials) {
@@ -189,7 +186,7 @@ pub(crate) fn is_trusted(stream: &UnixStream, also: Option<u32>) -> bool {
 }
 
 /// The path of a socket in a directory, short enough for an address of any length of directory.
-pub(crate) fn short_path(directory: &impl AsFd, name: &str) -> String {
+pub fn short_path(directory: &impl AsFd, name: &str) -> String {
     use std::os::fd::AsRawFd;
     format!("/proc/self/fd/{}/{name}", directory.as_fd().as_raw_fd())
 }

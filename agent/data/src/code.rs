@@ -3,8 +3,6 @@
 //! - `yard unpack DIRECTORY`, as the job's user, with the stream as its standard input.
 //! - `yard pack LOGIN DIRECTORY` becomes that user first, and writes the stream.
 
-use crate::launch::identity_of;
-use crate::sys::become_user;
 use std::error::Error;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,6 +11,8 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
+use yard_agent_base::account::identity_of;
+use yard_agent_sys::become_user;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
 use yard_runtime::archive::{Entry, Kind, Manifest, ManifestError, hash_file, list, unpack, write};
 use yard_runtime::download::relative_to_link;

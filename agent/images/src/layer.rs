@@ -8,16 +8,15 @@
 //! All of that goes on at the same time. What has come stays if the source breaks off or the job is
 //! stopped, and whoever wants the layer next goes on there.
 
-use super::manifest::Blob;
-use super::source::{Part, Patience, Source};
-use super::store::Entry;
-use super::unpack::unpack;
-use super::{Blame, Failure, Images, blocking, lock};
-use crate::disk;
-use crate::staging::{Progress, Readable};
+use crate::compression::decompressed;
+use crate::manifest::Blob;
+use crate::source::{Part, Patience, Source};
+use crate::store::Entry;
+use crate::unpack::unpack;
+use crate::{Blame, Failure, Images, blocking, lock};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,20 +24,19 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
+use yard_agent_base::disk;
+use yard_agent_base::download::{Progress, Readable};
 use yard_common::image::Digest;
 use yard_common::limits::IMAGE_LAYERS_AT_ONCE_MAX;
 use yard_runtime::digest::Sha256;
 
-/// How gzip and zstd begin; the last is a frame that zstd skips.
-const GZIP: [u8; 2] = [0x1f, 0x8b];
-const ZSTD: [[u8; 4]; 2] = [[0x28, 0xb5, 0x2f, 0xfd], [0x50, 0x2a, 0x4d, 0x18]];
 /// What is handed from one thread to the next at a time, and how many of them may wait.
 const PIECE_BYTES: usize = 256 * 1024;
 const PIECES_AHEAD: usize = 16;
 
 /// The layers that somebody waits for.
 #[derive(Debug, Default)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     all: Mutex<BTreeMap<String, Weak<Slot>>>,
     /// Places of those that are worked on, by their source: one that trickles holds up no other.
     places: Mutex<BTreeMap<String, Weak<Semaphore>>>,
@@ -46,11 +44,11 @@ pub(super) struct Slots {
 
 /// One of them.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     /// Whoever has it fetches; the others find it there.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(crate) turn: tokio::sync::Mutex<()>,
     /// Of a file that is an image by itself: its digest, once somebody has read it all.
-    pub(super) digest: tokio::sync::OnceCell<Digest>,
+    pub(crate) digest: tokio::sync::OnceCell<Digest>,
     /// Bytes of the blob that are unpacked.
     done: AtomicU64,
     /// The blob while it comes in.
@@ -58,7 +56,7 @@ pub(super) struct Slot {
 }
 
 impl Slots {
-    pub(super) fn of(&self, key: &str) -> Arc<Slot> {
+    pub(crate) fn of(&self, key: &str) -> Arc<Slot> {
         shared(&self.all, key, Slot::default)
     }
 }
@@ -76,16 +74,16 @@ fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, make: fn() -> T)
 
 /// How far the layers of an image are.
 #[derive(Debug, Default)]
-pub(super) struct Tally(Mutex<(u64, u64, Vec<Arc<Slot>>)>);
+pub(crate) struct Tally(Mutex<(u64, u64, Vec<Arc<Slot>>)>);
 
 impl Tally {
     /// Of so many bytes, so many were there before; these layers are to come.
-    pub(super) fn begin(&self, total: u64, there: u64, slots: Vec<Arc<Slot>>) {
+    pub(crate) fn begin(&self, total: u64, there: u64, slots: Vec<Arc<Slot>>) {
         *lock(&self.0) = (total, there, slots);
     }
 
     /// Bytes that are there, and all.
-    pub(super) fn so_far(&self) -> (u64, u64) {
+    pub(crate) fn so_far(&self) -> (u64, u64) {
         let (total, there, slots) = &*lock(&self.0);
         let done = slots.iter().map(|slot| slot.done.load(Ordering::Relaxed));
         (done.fold(*there, u64::saturating_add).min(*total), *total)
@@ -94,7 +92,7 @@ impl Tally {
 
 impl Images {
     /// A blob for another node; none: nothing of it is here yet.
-    pub(crate) fn open(&self, key: &str) -> Option<Readable> {
+    pub fn open(&self, key: &str) -> Option<Readable> {
         let slot = lock(&self.slots.all).get(key).and_then(Weak::upgrade);
         let coming = slot.and_then(|slot| lock(&slot.coming).clone());
         // One that was given up has no sender.
@@ -115,7 +113,7 @@ enum Filled {
 }
 
 /// Brings a layer, unless it is there by the time that it is its turn.
-pub(super) async fn bring(
+pub(crate) async fn bring(
     source: &Source<'_>,
     blob: &Blob,
     slot: &Arc<Slot>,
@@ -286,24 +284,6 @@ impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for ReadBy<F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (self.0)(into)
     }
-}
-
-/// Whether bytes that begin so are compressed.
-pub(super) fn is_compressed(first: &[u8]) -> bool {
-    first.starts_with(&GZIP) || ZSTD.iter().any(|magic| first.starts_with(magic))
-}
-
-/// The bytes of a stream as they were, by how it begins: what manifests say of it is often wrong.
-pub(super) fn decompressed<'a>(mut from: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut first = Vec::new();
-    from.by_ref().take(4).read_to_end(&mut first)?;
-    let (is_gzip, is_other) = (first.starts_with(&GZIP), is_compressed(&first));
-    let whole = io::Cursor::new(first).chain(from);
-    Ok(match () {
-        () if is_gzip => Box::new(flate2::bufread::MultiGzDecoder::new(whole)),
-        () if is_other => Box::new(zstd::Decoder::with_buffer(whole)?),
-        () => Box::new(whole),
-    })
 }
 
 /// Unpacks a blob: one thread decompresses while another one writes files.

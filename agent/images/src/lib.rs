@@ -16,34 +16,34 @@
 //! registry that it came from, or files of the same account, and no others: to know a digest opens
 //! nothing. A job gets an image of a registry only after that has allowed all of it
 //! to the job's login.
+#![forbid(unsafe_code)]
 
+mod compression;
 mod layer;
 mod login;
 mod manifest;
 mod operator;
 mod pull;
+mod pulled;
 mod reader;
 mod records;
-pub(crate) mod root;
+pub mod root;
 mod settings;
 mod source;
 mod store;
 mod unpack;
 mod wanted;
 
-pub use login::check_login;
-pub(crate) use login::{Login, of_cluster};
-pub(crate) use manifest::Config;
-pub(crate) use operator::{list, preload, pull_for_all, remove};
-pub(crate) use pull::{Pull, Pulled};
-pub(crate) use reader::OnVolume;
-pub use reader::main as reader_main;
+pub use login::{Login, check_login};
+pub use manifest::Config;
+pub use operator::{ImageInfo, list, pull_for_all, remove};
+pub use pull::Pull;
+pub(crate) use pulled::Pulled;
+pub use reader::{OnVolume, main as reader_main};
 pub use root::main as root_main;
 pub use settings::Settings;
-pub(crate) use source::{Asker, Parent};
+pub use source::{Asker, BlobPiece, BlobStream, Parent};
 
-use crate::cgroup::Support;
-use crate::paths::Paths;
 use layer::{Slots, Tally};
 use minicbor::{Decode, Encode};
 use reader::Readers;
@@ -53,20 +53,20 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use store::Store;
+use tokio::sync::watch;
 use wanted::Wanted;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::AssignmentId;
 use yard_runtime::reserved_space::is_full;
 
-/// What a stage has brought of an image, in the directory of the shim.
-pub(crate) const BROUGHT: &str = "image";
-/// What ranks write over their image, in the directory of the shim.
-pub(crate) const TOP: &str = "top";
-
 /// The images of a node.
 #[derive(Debug)]
-pub(crate) struct Images {
-    pub(crate) settings: Settings,
+pub struct Images {
+    /// The `[images]` section of the configuration.
+    pub settings: Settings,
+    paths: Paths,
     store: Store,
     records: Records,
     readers: Readers,
@@ -80,7 +80,7 @@ pub(crate) struct Images {
 
 impl Images {
     /// `program`: our own.
-    pub(crate) fn new(
+    pub fn new(
         paths: &Paths,
         program: PathBuf,
         settings: Settings,
@@ -91,6 +91,7 @@ impl Images {
         store.flush_apart(store.keys());
         Arc::new(Images {
             settings,
+            paths: paths.clone(),
             store,
             records: Records::new(paths),
             readers: Readers::new(program, cgroups),
@@ -102,12 +103,17 @@ impl Images {
     }
 
     /// The pool wants the node to have these, and no others.
-    pub(crate) fn want(&self, references: Vec<String>) {
+    pub fn want(&self, references: Vec<String>) {
         self.wanted.hear(references);
     }
 
+    /// Follows the references that the pool wants preloaded; none: it has not said yet.
+    pub fn watch_wanted(&self) -> watch::Receiver<Option<Vec<String>>> {
+        self.wanted.watch()
+    }
+
     /// Bytes of the image of an assignment that are there, and all; none: it waits for none.
-    pub(crate) fn progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
+    pub fn progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
         Some(lock(&self.tallies).get(&id)?.upgrade()?.so_far())
     }
 }
@@ -119,18 +125,19 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Why there is no image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Failure {
+pub struct Failure {
+    /// Where the cause lies.
     #[n(0)]
-    pub(crate) blame: Blame,
+    pub blame: Blame,
     /// One line for people, with the fix.
     #[n(1)]
-    pub(crate) why: String,
+    pub why: String,
 }
 
 /// What is to blame for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub(crate) enum Blame {
+pub enum Blame {
     /// What the job names: no other try and no other node would do.
     #[n(0)]
     Job,
@@ -143,7 +150,8 @@ pub(crate) enum Blame {
 }
 
 impl Failure {
-    pub(crate) fn of_job(why: impl Into<String>) -> Failure {
+    /// A failure that the job has caused.
+    pub fn of_job(why: impl Into<String>) -> Failure {
         Failure { blame: Blame::Job, why: why.into() }
     }
 
@@ -151,13 +159,14 @@ impl Failure {
         Failure { blame: Blame::Source, why: why.into() }
     }
 
-    pub(crate) fn of_node(why: impl Into<String>) -> Failure {
+    /// A failure that this node has caused.
+    pub fn of_node(why: impl Into<String>) -> Failure {
         Failure { blame: Blame::Node, why: why.into() }
     }
 
     /// As the coordinator counts it. A full disk is no `Disk`: that counts against the machine, and
     /// one huge image would have node after node taken out of service.
-    pub(crate) fn step(&self) -> PrepareStep {
+    pub fn step(&self) -> PrepareStep {
         match self.blame {
             Blame::Job => PrepareStep::ImageRefused,
             Blame::Source | Blame::Node => PrepareStep::Image,

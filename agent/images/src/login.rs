@@ -1,21 +1,18 @@
 //! Logins of registries, as people keep them: `USER:PASSWORD`, or a `config.json` of Docker.
 
-use super::Failure;
-use crate::session::{Shared, link};
 use data_encoding::BASE64_NOPAD;
 use minicbor::{Decode, Encode};
 use serde_json::Value;
 use yard_common::decode;
 use yard_common::image::registry_host;
-use yard_proto::internal::RegistryLoginRequest;
 
 /// A user and a password. It has no `Debug`, so that no log shows it.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Login {
+pub struct Login {
     #[n(0)]
-    pub(super) user: String,
+    pub(crate) user: String,
     #[n(1)]
-    pub(super) password: String,
+    pub(crate) password: String,
 }
 
 /// Whether some bytes are a login for a registry.
@@ -28,7 +25,7 @@ pub fn check_login(bytes: &[u8], host: &str) -> Result<(), String> {
 
 impl Login {
     /// The login for a registry. See [`check_login`].
-    pub(crate) fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
+    pub fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
         let text = decode::text(bytes).map_err(|_| "is no text")?;
         let text = text.trim();
         if !text.starts_with('{') {
@@ -70,18 +67,6 @@ impl Login {
         let token = entry["identitytoken"].as_str().filter(|_| pair.ends_with(':'));
         Login::of_pair(&(pair + token.unwrap_or_default()))
     }
-}
-
-/// The login that operators have set for a registry; none: there is none.
-pub(crate) async fn of_cluster(shared: &Shared, host: &str) -> Result<Option<Login>, Failure> {
-    let request = RegistryLoginRequest { host: host.into() };
-    let ask = |mut client: link::Client| {
-        let request = request.clone();
-        async move { client.registry_login(request).await }
-    };
-    let answer = link::ask_any(shared, ask).await.map_err(Failure::of_node)?;
-    let login = answer.login.map(|login| Login::read(&login.data, host)).transpose();
-    login.map_err(|why| Failure::of_node(format!("the cluster's login for {host} {why}")))
 }
 
 #[cfg(test)]

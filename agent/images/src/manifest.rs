@@ -1,7 +1,7 @@
 //! What an image is made of, as the OCI image specification and `docker save` write it down. No
 //! I/O.
 
-use super::Failure;
+use crate::Failure;
 use minicbor::{Decode, Encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -16,23 +16,23 @@ const CONFIG_BYTES_MAX: usize = 128 * 1024;
 
 /// A layer, or a document about layers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Blob {
-    pub(super) digest: Digest,
+pub(crate) struct Blob {
+    pub(crate) digest: Digest,
     /// Its bytes; none: nobody has said.
-    pub(super) size: Option<u64>,
+    pub(crate) size: Option<u64>,
     /// Its name in an archive; none: it is found by its digest.
-    pub(super) member: Option<String>,
+    pub(crate) member: Option<String>,
 }
 
 impl Blob {
-    pub(super) fn of(digest: Digest) -> Blob {
+    pub(crate) fn of(digest: Digest) -> Blob {
         Blob { digest, size: None, member: None }
     }
 }
 
 /// What a digest of an image leads to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Document {
+pub(crate) enum Document {
     /// An index, of which this is for the machine.
     Index(Blob),
     /// The image itself.
@@ -41,17 +41,19 @@ pub(super) enum Document {
 
 /// How the programs of an image want to be run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Config {
+pub struct Config {
+    /// Environment variables, as names and values.
     #[n(0)]
-    pub(crate) env: Vec<(String, String)>,
+    pub env: Vec<(String, String)>,
     /// None: it names none, or the root.
     #[n(1)]
-    pub(crate) workdir: Option<String>,
+    pub workdir: Option<String>,
+    /// The image's `ENTRYPOINT`.
     #[n(2)]
-    pub(crate) entrypoint: Vec<String>,
+    pub entrypoint: Vec<String>,
     /// Empty: it names none.
     #[n(3)]
-    pub(crate) user: String,
+    pub user: String,
 }
 
 #[derive(Deserialize)]
@@ -107,14 +109,14 @@ struct RootFs {
 /// An image in `manifest.json` of an archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Saved {
+pub(crate) struct Saved {
     config: String,
     repo_tags: Option<Vec<String>>,
     layers: Vec<String>,
 }
 
 /// The processor of this machine, as images name it.
-pub(super) fn architecture() -> &'static str {
+pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -175,7 +177,7 @@ fn misfit<'a>(has: impl Iterator<Item = &'a Platform>, architecture: &str) -> Fa
 }
 
 /// Reads an index or a manifest.
-pub(super) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Failure> {
+pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Failure> {
     match parse("manifest", bytes)? {
         Listed { manifests: Some(all), .. } => choose(&all, architecture).map(Document::Index),
         Listed { config: Some(config), layers, .. } => {
@@ -204,7 +206,7 @@ fn counted(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
 }
 
 /// Reads the configuration of an image.
-pub(super) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure> {
+pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure> {
     let file: ConfigFile = parse("configuration", bytes)?;
     if !file.platform.fits(architecture) {
         return Err(misfit([&file.platform].into_iter(), architecture));
@@ -252,7 +254,7 @@ fn named<T>(
 }
 
 /// The image in `index.json` of a layout.
-pub(super) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Failure> {
+pub(crate) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Failure> {
     let index: Listed = parse("index.json", bytes)?;
     let names = |one: &Descriptor| {
         let of = |key: &&str| one.annotations.as_ref()?.get(*key).cloned();
@@ -263,7 +265,7 @@ pub(super) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Fail
 }
 
 /// The image in `manifest.json` of an archive.
-pub(super) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<Saved, Failure> {
+pub(crate) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<Saved, Failure> {
     let names = |one: &Saved| one.repo_tags.clone().unwrap_or_default();
     Ok(named(parse("manifest.json", bytes)?, name, names)?.swap_remove(0))
 }
@@ -276,7 +278,7 @@ fn digest_in(member: &str) -> Option<Digest> {
 
 impl Saved {
     /// Its configuration, whose digest is what Docker calls the id of the image.
-    pub(super) fn config(&self) -> Result<Blob, Failure> {
+    pub(crate) fn config(&self) -> Result<Blob, Failure> {
         let digest = digest_in(&self.config);
         let digest = digest.ok_or_else(|| Failure::of_job("it is older than Docker 1.10"))?;
         Ok(Blob { digest, size: None, member: Some(self.config.clone()) })
@@ -284,7 +286,7 @@ impl Saved {
 
     /// Its layers. Those that are not named after their bytes are not compressed, and the
     /// configuration has their digests.
-    pub(super) fn layers(&self, config: &[u8]) -> Result<Vec<Blob>, Failure> {
+    pub(crate) fn layers(&self, config: &[u8]) -> Result<Vec<Blob>, Failure> {
         let file: ConfigFile = parse("configuration", config)?;
         let ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);
         let layer = |(at, member): (usize, &String)| {

@@ -1,46 +1,57 @@
 //! What operators want of the images of a node: `yard image`, and those that the pool has it keep.
 
-use super::records::Record;
-use super::{Asker, Failure, Images, Pull, blocking, lock, of_cluster};
-use crate::cache;
-use crate::session::Shared;
-use crate::staging::Waiting;
+use crate::records::Record;
+use crate::{Asker, Failure, Images, Login, Pull, blocking, lock};
+use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::time::{interval, sleep};
-use yard_common::image::{Digest, Reference};
+use tokio::time::interval;
+use yard_agent_base::cache;
+use yard_common::image::{Digest, Reference, Remote};
 use yard_core::launch::Pull as Policy;
 use yard_core::locality::LocalityKey;
-use yard_proto::v1;
-use yard_runtime::backoff::Backoff;
-use yard_runtime::shutdown::CancellationToken;
 
-/// Between two words of how far a pull is.
-const TELL: Duration = Duration::from_millis(250);
-/// Between two looks whether the tags of the pool have moved.
-const AGAIN: Duration = Duration::from_secs(600);
+/// The interval between progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Digits of a digest by which people may name an image.
 const DIGITS_MIN: usize = 6;
 
-/// Brings an image with the cluster's login, for all jobs. `tell` hears how far it is.
-pub(crate) async fn pull_for_all(
-    shared: &Arc<Shared>,
-    reference: &str,
-    tell: impl Fn(u64, u64),
+/// An image on the node.
+#[derive(Debug)]
+pub struct ImageInfo {
+    /// The full reference by which it was pulled.
+    pub reference: String,
+    /// The digest that the reference resolved to.
+    pub digest: String,
+    /// The number of its layers.
+    pub layers: u32,
+    /// Its size on disk, including layers that it shares with other images.
+    pub size_bytes: u64,
+    /// When it was last used, in milliseconds since 1970; 0: not known.
+    pub used_wall_ms: u64,
+    /// Whether a job on the node uses it.
+    pub in_use: bool,
+    /// Whether the pool wants it preloaded.
+    pub preloaded: bool,
+}
+
+/// Pulls an image for all jobs, with the cluster's login for its registry. `report` receives the
+/// bytes done and the total.
+pub async fn pull_for_all(
+    images: &Arc<Images>,
+    remote: Remote,
+    login: Option<Login>,
+    report: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
-    let Ok(Reference::Registry(remote)) = reference.parse() else {
-        return Err(Failure::of_job("it is no image of a registry"));
-    };
-    let login = of_cluster(shared, &remote.host).await?;
     let name = Pull::OF_ALL[usize::from(login.is_some())].to_string();
-    let login = move || -> Waiting<'_, _> { Box::pin(std::future::ready(Ok(login.clone()))) };
+    let login = move || -> BoxFuture<'_, _> { Box::pin(std::future::ready(Ok(login.clone()))) };
     let (login, reference) = (Box::new(login), Reference::Registry(remote));
     let asker =
         Asker { name, login, identity: None, volume: None, pull: Policy::Always, parent: None };
-    let mut pull = Pull::new(shared, reference.clone(), asker).of_node();
-    let (tally, mut ticks) = (Arc::clone(&pull.tally), interval(TELL));
+    let mut pull = Pull::new(images, reference.clone(), asker).of_node();
+    let (tally, mut ticks) = (Arc::clone(&pull.tally), interval(REPORT_INTERVAL));
     let mut pulled = std::pin::pin!(async {
         let digest = pull.resolve().await?;
         pull.fetch(digest).await
@@ -50,40 +61,13 @@ pub(crate) async fn pull_for_all(
             pulled = &mut pulled => break pulled?,
             _ = ticks.tick() => {
                 let (done, total) = tally.so_far();
-                tell(done, total);
+                report(done, total);
             }
         }
     };
-    let entry = shared.images.store.path(&image.largest);
-    cache::note(&shared.paths, LocalityKey::of_image(&reference, ""), &entry)?;
+    let entry = images.store.path(&image.largest);
+    cache::note(&images.paths, LocalityKey::of_image(&reference, ""), &entry)?;
     Ok(image.digest)
-}
-
-/// Keeps the images of the pool on the node, until it is stopped.
-pub(crate) async fn preload(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut wanted = shared.images.wanted.watch();
-    let mut pause = Backoff::new(5_000, AGAIN.as_secs() * 1_000);
-    loop {
-        let references = wanted.borrow_and_update().clone().unwrap_or_default();
-        let round = async {
-            let mut is_well = true;
-            for image in &references {
-                if let Err(Failure { why, .. }) = pull_for_all(&shared, image, |_, _| {}).await {
-                    tracing::warn!(image, why, "an image of the pool is not preloaded");
-                    is_well = false;
-                }
-            }
-            if is_well {
-                pause.reset();
-            }
-            sleep(if is_well { AGAIN } else { pause.next(rand::random()) }).await;
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = wanted.changed() => {}
-            () = round => {}
-        }
-    }
 }
 
 impl Images {
@@ -96,7 +80,7 @@ impl Images {
 
     /// The entries of what the pool wants, and of what is on its way for no job: removed, they
     /// would be fetched again at once. Blocks.
-    pub(crate) fn spared(&self) -> Vec<PathBuf> {
+    pub fn spared(&self) -> Vec<PathBuf> {
         // These first: a pull that ends meanwhile has left its record.
         let held: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> = held.iter().flat_map(|keys| lock(keys).clone()).collect();
@@ -115,17 +99,19 @@ impl Images {
 }
 
 /// The images that the node has.
-pub(crate) async fn list(shared: &Arc<Shared>) -> Result<Vec<v1::NodeImage>, Failure> {
-    let shared = Arc::clone(shared);
+pub async fn list(
+    images: Arc<Images>,
+    cache: Arc<cache::Keeper>,
+) -> Result<Vec<ImageInfo>, Failure> {
     blocking(move || {
-        let (images, in_use) = (&shared.images, cache::in_use(&shared.paths)?);
-        let bytes = |key: &String| shared.cache.bytes_of(&images.store.path(key));
-        let told = |record: Record| {
+        let in_use = cache::in_use(&images.paths)?;
+        let bytes = |key: &String| cache.bytes_of(&images.store.path(key));
+        let describe = |record: Record| {
             let keys = record.image.keys();
             // Its first entry is its own; layers may be those of others too.
             let used =
                 images.store.used(&keys[0]).and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-            let image = v1::NodeImage {
+            let image = ImageInfo {
                 digest: record.image.digest.to_string(),
                 layers: u32::try_from(record.image.layers.len()).unwrap_or(u32::MAX),
                 size_bytes: keys.iter().map(bytes).sum(),
@@ -136,17 +122,20 @@ pub(crate) async fn list(shared: &Arc<Shared>) -> Result<Vec<v1::NodeImage>, Fai
             };
             ((image.reference.clone(), image.digest.clone()), image)
         };
-        let all: BTreeMap<_, _> = images.whole().into_iter().map(told).collect();
+        let all: BTreeMap<_, _> = images.whole().into_iter().map(describe).collect();
         Ok(all.into_values().collect())
     })
     .await
 }
 
 /// Takes an image from the node. Returns the bytes that are free by it.
-pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Failure> {
-    let shared = Arc::clone(shared);
+pub async fn remove(
+    images: Arc<Images>,
+    cache: Arc<cache::Keeper>,
+    node: String,
+    name: String,
+) -> Result<u64, Failure> {
     blocking(move || {
-        let (images, node) = (&shared.images, &shared.name);
         let whole = name.parse::<Reference>().ok().map(|reference| reference.to_string());
         let digits = Some(name.trim_start_matches("sha256:")).filter(|it| it.len() >= DIGITS_MIN);
         let is_named = |record: &Record| {
@@ -154,7 +143,7 @@ pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Fa
                 || digits.is_some_and(|digits| record.image.digest.hex().starts_with(digits))
         };
         let (named, others): (Vec<_>, Vec<_>) = images.whole().into_iter().partition(is_named);
-        let in_use = cache::in_use(&shared.paths)?;
+        let in_use = cache::in_use(&images.paths)?;
         let refusal = match () {
             () if named.is_empty() => {
                 let why = format!("not on {node}; see yard image ls --node {node}");
@@ -176,8 +165,8 @@ pub(crate) async fn remove(shared: &Arc<Shared>, name: String) -> Result<u64, Fa
         let (mut freed, _marking) = (0, images.store.marking());
         for key in keys(&named).difference(&keys(&others)) {
             let path = images.store.path(key);
-            let bytes = shared.cache.bytes_of(&path);
-            freed += if shared.cache.evict(&path, &|| true)? { bytes } else { 0 };
+            let bytes = cache.bytes_of(&path);
+            freed += if cache.evict(&path, &|| true)? { bytes } else { 0 };
         }
         Ok(freed)
     })

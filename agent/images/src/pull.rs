@@ -1,22 +1,21 @@
 //! An image on its way to the node: what its reference names, and then all that this is made of.
 
-use super::layer::{self, Slot, Tally};
-use super::manifest::{self, Blob, Config, Document, architecture};
-use super::reader::Request;
-use super::records::Record;
-use super::source::{Asker, Part, Patience, Source, as_user};
-use super::{Blame, Failure, Images, blocking, lock};
-use crate::disk;
-use crate::session::Shared;
-use crate::sys::Identity;
+use crate::layer::{self, Slot, Tally};
+use crate::manifest::{self, Blob, Config, Document, architecture};
+use crate::pulled::Pulled;
+use crate::reader::Request;
+use crate::records::Record;
+use crate::source::{Asker, Part, Patience, Source, as_user};
+use crate::{Blame, Failure, Images, blocking, lock};
 use futures_util::future::try_join_all;
-use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use yard_agent_base::disk;
+use yard_agent_sys::Identity;
 use yard_common::image::{Digest, Format, Local, Reference, Remote};
 use yard_common::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use yard_core::agent::AssignmentId;
@@ -26,42 +25,14 @@ use yard_runtime::digest::Sha256;
 /// Indexes on the way to a manifest.
 const INDEXES_MAX: usize = 3;
 
-/// An image that is on the node.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Pulled {
-    #[n(0)]
-    pub(crate) digest: Digest,
-    /// The entries of its layers, the lowest first.
-    #[n(1)]
-    pub(crate) layers: Vec<String>,
-    /// Those of its documents.
-    #[n(2)]
-    pub(super) documents: Vec<String>,
-    #[n(3)]
-    pub(crate) config: Config,
-    /// Whether it is a squashfs, whose files are those of the job's user.
-    #[n(4)]
-    pub(crate) is_squashed: bool,
-    /// The entry that has most of its bytes.
-    #[n(5)]
-    pub(crate) largest: String,
-}
-
-impl Pulled {
-    /// All of its entries.
-    pub(super) fn keys(&self) -> Vec<String> {
-        [&self.documents[..], &self.layers].concat()
-    }
-}
-
 /// One who wants an image.
-pub(crate) struct Pull<'a> {
+pub struct Pull<'a> {
     source: Source<'a>,
     /// Where the entries are named that it uses, so that they stay; none: nowhere.
     claims: Option<PathBuf>,
     /// The same in memory, for one that is no assignment.
     held: Arc<Mutex<Vec<String>>>,
-    pub(super) tally: Arc<Tally>,
+    pub(crate) tally: Arc<Tally>,
     /// The size of its file, and what changes with that.
     stamp: String,
     /// Keeps the digest of its file for others, until that is among the records.
@@ -71,16 +42,12 @@ pub(crate) struct Pull<'a> {
     /// What it is made of, as far as that is known.
     documents: Vec<String>,
     /// For people: why the registry has not said what it is.
-    pub(crate) note: Option<String>,
+    pub note: Option<String>,
 }
 
 impl Images {
     /// A small file, as a user reads it.
-    pub(crate) async fn read_as(
-        &self,
-        who: Option<&Identity>,
-        path: String,
-    ) -> Result<Vec<u8>, Failure> {
+    pub async fn read_as(&self, who: Option<&Identity>, path: String) -> Result<Vec<u8>, Failure> {
         let answer = self.readers.ask(&as_user(who), &Request::File(path, None)).await?;
         answer.whole(IMAGE_DOCUMENT_BYTES_MAX).await
     }
@@ -88,10 +55,11 @@ impl Images {
 
 impl<'a> Pull<'a> {
     /// The names of logins among the records that all jobs may use: nobody's, and the cluster's.
-    pub(crate) const OF_ALL: [&'static str; 2] = ["", "cluster"];
+    pub const OF_ALL: [&'static str; 2] = ["", "cluster"];
 
-    pub(crate) fn new(shared: &'a Arc<Shared>, reference: Reference, asker: Asker<'a>) -> Pull<'a> {
-        let (source, tally) = (Source::new(shared, reference, asker), Arc::default());
+    /// Prepares a pull; nothing is fetched yet.
+    pub fn new(images: &'a Arc<Images>, reference: Reference, asker: Asker<'a>) -> Pull<'a> {
+        let (source, tally) = (Source::new(images, reference, asker), Arc::default());
         Pull {
             source,
             claims: None,
@@ -106,7 +74,7 @@ impl<'a> Pull<'a> {
     }
 
     /// For an assignment, which names in a file what it uses.
-    pub(crate) fn of_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
+    pub fn of_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
         let mut tallies = lock(&self.source.images().tallies);
         tallies.retain(|_, tally| tally.strong_count() > 0);
         tallies.insert(id, Arc::downgrade(&self.tally));
@@ -115,7 +83,7 @@ impl<'a> Pull<'a> {
     }
 
     /// For an operator or a pool: its first layers stay while the last ones come.
-    pub(super) fn of_node(self) -> Pull<'a> {
+    pub(crate) fn of_node(self) -> Pull<'a> {
         let mut all = lock(&self.source.images().held);
         all.retain(|held| held.strong_count() > 0);
         all.push(Arc::downgrade(&self.held));
@@ -125,7 +93,7 @@ impl<'a> Pull<'a> {
 
     /// It runs what the reference has named a while ago, which must not take the place of what the
     /// node has heard since.
-    pub(crate) fn keep_to(&mut self, digest: Digest) {
+    pub fn keep_to(&mut self, digest: Digest) {
         let has_moved = self.record().is_some_and(|record| record.image.digest != digest);
         if let (true, Reference::Registry(remote)) = (has_moved, &mut self.source.reference) {
             remote.digest = Some(digest);
@@ -148,7 +116,7 @@ impl<'a> Pull<'a> {
     }
 
     /// What the reference names now, for whoever asks.
-    pub(crate) async fn resolve(&mut self) -> Result<Digest, Failure> {
+    pub async fn resolve(&mut self) -> Result<Digest, Failure> {
         match self.source.reference.clone() {
             Reference::Registry(remote) => self.resolve_remote(&remote).await,
             Reference::File(file) => self.resolve_file(&file).await,
@@ -269,7 +237,7 @@ impl<'a> Pull<'a> {
     }
 
     /// Brings what the node lacks of an image that the asker may have.
-    pub(crate) async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
+    pub async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
         let before = self.record();
         let known = before.clone().map(|record| record.image).filter(|it| it.digest == digest);
         let image = match known {

@@ -2,38 +2,38 @@
 //! them an image that is here starts without a look at its documents, and also while its registry
 //! does not answer.
 
-use super::pull::Pulled;
-use crate::paths::Paths;
+use crate::pulled::Pulled;
 use minicbor::{Decode, Encode};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::paths::Paths;
 use yard_common::limits::IMAGE_RECORDS_MAX;
 use yard_runtime::digest::{Sha256, hex};
 
 /// All of them.
 #[derive(Clone, Debug)]
-pub(super) struct Records(PathBuf);
+pub(crate) struct Records(PathBuf);
 
 /// One reference, as one login has got it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Record {
+pub(crate) struct Record {
     /// In full.
     #[n(0)]
-    pub(super) reference: String,
+    pub(crate) reference: String,
     /// The name of the login, or the account that has read the file. Never the login itself.
     #[n(1)]
-    pub(super) allowed: String,
+    pub(crate) allowed: String,
     /// What changes with the file; empty: it is of a registry.
     #[n(2)]
-    pub(super) stamp: String,
+    pub(crate) stamp: String,
     #[n(3)]
-    pub(super) image: Pulled,
+    pub(crate) image: Pulled,
 }
 
 impl Records {
-    pub(super) fn new(paths: &Paths) -> Records {
+    pub(crate) fn new(paths: &Paths) -> Records {
         Records(paths.images().join("records"))
     }
 
@@ -43,11 +43,11 @@ impl Records {
         self.0.join(hex(&hash.finish()))
     }
 
-    pub(super) fn get(&self, reference: &str, allowed: &str) -> Option<Record> {
+    pub(crate) fn get(&self, reference: &str, allowed: &str) -> Option<Record> {
         read(&self.path(reference, allowed))
     }
 
-    pub(super) fn all(&self) -> Vec<Record> {
+    pub(crate) fn all(&self) -> Vec<Record> {
         self.files().filter_map(|path| read(&path)).collect()
     }
 
@@ -56,7 +56,7 @@ impl Records {
     }
 
     /// Keeps one, in place of the oldest if there are too many.
-    pub(super) fn put(&self, record: &Record) -> io::Result<()> {
+    pub(crate) fn put(&self, record: &Record) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let body = minicbor::to_vec(record).map_err(io::Error::other)?;
         let path = self.path(&record.reference, &record.allowed);
@@ -73,7 +73,7 @@ impl Records {
         Ok(())
     }
 
-    pub(super) fn remove(&self, reference: &str, allowed: &str) {
+    pub(crate) fn remove(&self, reference: &str, allowed: &str) {
         // It may be gone already.
         let _ = fs::remove_file(self.path(reference, allowed));
     }

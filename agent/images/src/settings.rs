@@ -36,7 +36,7 @@ impl Default for Settings {
 
 impl Settings {
     /// Reads the section.
-    pub(crate) fn read(section: &mut Section<'_>) -> Settings {
+    pub fn read(section: &mut Section<'_>) -> Settings {
         section.about("Certificates that registries are trusted by, beside those of the machine");
         let ca = section.optional::<AbsPath>("ca", "an absolute path");
         section.about("The proxy for registries; if not set, HTTPS_PROXY of the agent");
@@ -58,7 +58,7 @@ impl Settings {
     }
 
     /// The texts of the authorities that a registry is trusted by. Blocks.
-    pub(super) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
+    pub(crate) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
         let listed = CERTIFICATES.iter().flat_map(|at| Path::new(at).join(host).read_dir());
         let files = listed.flatten().flatten().map(|entry| entry.path());
         let files = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));

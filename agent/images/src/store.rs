@@ -1,4 +1,4 @@
-//! Layers and documents on the disk of the node: entries of [`crate::cache`], whose keeper removes
+//! Layers and documents on the disk of the node: entries of `yard_agent_base::cache`, whose keeper removes
 //! those that were used longest ago.
 //!
 //! ```text
@@ -12,28 +12,28 @@
 //! No job waits for a flush: `whole` names the boot until all is on the disk, and counts in no
 //! other one.
 
-use crate::cache::{Kind, WHOLE};
-use crate::paths::Paths;
-use crate::process;
-use crate::tree::{Removed, remove};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
+use yard_agent_base::cache::{Kind, WHOLE};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::process;
+use yard_agent_base::tree::{Removed, remove};
 use yard_common::image::Digest;
 use yard_runtime::digest::{Sha256, hex};
 
 const BLOB: &str = "blob";
 /// The files of a layer, in its entry.
-pub(super) const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 /// In `whole`, once a loss of power takes nothing.
 const FLUSHED: &str = "flushed";
 
 /// All entries.
 #[derive(Clone, Debug)]
-pub(super) struct Store {
+pub(crate) struct Store {
     directory: PathBuf,
     boot: String,
     marking: Arc<Mutex<()>>,
@@ -41,14 +41,14 @@ pub(super) struct Store {
 
 /// An entry that nobody else fills or removes while this lives.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     path: PathBuf,
     boot: String,
     lock: File,
 }
 
 /// The name of the entry for some bytes. `scope`: where they come from.
-pub(super) fn key(scope: &str, digest: Digest) -> String {
+pub(crate) fn key(scope: &str, digest: Digest) -> String {
     let mut hash = Sha256::default();
     hash.update(&digest.0);
     hash.update(scope.as_bytes());
@@ -61,23 +61,23 @@ pub(crate) fn directory(paths: &Paths) -> PathBuf {
 }
 
 impl Store {
-    pub(super) fn new(paths: &Paths) -> Store {
+    pub(crate) fn new(paths: &Paths) -> Store {
         // An agent that cannot read it does not start.
         let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
         Store { directory: directory(paths), boot, marking: Arc::default() }
     }
 
-    pub(super) fn path(&self, key: &str) -> PathBuf {
+    pub(crate) fn path(&self, key: &str) -> PathBuf {
         self.directory.join(key)
     }
 
     /// Whether an entry is whole.
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         whole(&self.path(key), &self.boot).is_some()
     }
 
     /// The same for one that is used now. If an assignment has named it before, it stays.
-    pub(super) fn use_now(&self, key: &str) -> bool {
+    pub(crate) fn use_now(&self, key: &str) -> bool {
         let path = self.path(key);
         // Whoever removes it holds the lock, and has looked who names it.
         let Ok(lock) = File::open(&path) else { return false };
@@ -86,17 +86,17 @@ impl Store {
     }
 
     /// When an entry was used last.
-    pub(super) fn used(&self, key: &str) -> Option<SystemTime> {
+    pub(crate) fn used(&self, key: &str) -> Option<SystemTime> {
         self.path(key).join(WHOLE).metadata().ok()?.modified().ok()
     }
 
     /// The bytes of an entry that is whole, as they came.
-    pub(super) fn blob(&self, key: &str) -> Option<File> {
+    pub(crate) fn blob(&self, key: &str) -> Option<File> {
         self.has(key).then(|| File::open(self.path(key).join(BLOB)).ok())?
     }
 
     /// Takes an entry, and makes it if it is not there. Waits for whoever has it.
-    pub(super) fn take(&self, key: &str) -> io::Result<Entry> {
+    pub(crate) fn take(&self, key: &str) -> io::Result<Entry> {
         let (path, mut builder) = (self.path(key), DirBuilder::new());
         // Others pass through the cache, to what is theirs.
         let above = self.directory.parent().unwrap_or(&self.directory);
@@ -132,12 +132,12 @@ fn mark(entry: &Path, text: &str) -> io::Result<()> {
 }
 
 impl Entry {
-    pub(super) fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         whole(&self.path, &self.boot).is_some()
     }
 
     /// Removes what there is of it, but for the bytes that have come if these are to stay.
-    pub(super) fn clear(&self, keeps_blob: bool) -> io::Result<()> {
+    pub(crate) fn clear(&self, keeps_blob: bool) -> io::Result<()> {
         // First: nothing is taken for whole that is not.
         let _ = fs::remove_file(self.path.join(WHOLE));
         for found in fs::read_dir(&self.path)? {
@@ -152,26 +152,26 @@ impl Entry {
     }
 
     /// Removes it, with its directory.
-    pub(super) fn discard(&self) {
+    pub(crate) fn discard(&self) {
         // What stays goes with the keeper's next look for room.
         let _ = self.clear(false).and_then(|()| fs::remove_dir(&self.path));
     }
 
     /// Opens the bytes that have come.
-    pub(super) fn blob(&self) -> io::Result<File> {
+    pub(crate) fn blob(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).mode(0o600).open(self.path.join(BLOB))
     }
 
     /// Makes a directory to unpack into. What an agent has started that was killed may still write
     /// into another one.
-    pub(super) fn part(&self) -> io::Result<PathBuf> {
+    pub(crate) fn part(&self) -> io::Result<PathBuf> {
         let path = self.path.join(format!("part-{:016x}", rand::random::<u64>()));
         fs::create_dir(&path).map(|()| path)
     }
 
     /// All of it is there: in this directory, if it is a layer.
-    pub(super) fn finish(&self, part: Option<&Path>, keeps_blob: bool) -> io::Result<()> {
+    pub(crate) fn finish(&self, part: Option<&Path>, keeps_blob: bool) -> io::Result<()> {
         part.map_or(Ok(()), |part| fs::rename(part, self.path.join(ROOT)))?;
         if !keeps_blob {
             let _ = fs::remove_file(self.path.join(BLOB));
@@ -183,19 +183,19 @@ impl Entry {
 
 impl Store {
     /// Keeps a flush from marking entries: one that it marks looks used, and would not be removed.
-    pub(super) fn marking(&self) -> MutexGuard<'_, ()> {
+    pub(crate) fn marking(&self) -> MutexGuard<'_, ()> {
         self.marking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Flushes on a thread that nobody waits for, not even the end of the agent. What fails is
     /// fetched again after a boot.
-    pub(super) fn flush_apart(&self, keys: Vec<String>) {
+    pub(crate) fn flush_apart(&self, keys: Vec<String>) {
         let store = self.clone();
         let _ = std::thread::Builder::new().spawn(move || store.flush(&keys));
     }
 
     /// The names of all entries.
-    pub(super) fn keys(&self) -> Vec<String> {
+    pub(crate) fn keys(&self) -> Vec<String> {
         let all = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         all.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }

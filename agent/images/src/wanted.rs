@@ -1,15 +1,18 @@
 //! The images that the pool wants the node to have. They are written down, since the keeper of the
 //! cache begins before a new agent has heard of them.
 
-use crate::paths::Paths;
 use std::fs;
 use std::path::PathBuf;
 use tokio::sync::watch;
+use yard_agent_base::paths::Paths;
 use yard_common::image::Reference;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::images::wanted";
 
 /// Their references.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     file: PathBuf,
     /// What the agent before this one has heard.
     before: Vec<String>,
@@ -18,7 +21,7 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
-    pub(super) fn new(paths: &Paths) -> Wanted {
+    pub(crate) fn new(paths: &Paths) -> Wanted {
         let file = paths.images().join("wanted");
         let text = fs::read_to_string(&file).unwrap_or_default();
         let before = text.lines().map(String::from).collect();
@@ -26,11 +29,11 @@ impl Wanted {
     }
 
     /// These, and no others.
-    pub(super) fn hear(&self, references: Vec<String>) {
+    pub(crate) fn hear(&self, references: Vec<String>) {
         if self.now() != references {
             let made = self.file.parent().map_or(Ok(()), fs::create_dir_all);
             if let Err(error) = made.and_then(|()| fs::write(&self.file, references.join("\n"))) {
-                tracing::warn!(%error, "the next agent may remove images of the pool");
+                tracing::warn!(target: LOG_TARGET, %error, "the next agent may remove images of the pool");
             }
         }
         let references = Some(references);
@@ -38,7 +41,7 @@ impl Wanted {
     }
 
     /// Follows what is heard.
-    pub(super) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<Vec<String>>> {
         self.heard.subscribe()
     }
 
@@ -47,7 +50,7 @@ impl Wanted {
     }
 
     /// In full, as records have them.
-    pub(super) fn references(&self) -> Vec<String> {
+    pub(crate) fn references(&self) -> Vec<String> {
         let full = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
         self.now().into_iter().filter_map(full).collect()
     }

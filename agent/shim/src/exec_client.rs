@@ -1,9 +1,7 @@
 //! Client of a shim's exec socket: how the agent reaches the shim of an assignment, and what it
 //! answers.
 
-use crate::shim::EXEC_SOCKET;
 use crate::shim::message::{ExecReply, ExecRequest};
-use crate::wire::{frame, short_path};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -12,11 +10,13 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use thiserror::Error;
 use tokio::io::AsyncReadExt;
+use yard_agent_base::shim_dir::EXEC_SOCKET;
+use yard_agent_base::wire::{frame, short_path};
 use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 
 /// Why a shim cannot be asked.
 #[derive(Debug, Error)]
-pub(crate) enum ExecError {
+pub enum ExecError {
     /// No shim listens.
     #[error("its ranks do not run on this node, or were started by an earlier release")]
     Nobody,
@@ -30,14 +30,10 @@ pub(crate) enum ExecError {
 
 /// A connection to the exec socket of a shim.
 #[derive(Debug)]
-pub(crate) struct ExecClient(tokio::net::UnixStream);
+pub struct ExecClient(tokio::net::UnixStream);
 
 /// Asks the shim that lives in this directory. Waits for the connection, not for the answer.
-pub(crate) fn ask(
-    home: &Path,
-    request: &ExecRequest,
-    files: &[OwnedFd],
-) -> Result<UnixStream, ExecError> {
+pub fn ask(home: &Path, request: &ExecRequest, files: &[OwnedFd]) -> Result<UnixStream, ExecError> {
     let nobody = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ExecError::Nobody,
         _ => ExecError::Io(error),
@@ -57,12 +53,12 @@ pub(crate) fn ask(
 
 impl ExecClient {
     /// Goes on with a connection.
-    pub(crate) fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
+    pub fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
         Ok(ExecClient(tokio::net::UnixStream::from_std(stream)?))
     }
 
     /// What the shim says next.
-    pub(crate) async fn hear(&mut self) -> Result<ExecReply, ExecError> {
+    pub async fn hear(&mut self) -> Result<ExecReply, ExecError> {
         let len = self.0.read_u32_le().await? as usize;
         if len > SHIM_MESSAGE_BYTES_MAX {
             return Err(ExecError::Strange);

@@ -2,12 +2,12 @@
 //! `yard dev`: sockets in a directory that all of their agents share, which only root and the
 //! agent's own user may use. Between machines the agents carry them, see `peers`.
 
-use crate::wire::short_path;
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use yard_agent_base::wire::short_path;
 use yard_common::id::AllocationId;
 
 /// All nodes of the gang are on this machine.

@@ -10,13 +10,7 @@
 mod processes;
 mod sockets;
 
-use crate::cgroup::{Group, Usage};
 use crate::launch::{Orders, mark};
-use crate::logs::{AttemptLogs, Writer};
-use crate::paths::{Paths, tag};
-use crate::process;
-use crate::shim::DETAIL;
-use crate::sys::boot_ms;
 use processes::ProcessRanks;
 use sockets::Traffic;
 use std::collections::BTreeMap;
@@ -24,12 +18,21 @@ use std::mem::take;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use yard_agent_base::cgroup::{Group, Usage};
+use yard_agent_base::logs::{AttemptLogs, Writer};
+use yard_agent_base::paths::{Paths, tag};
+use yard_agent_base::process;
+use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_sys::boot_ms;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{DETAIL_BYTES_MAX, SAMPLED_MAX};
 use yard_core::agent::AssignmentId;
 use yard_core::stall::{Activity, IdleTimer, StallReport, StallReporter, StallThreshold};
 use yard_runtime::files;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::samples";
 
 /// Between two samples, and between two while a job wants to know of silence very soon.
 const EVERY_MS: u64 = 5_000;
@@ -43,7 +46,7 @@ const SILENCE_MS: u64 = 600_000;
 
 /// The latest samples of what runs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Samples(Arc<Inner>);
+pub struct Samples(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -54,33 +57,35 @@ struct Inner {
 
 /// Something that runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Running {
-    pub(crate) id: AssignmentId,
+pub struct Running {
+    /// The assignment.
+    pub id: AssignmentId,
     /// The task of its chain.
-    pub(crate) position: u32,
+    pub position: u32,
     /// Whether the coordinator was told that it is silent.
-    pub(crate) silent: bool,
+    pub silent: bool,
 }
 
 /// What a GPU is doing, by its UUID.
-pub(crate) type Gpus = BTreeMap<String, Gpu>;
+pub type Gpus = BTreeMap<String, Gpu>;
 
 /// What one GPU is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Gpu {
-    pub(crate) busy_percent: u32,
-    pub(crate) used_bytes: u64,
+pub struct Gpu {
+    /// Its utilization.
+    pub busy_percent: u32,
+    pub used_bytes: u64,
     /// Whether it is a part of a GPU, of which the load is not told apart.
-    pub(crate) is_part: bool,
+    pub is_part: bool,
 }
 
 /// What came of a round of looks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Taken {
+pub struct Taken {
     /// What the coordinator is to hear: of which task, and what.
-    pub(crate) news: Vec<(AssignmentId, u32, StallReport)>,
+    pub news: Vec<(AssignmentId, u32, StallReport)>,
     /// When to look again.
-    pub(crate) next: Duration,
+    pub next: Duration,
 }
 
 /// What is kept of one assignment.
@@ -129,40 +134,53 @@ struct Sample {
 
 /// What an assignment uses of its GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GpuUse {
-    pub(crate) count: u32,
+pub struct GpuUse {
+    /// The number of GPUs.
+    pub count: u32,
     /// On average; none: it is not told apart.
-    pub(crate) busy_percent: Option<u32>,
-    pub(crate) used_bytes: u64,
+    pub busy_percent: Option<u32>,
+    pub used_bytes: u64,
 }
 
 /// What is told of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UsageReport {
-    pub(crate) task: TaskIndex,
-    pub(crate) attempt: AttemptNumber,
-    pub(crate) age_ms: u64,
-    pub(crate) usage: Usage,
-    pub(crate) rates: Option<Rates>,
-    pub(crate) gpu: Option<GpuUse>,
-    pub(crate) silent_ms: u64,
+pub struct UsageReport {
+    /// The running task.
+    pub task: TaskIndex,
+    /// Its attempt.
+    pub attempt: AttemptNumber,
+    /// The age of the sample in milliseconds.
+    pub age_ms: u64,
+    /// The totals so far.
+    pub usage: Usage,
+    /// The current rates, if they are known.
+    pub rates: Option<Rates>,
+    /// The use of GPUs, if there are any.
+    pub gpu: Option<GpuUse>,
+    /// How long the attempt has shown no activity, in milliseconds.
+    pub silent_ms: u64,
     /// How long each rank has been silent that has a process.
-    pub(crate) ranks: Vec<(u32, u64)>,
+    pub ranks: Vec<(u32, u64)>,
 }
 
 /// What was used between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rates {
-    pub(crate) cpu_milli: u64,
-    pub(crate) read_bytes_per_s: u64,
-    pub(crate) write_bytes_per_s: u64,
-    pub(crate) log_bytes_per_s: u64,
-    pub(crate) net_bytes_per_s: Option<u64>,
+pub struct Rates {
+    /// CPU use in thousandths of a CPU.
+    pub cpu_milli: u64,
+    /// Bytes read per second.
+    pub read_bytes_per_s: u64,
+    /// Bytes written per second.
+    pub write_bytes_per_s: u64,
+    /// Bytes logged per second.
+    pub log_bytes_per_s: u64,
+    /// Network bytes per second, if they can be measured.
+    pub net_bytes_per_s: Option<u64>,
 }
 
 impl Samples {
     /// Looks at these assignments, each at the task of its chain that runs; forgets all others.
-    pub(crate) fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> Taken {
+    pub fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> Taken {
         let mut before = take(&mut *self.lock());
         let mut after = BTreeMap::new();
         let is_asked = self.is_asked(boot_ms());
@@ -189,7 +207,7 @@ impl Samples {
     }
 
     /// The latest of an assignment.
-    pub(crate) fn latest(&self, id: AssignmentId) -> Option<UsageReport> {
+    pub fn latest(&self, id: AssignmentId) -> Option<UsageReport> {
         let now_ms = boot_ms();
         self.0.asked_ms.store(now_ms, Ordering::Relaxed);
         self.lock().get(&id)?.told(now_ms)
@@ -218,7 +236,7 @@ impl Machine<'_> {
         self.connections.get_or_insert_with(|| {
             sockets::all().unwrap_or_else(|error| {
                 // A kernel that does not tell; silence is then judged by everything else.
-                tracing::debug!(%error, "connections cannot be looked at");
+                tracing::debug!(target: LOG_TARGET, %error, "connections cannot be looked at");
                 BTreeMap::new()
             })
         })

@@ -1,7 +1,7 @@
 //! Google Compute Engine: preemption, and maintenance of the host. It names no times.
 
 use super::metadata::{Metadata, MetadataError, Question};
-use crate::sys::boot_ms;
+use yard_agent_sys::boot_ms;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";

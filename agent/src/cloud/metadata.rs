@@ -1,6 +1,5 @@
 //! A metadata service: plain HTTP, a connection for each question, no proxy and no redirection.
 
-use crate::sys::{boot_ms, wall_ms};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{DATE, HOST};
@@ -12,6 +11,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::limits::METADATA_BYTES_MAX;
 use yard_common::spec::time::read_rfc3339;
 

@@ -22,14 +22,17 @@ mod tests;
 
 pub use settings::{Provider, Settings};
 
-use crate::session::Shared;
-use crate::session::maintenance::{self, Ask};
-use crate::sys::boot_ms;
+use crate::cluster::Cluster;
+use crate::cluster::maintenance::{self, Ask};
+use crate::driver;
+use crate::file_server::FileServer;
 use metadata::{Metadata, MetadataError};
 use relay::Relay;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use yard_agent_sys::boot_ms;
+use yard_core::agent::Lease;
 use yard_core::notice::{NoticePlan, PlannedEvent, respond};
 use yard_runtime::shutdown::CancellationToken;
 
@@ -37,6 +40,16 @@ use yard_runtime::shutdown::CancellationToken;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// How long the service, and then the cluster, may hold up a machine that goes down.
 const LAST_LOOK: Duration = Duration::from_secs(1);
+
+/// The parts of the agent that notices act on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Node<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) driver: &'a driver::Handle,
+    pub(crate) file_server: &'a FileServer,
+    /// The current deadlines of the node's lease.
+    pub(crate) held: &'a watch::Receiver<Lease>,
+}
 
 /// What the provider said last.
 #[derive(Clone, Debug)]
@@ -73,14 +86,13 @@ impl Plugin {
     }
 }
 
-/// Follows the notices of the machine's cloud, if it has one, until it is stopped.
-pub(crate) async fn follow(shared: &Shared, stop: CancellationToken) {
-    let Some(settings) = &shared.cloud else { return };
+/// Follows the notices of the machine's cloud until it is stopped.
+pub(crate) async fn follow(node: Node<'_>, settings: &Settings, stop: CancellationToken) {
     let (told, heard) = watch::channel(None);
     tokio::select! {
         () = stop.cancelled() => {}
         () = listen(settings, told) => {}
-        () = Relay::new(shared, settings).run(heard) => {}
+        () = Relay::new(node, settings).run(heard) => {}
     }
 }
 
@@ -110,8 +122,7 @@ async fn listen(settings: &Settings, told: watch::Sender<Option<Heard>>) {
 
 /// The machine goes down: tells the cluster if its provider is why. Google begins to shut a machine
 /// down at the moment at which it announces that.
-pub(crate) async fn last_look(shared: &Shared) {
-    let Some(settings) = &shared.cloud else { return };
+pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Settings) {
     let mut plugin = Plugin::of(settings.provider);
     let Ok(Ok(events)) = timeout(LAST_LOOK, plugin.events(Metadata(settings.endpoint))).await
     else {
@@ -120,7 +131,7 @@ pub(crate) async fn last_look(shared: &Shared) {
     let now_ms = boot_ms();
     let notice = respond(&events, now_ms, settings.lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticePlan::stops_now)
-        && let Err(error) = maintenance::ask(shared, Ask::Notice(Some(&notice)), LAST_LOOK).await
+        && let Err(error) = maintenance::ask(cluster, Ask::Notice(Some(&notice)), LAST_LOOK).await
     {
         tracing::warn!(%error, notice = notice.name, "the cluster does not hear of a notice");
     }

@@ -2,13 +2,12 @@
 //! the approval of what need not be waited for.
 
 use super::metadata::Metadata;
-use super::{Heard, Settings, azure};
-use crate::session::Shared;
-use crate::session::maintenance::{self, Ask};
-use crate::sys::boot_ms;
+use super::{Heard, Node, Settings, azure};
+use crate::cluster::maintenance::{self, Ask};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use yard_agent_sys::boot_ms;
 use yard_core::agent::Lease;
 use yard_core::lease::times::maintenance_until_ms;
 use yard_core::notice::{NoticePlan, Response, is_news, respond};
@@ -33,7 +32,7 @@ struct Told {
 
 #[derive(Debug)]
 pub(super) struct Relay<'a> {
-    shared: &'a Shared,
+    node: Node<'a>,
     settings: &'a Settings,
     /// None: nothing, since the agent began.
     told: Option<Told>,
@@ -46,8 +45,8 @@ pub(super) struct Relay<'a> {
 }
 
 impl<'a> Relay<'a> {
-    pub(super) fn new(shared: &'a Shared, settings: &'a Settings) -> Relay<'a> {
-        Relay { shared, settings, told: None, stretched_ms: 0, down_ms: 0, approved: Vec::new() }
+    pub(super) fn new(node: Node<'a>, settings: &'a Settings) -> Relay<'a> {
+        Relay { node, settings, told: None, stretched_ms: 0, down_ms: 0, approved: Vec::new() }
     }
 
     pub(super) async fn run(mut self, mut heard: watch::Receiver<Option<Heard>>) {
@@ -76,7 +75,8 @@ impl<'a> Relay<'a> {
     }
 
     async fn tell(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
-        let asked = maintenance::ask(self.shared, Ask::Notice(notice.as_ref()), PATIENCE).await;
+        let asked =
+            maintenance::ask(self.node.cluster, Ask::Notice(notice.as_ref()), PATIENCE).await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
         self.told = match asked {
             Ok(()) => Some(Told { notice, at_ms, is_taken: true }),
@@ -95,17 +95,19 @@ impl<'a> Relay<'a> {
         if asked_ms + freeze_ms + SPARE_MS / 2 < self.stretched_ms {
             return;
         }
-        if let Err(error) = maintenance::ask(self.shared, Ask::Leave { for_ms }, PATIENCE).await {
+        if let Err(error) =
+            maintenance::ask(self.node.cluster, Ask::Leave { for_ms }, PATIENCE).await
+        {
             return tracing::warn!(%error, "the lease is not stretched for a freeze");
         }
         let maintenance_ms = maintenance_until_ms(asked_ms, for_ms);
-        let held = *self.shared.held.borrow();
+        let held = *self.node.held.borrow();
         // A driver that has ended ends the agent.
-        if self.shared.driver.lease(Lease { maintenance_ms, ..held }).await.is_ok() {
+        if self.node.driver.lease(Lease { maintenance_ms, ..held }).await.is_ok() {
             self.stretched_ms = maintenance_ms;
         }
         // The node works on meanwhile. If this is lost, it rests until the time is over.
-        let _ = maintenance::ask(self.shared, Ask::Back, PATIENCE).await;
+        let _ = maintenance::ask(self.node.cluster, Ask::Back, PATIENCE).await;
     }
 
     /// What a cluster understands that knows no notices. It runs out by itself.
@@ -114,7 +116,8 @@ impl<'a> Relay<'a> {
         if asked_ms + SPARE_MS / 2 < self.down_ms {
             return;
         }
-        match maintenance::ask(self.shared, Ask::GoDown { for_ms: SPARE_MS }, PATIENCE).await {
+        match maintenance::ask(self.node.cluster, Ask::GoDown { for_ms: SPARE_MS }, PATIENCE).await
+        {
             Ok(()) => self.down_ms = asked_ms + SPARE_MS,
             Err(error) => tracing::warn!(%error, "the cluster does not hear of a notice"),
         }
@@ -139,7 +142,7 @@ impl<'a> Relay<'a> {
 
     /// Whether nothing runs here, and no job elsewhere has its files here.
     async fn is_unused(&self) -> bool {
-        let serves = self.shared.file_server.may_serve();
-        !serves && self.shared.driver.shares().await.is_ok_and(|(_, shares)| shares.is_empty())
+        let serves = self.node.file_server.may_serve();
+        !serves && self.node.driver.shares().await.is_ok_and(|(_, shares)| shares.is_empty())
     }
 }

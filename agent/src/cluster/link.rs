@@ -4,11 +4,10 @@
 //! An agent that does not reach a member, and does reach another one, has its connections to the
 //! first carried by the second.
 
-use super::Shared;
-use std::fmt;
-use std::io;
+use crate::cluster::Cluster;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
@@ -25,6 +24,9 @@ use yard_runtime::identity::{Principal, PrincipalKind};
 use yard_runtime::tls::{
     ClientTls, ConnectError, Connector, Expect, Tunnel, channel, channel_over, dial, endpoint,
 };
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::session::link";
 
 /// How long a member may take for an answer.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -119,14 +121,14 @@ pub(crate) fn client_by(
 
 /// Asks whichever member answers. While none does, it asks on: the cluster ends what is not
 /// prepared in time, and blames nobody for it. The error is a refusal that every member would give.
-pub(crate) async fn ask_any<T, F>(shared: &Shared, ask: impl Fn(Client) -> F) -> Result<T, String>
+pub(crate) async fn ask_any<T, F>(cluster: &Cluster, ask: impl Fn(Client) -> F) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     let mut pause = Backoff::new(100, 5_000);
     loop {
-        for address in shared.rosters.addresses().iter().take(MEMBERS_MAX) {
-            let why = match client(address, &shared.tls, Expect::Any(PrincipalKind::Member)) {
+        for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
+            let why = match client(address, &cluster.tls, Expect::Any(PrincipalKind::Member)) {
                 Ok(client) => match timeout(ANSWER, ask(client)).await {
                     Ok(Ok(answer)) => return Ok(answer.into_inner()),
                     Ok(Err(status))
@@ -139,7 +141,7 @@ where
                 },
                 Err(error) => error.to_string(),
             };
-            tracing::warn!(address, why, "a coordinator does not give what a job needs");
+            tracing::warn!(target: LOG_TARGET, address, why, "a coordinator does not give what a job needs");
         }
         sleep(pause.next(rand::random())).await;
     }
@@ -148,19 +150,19 @@ where
 /// The same for a few bytes that a start waits for: the connection of the control stream is tried
 /// first, which saves a handshake.
 pub(crate) async fn ask_quickly<T, F>(
-    shared: &Shared,
+    cluster: &Cluster,
     ask: impl Fn(Client) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let open = shared.control.borrow().clone();
+    let open = cluster.control.borrow().clone();
     if let Some(client) = open
         && let Ok(Ok(answer)) = timeout(ANSWER, ask(client)).await
     {
         return Ok(answer.into_inner());
     }
-    ask_any(shared, ask).await
+    ask_any(cluster, ask).await
 }
 
 /// Waits until the member behind a relay is reached directly; for ever if there is none.

@@ -4,20 +4,24 @@
 //! its end never moves back. So it can be given back early only if no rank ran. Otherwise the
 //! agent says that it is back: then work comes again, and the time is kept.
 
-use super::Shared;
-use crate::sys::wall_ms;
+use crate::cluster::Cluster;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
+use yard_agent_sys::wall_ms;
 use yard_common::id::RequestId;
 use yard_common::limits::MEMBERS_MAX;
+use yard_convert::ToProto;
 use yard_core::notice::NoticePlan;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1::node_service_client::NodeServiceClient;
-use yard_proto::v1::{MaintenanceRequest, NoticeKind, SetNoticeRequest};
+use yard_proto::v1::{MaintenanceRequest, SetNoticeRequest};
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{ConnectError, Expect, channel};
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::session::maintenance";
 
 /// How long one member may take.
 const ANSWER: Duration = Duration::from_secs(1);
@@ -37,7 +41,7 @@ pub(crate) enum MaintenanceError {
     #[error("the member does not answer")]
     Late,
     /// It is refused.
-    #[error("{}", super::link::told(.0))]
+    #[error("{}", super::link::describe_status(.0))]
     Status(Box<tonic::Status>),
 }
 
@@ -72,7 +76,7 @@ pub(crate) enum Ask<'a> {
 
 /// Asks until a member commits it or the patience is over.
 pub(crate) async fn ask(
-    shared: &Shared,
+    cluster: &Cluster,
     what: Ask<'_>,
     patience: Duration,
 ) -> Result<(), MaintenanceError> {
@@ -81,8 +85,8 @@ pub(crate) async fn ask(
     let mut last = MaintenanceError::Nobody;
     let asked = async {
         loop {
-            for address in shared.rosters.addresses().iter().take(MEMBERS_MAX) {
-                match ask_one(shared, address, request, what).await {
+            for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
+                match ask_one(cluster, address, request, what).await {
                     Ok(()) => return,
                     // That the cluster is too old says more than that a member is down.
                     Err(_) if last.is_unknown_call() => {}
@@ -97,14 +101,14 @@ pub(crate) async fn ask(
 }
 
 async fn ask_one(
-    shared: &Shared,
+    cluster: &Cluster,
     address: &str,
     request: RequestId,
     what: Ask<'_>,
 ) -> Result<(), MaintenanceError> {
-    let channel = channel(address, &shared.tls, Expect::Any(PrincipalKind::Member))?;
+    let channel = channel(address, &cluster.tls, Expect::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
-    let (request_id, node) = (request_id_bytes(request), shared.name.clone());
+    let (request_id, node) = (request_id_bytes(request), cluster.node.clone());
     let asked = async {
         let (for_ms, back, goes_down) = match what {
             Ask::Leave { for_ms } => (for_ms, false, false),
@@ -113,7 +117,7 @@ async fn ask_one(
             Ask::End => (0, false, false),
             Ask::Notice(plan) => {
                 return client
-                    .set_notice(SetNoticeRequest { request_id, node, ..told(plan) })
+                    .set_notice(SetNoticeRequest { request_id, node, ..notice_request(plan) })
                     .await;
             }
         };
@@ -121,14 +125,14 @@ async fn ask_one(
     };
     let answered = timeout(ANSWER, asked).await.map_err(|_| MaintenanceError::Late)?;
     answered.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
-    tracing::info!(?what, at_wall_ms = wall_ms(), "maintenance is committed");
+    tracing::info!(target: LOG_TARGET, ?what, at_wall_ms = wall_ms(), "maintenance is committed");
     Ok(())
 }
 
-fn told(plan: Option<&NoticePlan>) -> SetNoticeRequest {
+fn notice_request(plan: Option<&NoticePlan>) -> SetNoticeRequest {
     let Some(NoticePlan { kind, name, in_ms, lead_ms }) = plan.cloned() else {
         return SetNoticeRequest::default();
     };
-    let kind = NoticeKind::from(kind).into();
+    let kind = kind.to_proto().into();
     SetNoticeRequest { kind, name, in_ms, lead_ms, ..SetNoticeRequest::default() }
 }

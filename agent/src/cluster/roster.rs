@@ -1,11 +1,14 @@
 //! The addresses of the members: learnt from any of them, kept on disk, and never replaced by an
 //! older list.
 
-use crate::node_files::{MembersFile, NodeFiles, NodeFilesError};
 use tokio::sync::watch;
+use yard_agent_base::node_files::{MembersFile, NodeFiles, NodeFilesError};
 use yard_common::id::MemberId;
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_proto::internal::Members;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::session::roster";
 
 /// A list of members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,14 +78,14 @@ impl Rosters {
     /// Takes a list that a member sent.
     pub(crate) async fn learn(&self, message: &Members) -> Result<(), NodeFilesError> {
         let Some(new) = Roster::read(message) else {
-            tracing::warn!(count = message.members.len(), "a list of members is refused");
+            tracing::warn!(target: LOG_TARGET, count = message.members.len(), "a list of members is refused");
             return Ok(());
         };
         let is_news = |old: &Roster| new.index > old.index || old.members.is_empty();
         if !is_news(&self.newest.borrow()) {
             return Ok(());
         }
-        tracing::info!(index = new.index, members = new.members.len(), "a new list of members");
+        tracing::info!(target: LOG_TARGET, index = new.index, members = new.members.len(), "a new list of members");
         let (node_files, file) = (self.node_files.clone(), new.to_file());
         self.newest.send_replace(new);
         let saved = tokio::task::spawn_blocking(move || node_files.save_members(&file));

@@ -5,20 +5,21 @@ use super::event_loop::EventLoop;
 use super::handle::{DriverError, Released};
 use super::orphans::Orphans;
 use super::shims::{Shim, make_directory};
-use crate::cgroup::Group;
-use crate::launch::{Assignment, Orders};
-use crate::paths::tag;
-use crate::prepare::{Left, undo};
-use crate::shim::message::{FromShim, State};
-use crate::shim::record::History;
-use crate::shim::{DETAIL, RECORD, read_checkpoint};
-use crate::sys;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Child;
+use yard_agent_base::cgroup::Group;
+use yard_agent_base::paths::tag;
+use yard_agent_base::shim_dir::{DETAIL, RECORD};
+use yard_agent_shim::launch::{Assignment, Orders};
+use yard_agent_shim::prepare::{Left, undo};
+use yard_agent_shim::shim::message::{FromShim, State};
+use yard_agent_shim::shim::read_checkpoint;
+use yard_agent_shim::shim::record::History;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::limits::{DETAIL_BYTES_MAX, RELEASED_MAX};
 use yard_core::agent::{
@@ -136,7 +137,7 @@ impl EventLoop {
     fn watch_orphans(&mut self, id: AssignmentId, history: History) {
         let orders = self.orders(id);
         let group = self.group(id, orders.as_ref());
-        let mark = crate::launch::mark(&self.settings, &tag(id));
+        let mark = yard_agent_shim::launch::mark(&self.settings, &tag(id));
         let this_boot = history.boot == Some(self.settings.boot);
         let mains = if this_boot { history.processes } else { Vec::new() };
         let mut orphans = Orphans::new(group, mark, mains);

@@ -3,12 +3,12 @@
 use super::disk_quota::DiskQuota;
 use super::event_loop::EventLoop;
 use super::shims::Shim;
-use crate::disk;
-use crate::images::TOP;
-use crate::launch::{Orders, explain};
-use crate::shim::DETAIL;
 use std::io;
 use std::path::Path;
+use yard_agent_base::disk;
+use yard_agent_base::shim_dir::{DETAIL, TOP};
+use yard_agent_base::task_files::explain;
+use yard_agent_shim::launch::Orders;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::agent::{AssignmentId, Input};
@@ -125,7 +125,7 @@ impl EventLoop {
         let list = |at: &Path| std::fs::read_dir(at).into_iter().flatten().flatten();
         for job in list(&self.paths.jobs()).map(|entry| entry.path()) {
             for scratch in list(&job) {
-                let id = scratch.file_name().to_str().and_then(crate::paths::from_tag);
+                let id = scratch.file_name().to_str().and_then(yard_agent_base::paths::from_tag);
                 if id.is_some_and(|id| !self.shims.contains_key(&id)) {
                     self.cleaner.remove(&scratch.path());
                 }

@@ -1,13 +1,14 @@
 //! Adoption of the shims that an agent finds when it starts, and of what they have done meanwhile.
 
 use super::shims::Shim;
-use crate::paths::{Paths, from_tag};
-use crate::shim::message::FromShim;
-use crate::shim::record::History;
-use crate::shim::{RECORD, read_checkpoint};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::shim_dir::RECORD;
+use yard_agent_shim::shim::message::FromShim;
+use yard_agent_shim::shim::read_checkpoint;
+use yard_agent_shim::shim::record::History;
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{AssignmentId, CheckpointReport, Found, Order, PersistentState, Record};

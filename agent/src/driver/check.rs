@@ -5,11 +5,12 @@
 
 use super::event_loop::EventLoop;
 use super::shims::Shim;
-use crate::launch::{Orders, explain, open_stream};
-use crate::shim::DETAIL;
-use crate::sys::{boot_ms, wall_ms};
 use std::io::Write;
 use tokio::sync::mpsc;
+use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_base::task_files::{explain, open_stream};
+use yard_agent_shim::launch::Orders;
+use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::gpu::GPU_PARTS;

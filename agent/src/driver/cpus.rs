@@ -3,11 +3,11 @@
 //! A choice is written into the directory of the shim before there is one; so it is as old as the
 //! shim, and an agent that comes later finds it there.
 
-use crate::cgroup::{CpuList, Topology};
-use crate::shim::CPUS;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use yard_agent_base::cgroup::{CpuList, Topology};
+use yard_agent_base::shim_dir::CPUS;
 use yard_core::agent::AssignmentId;
 
 /// The CPUs of the machine, and those that are taken.

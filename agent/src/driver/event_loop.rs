@@ -11,12 +11,6 @@ use super::shims::Shim;
 use super::stages::Staged;
 use super::standby::StandbyShims;
 use super::trash::Litter;
-use crate::cgroup::Group;
-use crate::launch::NodeSettings;
-use crate::lease_file::LeaseFile;
-use crate::paths::{Paths, from_tag};
-use crate::store::Store;
-use crate::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{File, TryLockError};
@@ -27,6 +21,12 @@ use std::process::Child;
 use std::time::Duration;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch;
+use yard_agent_base::cgroup::Group;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::store::Store;
+use yard_agent_shim::launch::NodeSettings;
+use yard_agent_sys as sys;
 use yard_core::agent::{Action, Agent, AssignmentId, Fence, Input, Lease, PersistentState, Report};
 use yard_runtime::reserved_space::is_full;
 
@@ -114,7 +114,9 @@ impl EventLoop {
         let cleaner = Cleaner::start(options.program.clone(), paths.trash(), litter);
         let cleaner = cleaner.map_err(io("clean up"))?;
         // The group that the shims enter.
-        let _ = options.cgroups.group(crate::shim::GROUP, &crate::cgroup::GroupLimits::default());
+        let _ = options
+            .cgroups
+            .group(yard_agent_shim::shim::GROUP, &yard_agent_base::cgroup::GroupLimits::default());
         let standby = StandbyShims::new(&options.program, &options.cgroups);
         let adopted =
             adopt::look(&paths, &kept, boot).map_err(io("look at the shims that are there"))?;

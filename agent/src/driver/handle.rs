@@ -2,21 +2,21 @@
 
 use super::check::{Checks, PreflightFailure};
 use super::event_loop::EventLoop;
-use super::stages::StageOrder;
+use super::stages::Stages;
 use super::trash::Litter;
-use crate::cgroup::{GpuNodes, Support};
-use crate::launch::{Assignment, NodeSettings};
-use crate::logs::makes_holes;
-use crate::packages;
-use crate::paths::Paths;
-use crate::process;
-use crate::store::StoreError;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
+use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::logs::makes_holes;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::process;
+use yard_agent_base::store::StoreError;
+use yard_agent_data::packages;
+use yard_agent_shim::launch::{Assignment, NodeSettings};
 use yard_common::id::{JobId, Sequence};
 use yard_common::limits::DRIVER_QUEUE_LEN_MAX;
 use yard_common::state::AssignmentState;
@@ -53,7 +53,7 @@ pub struct Options {
     /// Which assignments are checked before they are prepared; none: none is.
     pub checks: Option<Checks>,
     /// Who brings assignments what they need from elsewhere; none: they do without.
-    pub stages: Option<mpsc::Sender<StageOrder>>,
+    pub stages: Option<Stages>,
     /// Where Python packages come from.
     pub packages: packages::Settings,
     /// What packages and copies of inputs may take of the disk; none: a part of it.

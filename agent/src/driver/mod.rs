@@ -31,5 +31,5 @@ mod unresponsive;
 pub use check::{Check, Checks, PreflightFailure, PreflightRequest};
 pub use handle::{AssignmentStatus, Driver, DriverError, Handle, Options, Released};
 pub(crate) use orphans::Orphans;
-pub use stages::StageOrder;
+pub use stages::{StageOrder, Stages};
 pub use trash::Litter;

@@ -2,14 +2,14 @@
 //! killed. Where there are no cgroups, the mark in the environment of its processes counts.
 //! Elsewhere it says nothing: anybody may carry the mark of another's assignment.
 
-use crate::cgroup::Group;
-use crate::process::{self, Marked};
-use crate::shim::record::MainProcess;
-use crate::sys;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
+use yard_agent_base::cgroup::Group;
+use yard_agent_base::process::{self, Marked};
+use yard_agent_shim::shim::record::MainProcess;
+use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
 
 /// The first pause between two looks; each look goes over every process of the machine.
@@ -145,9 +145,9 @@ impl Orphans {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cgroup::Support;
     use std::process::{Child, Command};
     use std::time::{Duration, Instant};
+    use yard_agent_base::cgroup::Support;
 
     fn carrier(mark: &str) -> Child {
         let (name, value) = mark.split_once('=').unwrap();
@@ -175,7 +175,7 @@ mod tests {
         let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-2", std::process::id());
         let mut child = carrier(&mark);
         let pid = child.id() as i32;
-        process::hang(pid, true);
+        process::simulate_hang(pid, true);
         let started = process::stat(pid).unwrap().started;
         let gone = MainProcess { rank: Some(0), pid: i32::MAX, started };
         let mut orphans = Orphans::new(Support::none().find("57-2"), mark, vec![gone]);
@@ -186,7 +186,7 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(matches!(child.try_wait(), Ok(None)), "it may be another's");
-        process::hang(pid, false);
+        process::simulate_hang(pid, false);
         while !orphans.kill() {
             assert!(Instant::now() < end);
             let _ = child.try_wait();

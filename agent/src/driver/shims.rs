@@ -2,17 +2,19 @@
 
 use super::standby::{Process, StandbyShims};
 use super::unresponsive::{KillProgress, KillTarget};
-use crate::shim::message::{FromShim, ToShim};
-use crate::shim::{LOCK, LOG, SOCKET, assign_standby};
-use crate::sys::boot_ms;
-use crate::wire::{Wire, WireError, short_path};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
+use yard_agent_base::shim_dir::{LOCK, LOG, SOCKET};
+use yard_agent_base::wire::{Wire, WireError, short_path};
+use yard_agent_shim::shim::assign_standby;
+use yard_agent_shim::shim::message::{FromShim, ToShim};
+use yard_agent_sys::boot_ms;
 use yard_common::ExitCause;
 use yard_core::agent::AssignmentId;
 

@@ -1,4 +1,4 @@
-//! Stages of an assignment ([`crate::staging`]): what it needs from elsewhere comes before it has a
+//! Stages of an assignment (see `staging`): what it needs from elsewhere comes before it has a
 //! shim, what its ranks leave is saved before anybody hears that nothing of it is left, and all is
 //! let go of then.
 //!
@@ -10,11 +10,12 @@
 use super::check::PreflightFailure;
 use super::event_loop::EventLoop;
 use super::shims::Shim;
-use crate::launch::{Orders, open_stream};
-use crate::staging;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
+use yard_agent_base::task_files::open_stream;
+use yard_agent_shim::launch::{Assignment, Orders};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
@@ -22,6 +23,15 @@ use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 const SAVE_MS_MAX: u64 = 600_000;
 /// The same for an assignment that somebody has stopped.
 const STOPPED_SAVE_MS_MAX: u64 = 120_000;
+
+/// Which assignments have stages, and who runs them.
+#[derive(Clone, Debug)]
+pub struct Stages {
+    /// Whether an assignment has any.
+    pub applies: fn(&Assignment) -> bool,
+    /// Where the driver sends its orders.
+    pub queue: mpsc::Sender<StageOrder>,
+}
 
 /// What is to be done for an assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,9 +83,13 @@ impl Staged {
 }
 
 impl EventLoop {
+    fn has_stages(&self, orders: &Orders) -> bool {
+        self.options.stages.as_ref().is_some_and(|stages| (stages.applies)(&orders.assignment))
+    }
+
     /// Notes that an assignment has stages. Returns whether it does.
     pub(super) fn note_stages(&mut self, id: AssignmentId, orders: &Orders) -> bool {
-        let has = self.options.stages.is_some() && staging::concern(&orders.assignment);
+        let has = self.has_stages(orders);
         if has {
             self.staged.unsaved.insert(id);
         }
@@ -85,7 +99,7 @@ impl EventLoop {
     /// Returns false if too much is asked for. If nobody listens any more, this agent ends: what it
     /// waits for then, the next one asks for again.
     fn ask(&self, order: StageOrder) -> bool {
-        let sent = self.options.stages.as_ref().map(|stages| stages.try_send(order));
+        let sent = self.options.stages.as_ref().map(|stages| stages.queue.try_send(order));
         !matches!(sent, None | Some(Err(TrySendError::Full(_))))
     }
 
@@ -207,8 +221,8 @@ impl EventLoop {
     /// Has somebody let go of what an assignment had. Returns whether that is waited for: until
     /// then its directory stays, by which the next agent finds it.
     pub(super) fn ask_to_let_go(&self, id: AssignmentId, orders: Option<&Orders>) -> bool {
-        let has_stages = orders.is_some_and(|orders| staging::concern(&orders.assignment));
-        if self.options.stages.is_none() || !has_stages {
+        let has_stages = orders.is_some_and(|orders| self.has_stages(orders));
+        if !has_stages {
             return false;
         }
         if !self.ask(StageOrder::LetGo(id)) {

@@ -4,17 +4,17 @@
 //! Each is in groups of version 1 of its own, which get the name of the assignment when there is
 //! one. Ranks are born in the group of version 2, which therefore need not exist before.
 
-use crate::cgroup::{Group, Support};
-use crate::paths::tag;
-use crate::shim::GROUP;
-use crate::shim::message::FromShim;
-use crate::sys;
-use crate::wire::{Wire, WireError};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use yard_agent_base::cgroup::{Group, Support};
+use yard_agent_base::paths::tag;
+use yard_agent_base::wire::{Wire, WireError};
+use yard_agent_shim::shim::GROUP;
+use yard_agent_shim::shim::message::FromShim;
+use yard_agent_sys as sys;
 use yard_common::limits::STANDBY_SHIMS;
 use yard_core::agent::AssignmentId;
 

@@ -7,9 +7,9 @@
 //! is ended too, and what it leaves is looked after as for any that died.
 
 use super::event_loop::EventLoop;
-use crate::cgroup::Group;
-use crate::process;
-use crate::sys;
+use yard_agent_base::cgroup::Group;
+use yard_agent_base::process;
+use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
 
 /// How long a shim has to end everything by itself, in milliseconds.

@@ -1,10 +1,6 @@
 //! The process of the server, `ganesha.nfsd`. It outlives the agent, as ranks do: whoever holds the
 //! lock of its file is the one, whichever agent has started it.
 
-use crate::cgroup::{GroupLimits, Support};
-use crate::launch::paths;
-use crate::paths::Paths;
-use crate::process;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use std::fs::{self, DirBuilder, File};
@@ -16,6 +12,10 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
+use yard_agent_base::cgroup::{GroupLimits, Support};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::process;
+use yard_agent_base::search_path::paths;
 
 /// Where programs of the system are.
 const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

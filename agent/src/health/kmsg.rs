@@ -1,11 +1,11 @@
 //! XIDs from the messages of the kernel, for drivers that do not hand them out.
 
-use crate::node_files::{NodeFiles, NodeFilesError};
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
+use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_common::id::BootId;
 
 /// Bytes of one message; the kernel cuts longer ones.

@@ -6,7 +6,6 @@
 use super::own_processes::OwnProcesses;
 use super::probe::Progress;
 use crate::inventory::gpu::{model_name, profile};
-use crate::sys::gpu_memory_before_510;
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{
     Clock, EccCounter, MemoryError, TemperatureSensor, TopologyLevel,
@@ -19,6 +18,7 @@ use nvml_wrapper::sys_exports::field_id::{
 };
 use nvml_wrapper::{Device, Nvml};
 use std::collections::BTreeMap;
+use yard_agent_sys::gpu_memory_before_510;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};

@@ -5,7 +5,6 @@
 use super::kmsg::{HeardUntil, Kmsg, same_device};
 use super::{Options, Release};
 use crate::inventory::gpu;
-use crate::node_files::NodeFiles;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
@@ -17,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use yard_agent_base::node_files::NodeFiles;
 use yard_common::id::BootId;
 use yard_common::limits::GPU_EVENTS_MAX;
 

@@ -3,11 +3,6 @@
 //! A job is only kept from nodes that lack what it *needs*, see [`yard_core::command::capability`].
 //! The rest is for people: a job may bring an `mpirun` of its own.
 
-use crate::launch::paths;
-use crate::mounts::KINDS;
-use crate::packages;
-use crate::prepare::namespaces_are_possible;
-use crate::secret_files;
 use nix::unistd::geteuid;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,6 +10,11 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
+use yard_agent_base::search_path::paths;
+use yard_agent_base::secret_files;
+use yard_agent_data::packages;
+use yard_agent_shim::prepare::namespaces_are_possible;
+use yard_agent_volumes::mounts::KINDS;
 use yard_common::limits::LABEL_BYTES_MAX;
 use yard_common::spec::run::Launch;
 use yard_core::command::{Capability, capability};

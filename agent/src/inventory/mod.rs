@@ -8,15 +8,15 @@ mod network;
 
 pub use gpu::GpuFinding;
 
-use crate::cgroup::Support;
 use crate::file_server;
-use crate::images;
-use crate::process;
 use hardware::Hardware;
 use std::io;
 use std::path::{Path, PathBuf};
 use sysinfo::System;
 use thiserror::Error;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::process;
+use yard_agent_images as images;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::BootId;
 use yard_common::limits::{LABEL_BYTES_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};

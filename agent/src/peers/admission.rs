@@ -1,9 +1,9 @@
 //! Who is let in: to the shim of an assignment the nodes that are its children in the same gang,
 //! and to contents every node that can name them.
 
-use crate::launch::Assignment;
-use crate::shim::gang::parent;
 use thiserror::Error;
+use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::launch::Assignment;
 use yard_common::id::NodeId;
 use yard_runtime::identity::{Peer, Principal};
 

@@ -5,14 +5,14 @@
 //! of it: it gives a node up on that word.
 
 use super::link::at;
-use crate::node_files::{NodeFiles, NodeFilesError};
-use crate::session::lease::held_now;
-use crate::sys::boot_ms;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use yard_agent_base::lease_file::held_now;
+use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
+use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, NodeId};
 use yard_convert::wire::Payload;
 use yard_core::agent::Lease;

@@ -3,9 +3,6 @@
 
 use super::fetch::{AHEAD, NOTHING, Sending};
 use super::orders;
-use crate::cache::{self, Kind};
-use crate::images::Images;
-use crate::staging::Readable;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use yard_agent_base::cache::{self, Kind};
+use yard_agent_base::download::Readable;
+use yard_agent_images::Images;
 use yard_common::id::NodeId;
 use yard_proto::internal::TreePiece;
 use yard_runtime::shutdown::CancellationToken;

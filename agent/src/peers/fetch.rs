@@ -2,8 +2,7 @@
 //! them from another one, and serves what it has itself, also while it still comes in.
 
 use super::link::at;
-use crate::session::link::told;
-use crate::staging::{Progress, Readable};
+use crate::cluster::link::told;
 use bytes::Bytes;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -17,6 +16,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
+use yard_agent_base::download::{Progress, Readable};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;

@@ -1,9 +1,7 @@
 //! The link of one assignment to the agent of its parent in the gang.
 
 use super::{Links, connect_soon, orders, say};
-use crate::launch::Assignment;
-use crate::session::link::{client, told};
-use crate::shim::gang::{Message, parent};
+use crate::cluster::link::{client, told};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -13,6 +11,9 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
+use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::launch::Assignment;
+use yard_agent_shim::shim::gang::Message;
 use yard_common::id::AllocationId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_convert::LinkCall;

@@ -4,11 +4,7 @@ use super::admission::{Refused, admit, node_of};
 use super::blobs::Wanted;
 use super::fetch::Sending;
 use super::{Arbiter, SHIM, connect_soon, orders, say};
-use crate::images::Images;
-use crate::paths::Paths;
-use crate::shim::gang::Message;
-use crate::staging::Trees;
-use crate::sys::wall_ms;
+use crate::trees::Trees;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,6 +19,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
+use yard_agent_base::paths::Paths;
+use yard_agent_images::Images;
+use yard_agent_shim::shim::gang::Message;
+use yard_agent_sys::wall_ms;
 use yard_common::id::AllocationId;
 use yard_common::limits::{
     IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,

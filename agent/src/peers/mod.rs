@@ -2,7 +2,7 @@
 //! that many nodes need ([`fetch()`]), and whether anybody leads ([`arbiters`]).
 //!
 //! Every agent listens at one port, with TLS. For each assignment of a gang that needs it, an agent
-//! opens a link to the agent of the parent in the gang's tree ([`crate::shim::gang`]), and joins it
+//! opens a link to the agent of the parent in the gang's tree (`yard_agent_shim::shim::gang`), and joins it
 //! with a socket of its own shim. A link that breaks is opened again; the shims lose nothing by it.
 //!
 //! **Invariant:** a link leads to the shim of one assignment and to nothing else, and only for the
@@ -22,12 +22,7 @@ pub(crate) use arbiters::{Arbiter, poll};
 pub(crate) use fetch::{FetchError, fetch, fetch_blob};
 pub(crate) use listener::Listener;
 
-use crate::launch::Orders;
-use crate::paths::{Paths, from_tag};
-use crate::session::roster::Roster;
-use crate::shim::gang::{Message, parent};
-use crate::shim::{DETAIL, GANG};
-use crate::wire::{frame, short_path};
+use crate::cluster::roster::Roster;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
@@ -39,6 +34,12 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::shim_dir::{DETAIL, GANG};
+use yard_agent_base::wire::{frame, short_path};
+use yard_agent_shim::gang_tree::parent;
+use yard_agent_shim::launch::Orders;
+use yard_agent_shim::shim::gang::Message;
 use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;

@@ -3,18 +3,8 @@
 use super::admission::{Refused, admit};
 use super::link::Parent;
 use super::{Arbiter, Links, Listener, fetch};
-use crate::cgroup::GpuNodes;
-use crate::cgroup::Support;
-use crate::images::{self, Images};
-use crate::launch::{Assignment, GangNode, NodeSettings, Orders};
-use crate::node_files::NodeFiles;
-use crate::paths::Paths;
-use crate::session::lease::not_held;
-use crate::session::roster::Roster;
-use crate::shim::gang::{Gang, GangEvent};
-use crate::shim::{DETAIL, GANG};
-use crate::staging::{Progress, Readable, Trees};
-use crate::sys::wall_ms;
+use crate::cluster::roster::Roster;
+use crate::trees::Trees;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
@@ -22,6 +12,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
+use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::lease_file::not_held;
+use yard_agent_base::node_files::NodeFiles;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::shim_dir::{DETAIL, GANG};
+use yard_agent_images as images;
+use yard_agent_images::Images;
+use yard_agent_shim::launch::{Assignment, GangNode, NodeSettings, Orders};
+use yard_agent_shim::shim::gang::{Gang, GangEvent};
+use yard_agent_sys::wall_ms;
 use yard_common::Amounts;
 use yard_common::id::{
     AllocationId, AttemptNumber, BootId, ClusterId, FeatureLevel, JobId, LeaseId, MemberId, NodeId,

@@ -9,13 +9,16 @@ use yard_common::limits::{CHECK_WORDS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, X
 use yard_core::health::{Action, Rules};
 use yard_runtime::config::Section;
 
-/// Times between two looks that are allowed, in milliseconds.
+/// Allowed intervals between GPU probes, in milliseconds.
 const EVERY_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
-/// Times that a look may take, in milliseconds.
+/// Allowed timeouts of a GPU probe, in milliseconds.
 const TIMEOUT_MS: std::ops::RangeInclusive<u64> = 100..=60_000;
 
 /// A rule for an XID: `13=restart`.
-struct XidRule(u32, Action);
+struct XidRule {
+    xid: u32,
+    action: Action,
+}
 
 impl std::str::FromStr for XidRule {
     type Err = String;
@@ -23,7 +26,7 @@ impl std::str::FromStr for XidRule {
     fn from_str(text: &str) -> Result<XidRule, String> {
         let (number, action) = text.split_once('=').ok_or("there is no = in it")?;
         let number = number.trim().parse().map_err(|_| format!("{number:?} is no number"))?;
-        Ok(XidRule(number, action.trim().parse()?))
+        Ok(XidRule { xid: number, action: action.trim().parse()? })
     }
 }
 
@@ -49,7 +52,7 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options.kmsg = section.path("kmsg", &options.kmsg);
     let mut seen = std::collections::BTreeMap::new();
     // Of two rules for one number the last one counts.
-    seen.extend(rules.into_iter().map(|rule| (rule.0, rule.1)));
+    seen.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
     options.rules = Rules::new(seen).unwrap_or_default();
     options
 }
@@ -59,8 +62,8 @@ pub(super) fn checks(
     options: &health::Options,
     fake: bool,
 ) -> (Option<Checks>, mpsc::Receiver<Check>) {
-    let (queue, wanted) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
+    let (queue, requests) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
     let all = !options.command.is_empty();
     let gpus = options.before_jobs && !fake;
-    ((all || gpus).then_some(Checks { all, queue }), wanted)
+    ((all || gpus).then_some(Checks { all, queue }), requests)
 }

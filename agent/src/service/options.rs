@@ -1,24 +1,22 @@
 //! Settings of an agent, from its configuration file. Who it is stands in its directory instead.
 
-use crate::cache;
-use crate::cgroup::{GpuNodes, Support};
-use crate::cloud;
-use crate::driver;
 use crate::health::{self, OwnProcesses};
-use crate::images::{self, Images};
-use crate::inventory;
-use crate::launch::AccountPolicy;
-use crate::node_files::NodeFile;
-use crate::packages;
-use crate::paths::Paths;
 use crate::peers::Listener;
 use crate::session::Visits;
-use crate::setup;
+use crate::{cloud, driver, inventory, setup, staging};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use yard_agent_base::account::AccountPolicy;
+use yard_agent_base::cache;
+use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::node_files::NodeFile;
+use yard_agent_base::paths::Paths;
+use yard_agent_data::packages;
+use yard_agent_images as images;
+use yard_agent_images::Images;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
 use yard_common::limits::{
@@ -263,7 +261,8 @@ impl Options {
         &self,
         node: &NodeFile,
         cgroups: &Support,
-        (checks, stages): (Option<driver::Checks>, mpsc::Sender<driver::StageOrder>),
+        checks: Option<driver::Checks>,
+        stages: mpsc::Sender<driver::StageOrder>,
     ) -> driver::Options {
         driver::Options {
             root: self.directory.clone(),
@@ -279,7 +278,7 @@ impl Options {
             gpu_nodes: GpuNodes::default(),
             begin: (node.fence(), Sequence(0)),
             checks,
-            stages: Some(stages),
+            stages: Some(driver::Stages { applies: staging::needs_staging, queue: stages }),
             packages: self.packages.clone(),
             cache_bytes: self.cache_size.map(|size| size.0),
         }

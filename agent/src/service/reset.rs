@@ -7,19 +7,20 @@
 
 use super::{Options, ServiceError};
 use crate::kill_all::kill_all;
-use crate::node_files::{BootFile, NodeFiles};
-use crate::paths::Paths;
-use crate::process;
-use crate::store::Store;
+use yard_agent_base::node_files::{BootFile, NodeFiles};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::process;
+use yard_agent_base::store::Store;
 use yard_common::id::Sequence;
 use yard_core::agent::PersistentState;
 
-/// Lets the next agent begin without memory, after the last report that the cluster has heard.
-pub(super) async fn begin(options: &Options, heard: Sequence) -> Result<(), ServiceError> {
+/// Clears the stored state, so that the next agent continues after the last report that the cluster
+/// has received.
+pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
     let (options, directory) = (options.clone(), options.directory.clone());
     tracing::error!(
         directory = %directory.display(),
-        %heard,
+        heard = %last_received,
         "the cluster has heard more of this node than its directory knows, as after a restore from \
          a backup: what runs here ends, and the node begins anew"
     );
@@ -32,7 +33,7 @@ pub(super) async fn begin(options: &Options, heard: Sequence) -> Result<(), Serv
         // It may have left since, and the cluster waits for its word.
         node_files.save_away()?;
         let store = Paths::new(&directory).store();
-        Store::replace(&store, &PersistentState::new(boot, node.fence(), heard))
+        Store::replace(&store, &PersistentState::new(boot, node.fence(), last_received))
             .map_err(crate::driver::DriverError::Store)?;
         tracing::warn!(ended, "the node begins anew");
         Ok(())

@@ -1,12 +1,12 @@
-//! Samples what assignments use, while any runs, tells when one of them falls silent, and looks
-//! which of them do not end, or take long to begin.
+//! Samples the resource use of running assignments, and reports those that stall, do not exit after
+//! a kill, or are slow to prepare.
 
 use crate::driver::AssignmentStatus;
-use crate::samples::{Gpu, Gpus, Running};
 use crate::session::{Delays, Shared};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+use yard_agent_shim::samples::{Gpu, Gpus, Running};
 use yard_common::limits::STUCK_TOLD_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
@@ -15,10 +15,10 @@ use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
 /// Before the first sample, and after one that could not be taken.
-const SOON: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn take(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut next = SOON;
+pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+    let mut next = RETRY_DELAY;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -26,7 +26,7 @@ pub(super) async fn take(shared: Arc<Shared>, stop: CancellationToken) {
         }
         // Whoever waits for the driver hears of its end.
         let Ok((_, shares)) = shared.driver.shares().await else { return };
-        tell_delays(&shared, &shares);
+        publish_delays(&shared, &shares);
         let running = |share: &AssignmentStatus| {
             let runs = share.state == AssignmentState::Running;
             runs.then_some(Running { id: share.id, position: share.ended, silent: share.silent })
@@ -39,12 +39,12 @@ pub(super) async fn take(shared: Arc<Shared>, stop: CancellationToken) {
             Ok(taken) => taken,
             Err(error) => {
                 tracing::error!(%error, "no samples were taken");
-                next = SOON;
+                next = RETRY_DELAY;
                 continue;
             }
         };
-        for (id, position, news) in taken.news {
-            match news {
+        for (id, position, report) in taken.news {
+            match report {
                 StallReport::Silent(for_ms) => {
                     tracing::info!(assignment = %id, for_ms, "its ranks do nothing");
                 }
@@ -52,7 +52,7 @@ pub(super) async fn take(shared: Arc<Shared>, stop: CancellationToken) {
                     tracing::info!(assignment = %id, "its ranks do something again");
                 }
             }
-            if shared.driver.silence(id, position, news).await.is_err() {
+            if shared.driver.silence(id, position, report).await.is_err() {
                 return;
             }
         }
@@ -60,8 +60,8 @@ pub(super) async fn take(shared: Arc<Shared>, stop: CancellationToken) {
     }
 }
 
-/// Tells what assignments wait for, if that is something else than before.
-fn tell_delays(shared: &Shared, shares: &[AssignmentStatus]) {
+/// Publishes what assignments wait for, if that has changed.
+fn publish_delays(shared: &Shared, shares: &[AssignmentStatus]) {
     let place = |share: &AssignmentStatus| {
         let AssignmentId { allocation, group } = share.id;
         (share.job.0, allocation.0, group.into(), shared.name.clone())
@@ -91,9 +91,9 @@ fn tell_delays(shared: &Shared, shares: &[AssignmentStatus]) {
         preparing: shares.iter().filter_map(preparing).take(STUCK_TOLD_MAX).collect(),
     };
     shared.delays.send_if_modified(|old| {
-        let is_news = *old != delays;
+        let has_changed = *old != delays;
         *old = delays;
-        is_news
+        has_changed
     });
 }
 

@@ -14,15 +14,15 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// How long systemd may take to answer: the machine waits for this process.
-const ANSWER: Duration = Duration::from_secs(2);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this machine goes down.
-pub(super) async fn is_on_its_way() -> bool {
+pub(super) async fn is_in_progress() -> bool {
     let mut command = Command::new("systemctl");
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]);
     command.stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    match timeout(ANSWER, command.output()).await {
-        Ok(Ok(said)) => has_shutdown(&String::from_utf8_lossy(&said.stdout)),
+    match timeout(SYSTEMCTL_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) => has_shutdown(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(_)) | Err(_) => false,
     }
 }

@@ -1,14 +1,15 @@
 //! The node's certificate: asked for anew after two thirds of its life, and replaced in place.
 
-use super::{Shared, link};
+use super::Shared;
+use crate::cluster::link;
 use crate::fatal::Fatal;
-use crate::node_files::{NodeFiles, NodeFilesError};
-use crate::sys::wall_ms;
 use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
+use yard_agent_sys::wall_ms;
 use yard_common::limits::MEMBERS_MAX;
 use yard_proto::internal::{AgentCertificate, RenewAgentCertificateRequest};
 use yard_runtime::backoff::Backoff;
@@ -142,7 +143,7 @@ impl Renewer {
     /// Asks members in turn.
     async fn renew(&self) -> Result<Identity, CertificateError> {
         let mut last = CertificateError::Nobody;
-        for address in self.shared.rosters.addresses().iter().take(MEMBERS_MAX) {
+        for address in self.shared.cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
             match self.ask(address).await {
                 Ok(identity) => return Ok(identity),
                 Err(error) => last = error,
@@ -154,7 +155,7 @@ impl Renewer {
     async fn ask(&self, address: &str) -> Result<Identity, CertificateError> {
         let key = KeyRequest::new()?;
         let mut client =
-            link::client(address, &self.shared.tls, Expect::Any(PrincipalKind::Member))?;
+            link::client(address, &self.shared.cluster.tls, Expect::Any(PrincipalKind::Member))?;
         let request = RenewAgentCertificateRequest { csr_der: key.der().to_vec().into() };
         let answered = timeout(ANSWER, client.renew_certificate(request)).await;
         let answered = answered.map_err(|_| CertificateError::Late)?;
@@ -173,7 +174,7 @@ impl Renewer {
     /// Written down first: a crash in between must not leave an older one than members know.
     async fn put_in_place(&mut self, identity: Identity) -> Result<(), Fatal> {
         save(&self.shared.node_files, &identity).await?;
-        if let Err(error) = use_it(&self.shared.tls, &self.generation, &identity) {
+        if let Err(error) = use_it(&self.shared.cluster.tls, &self.generation, &identity) {
             tracing::warn!(%error, "the new certificate is not used yet");
         }
         self.identity = identity;

@@ -3,8 +3,8 @@
 
 use super::Shared;
 use super::data::DataCalls;
-use super::link::Route;
 use super::stream::{self, StreamError};
+use crate::cluster::link::Route;
 use crate::fatal::Fatal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,8 +117,8 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
     let mut candidates = Candidates::default();
     let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
     loop {
-        let addresses = shared.rosters.addresses();
-        let next = candidates.next(&addresses, &shared.unreached.borrow());
+        let addresses = shared.cluster.rosters.addresses();
+        let next = candidates.next(&addresses, &shared.cluster.unreached.borrow());
         let Some(route) = next else {
             sleep(backoff.next(rand::random())).await;
             continue;
@@ -143,7 +143,7 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
                     "the stream to the leader is over"
                 );
                 let leader = goodbye.leader.map(|leader| leader.address);
-                let unreached = shared.unreached.borrow().clone();
+                let unreached = shared.cluster.unreached.borrow().clone();
                 if leader.is_some_and(|leader| candidates.hint(leader, route, &unreached)) {
                     continue;
                 }

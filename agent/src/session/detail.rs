@@ -1,8 +1,9 @@
 //! Reads the details of an assignment, as the coordinator sends them, for the launcher. The one
 //! place where it is checked: whatever comes, the answer is an assignment or an error.
 
-use crate::launch::{Assignment, GangNode, GrantedGpu, ShownTasks, TaskParams};
 use thiserror::Error;
+use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_shim::launch::{Assignment, GangNode, ShownTasks, TaskParams};
 use yard_common::ExitCause;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
@@ -15,7 +16,8 @@ use yard_core::agent::AssignmentId;
 use yard_core::command::Inventory;
 use yard_core::launch::LaunchSpec;
 use yard_proto::convert::ConvertError;
-use yard_proto::internal::{self as wire, Detail, DetailTask};
+use yard_proto::internal as wire;
+use yard_proto::internal::{Detail, DetailTask};
 
 /// Why details are refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

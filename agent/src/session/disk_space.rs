@@ -2,12 +2,12 @@
 //! ended, the oldest first. It does not remove outputs: it stops taking work instead.
 
 use super::{Shared, health};
-use crate::disk::shortage;
-use crate::logs::Retention;
-use crate::paths::Paths;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use yard_agent_base::disk::shortage;
+use yard_agent_base::logs::Retention;
+use yard_agent_base::paths::Paths;
 use yard_common::condition::ConditionKind;
 use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
@@ -86,13 +86,13 @@ fn advice(jobs: &[(JobId, u64)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::Shortage;
-    use crate::node_files::NodeFiles;
     use crate::setup::SetupFile;
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use std::fs::File;
     use std::io::Write;
     use std::path::Path;
+    use yard_agent_base::disk::Shortage;
+    use yard_agent_base::node_files::NodeFiles;
     use yard_common::id::AttemptNumber;
     use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
     use yard_core::command::Setup;

@@ -7,7 +7,6 @@
 use super::Delays;
 use super::inventory_report::{look, settled};
 use super::node_facts::{self, MachineInfo};
-use crate::cgroup::Support;
 use crate::driver::{self, Check, DriverError, PreflightFailure, PreflightRequest};
 use crate::fatal::Fatal;
 use crate::file_server;
@@ -16,16 +15,17 @@ use crate::health::preflight;
 use crate::health::probe::{Probe, ProbeResult};
 use crate::health::xids::{Xid, Xids};
 use crate::inventory::{self, GpuFinding};
-use crate::mounts::{self, Watched};
-use crate::node_files::NodeFiles;
 use crate::setup::SetupStatus;
-use crate::sys::{boot_ms, wall_ms};
+use crate::volume_health::{self, Watched};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::node_files::NodeFiles;
+use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::cause::PrepareStep;
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuDevice;
@@ -324,7 +324,7 @@ impl Observer {
         let volumes = self.volumes.borrow().clone();
         let litter = self.driver.litter().borrow().as_ref().map(node_facts::litter);
         let served = self.served.borrow().clone();
-        let conditions = litter.into_iter().chain(mounts::away(&volumes));
+        let conditions = litter.into_iter().chain(volume_health::away(&volumes));
         let conditions = conditions.chain(file_server::conditions(&served)).collect();
         let facts = v1::NodeFacts {
             stuck,
@@ -345,7 +345,7 @@ impl Observer {
         let mut findings = self.findings.borrow().clone();
         with_setup(&mut self.base, &mut findings, &self.setup.borrow());
         self.base.looked = Some(self.looked.borrow().clone()).filter(|looked| !looked.is_empty());
-        let capabilities = mounts::with_away(self.base.capabilities.clone(), &volumes);
+        let capabilities = volume_health::with_away(self.base.capabilities.clone(), &volumes);
         let base = Inventory { capabilities, ..self.base.clone() };
         let new = judged(&mut self.judge, &before, base, &round, &findings);
         self.probe.let_go(may_be_reset(&new, &round.found.readings));

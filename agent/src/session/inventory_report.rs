@@ -3,9 +3,10 @@
 //! **Invariant:** devices keep their positions for the life of a boot, across agents too. One that
 //! is not found any more stays in the list; that it is gone is told as a condition.
 
-use crate::cgroup::Support;
-use crate::health::{self, OwnProcesses, probe::Probe};
+use crate::health::probe::Probe;
+use crate::health::{self, OwnProcesses};
 use crate::inventory::{self, GpuFinding, gpu};
+use yard_agent_base::cgroup::Support;
 use yard_common::gpu::GpuDevice;
 use yard_common::limits::NODE_DEVICES_MAX;
 use yard_core::command::Inventory;

@@ -9,16 +9,16 @@
 //! other, whatever it says. Deadlines go to the driver when they change, the newest one at once.
 
 use super::lease_connection::{LeaseConnection, MemberAddress};
-use super::link;
-use super::roster::Roster;
+use crate::cluster::link;
+use crate::cluster::roster::Roster;
 use crate::peers;
-use crate::sys::boot_ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
+use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_core::agent::Lease;
@@ -41,16 +41,6 @@ pub(crate) fn times_of(lease_ms: u64) -> LeaseTimes {
         tracing::warn!(%error, "the length of the lease is refused");
         LeaseTimes::DEFAULT
     })
-}
-
-/// The lease, if it is held now.
-pub(crate) fn held_now(lease: &Lease) -> Option<LeaseId> {
-    (boot_ms() < lease.strict_ms).then_some(lease.id)
-}
-
-/// The deadlines of a lease for which no majority has answered yet.
-pub(crate) fn not_held(id: LeaseId) -> Lease {
-    Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0, grace_ms: 0 }
 }
 
 /// The node goes over to another lease.

@@ -2,8 +2,8 @@
 //! carries, where this one is not reached directly.
 
 use super::lease::{LeaseRenewer, RenewalAnswer};
-use super::link::{self, LeaderRelay, Route};
-use super::roster::Roster;
+use crate::cluster::link::{self, LeaderRelay, Route};
+use crate::cluster::roster::Roster;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_common::id::MemberId;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::lease::{Ack, Refusal, Renewal};
-use yard_proto::internal::{RenewRequest, renew_response::Answer};
+use yard_proto::internal::RenewRequest;
+use yard_proto::internal::renew_response::Answer;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;

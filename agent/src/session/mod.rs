@@ -26,38 +26,31 @@ pub(crate) mod health;
 pub(crate) mod inventory_report;
 pub(crate) mod lease;
 mod lease_connection;
-pub(crate) mod link;
-pub(crate) mod maintenance;
 pub(crate) mod node_facts;
 pub(crate) mod output;
-pub(crate) mod roster;
 mod stream;
 
 pub(crate) use data::Visits;
 pub use data::file_access_main;
 
-use crate::cache;
-use crate::cloud;
-use crate::driver;
+use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
-use crate::images::Images;
-use crate::mounts::Volumes;
-use crate::node_files::NodeFiles;
-use crate::paths::Paths;
 use crate::peers::Arbiter;
-use crate::samples::Samples;
 use crate::setup::Heard;
-use crate::staging::Trees;
+use crate::volume_health::Volumes;
+use crate::{cloud, driver};
 use lease::NewLease;
-use roster::Rosters;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
+use yard_agent_base::cache;
+use yard_agent_base::node_files::NodeFiles;
+use yard_agent_base::paths::Paths;
+use yard_agent_images::Images;
+use yard_agent_shim::samples::Samples;
 use yard_core::agent::{AssignmentId, Fence, Lease};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
-use yard_runtime::tls::ClientTls;
 
 /// What assignments wait for.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -73,23 +66,20 @@ pub(crate) struct Delays {
 pub(crate) struct Shared {
     /// The node's name.
     pub(crate) name: String,
-    pub(crate) tls: Arc<ClientTls>,
+    pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
     pub(crate) paths: Paths,
     /// Our own program.
     pub(crate) program: PathBuf,
     /// What assignments use.
     pub(crate) samples: Samples,
-    /// Files of jobs that were fetched.
-    pub(crate) trees: Arc<Trees>,
     /// Images of jobs.
     pub(crate) images: Arc<Images>,
     /// What stays for the next jobs of an account.
-    pub(crate) cache: cache::Keeper,
+    pub(crate) cache: Arc<cache::Keeper>,
     /// Volumes that people look at.
     pub(crate) visits: Visits,
     pub(crate) node_files: NodeFiles,
-    pub(crate) rosters: Rosters,
     /// What the machine has.
     pub(crate) inventory: watch::Receiver<Inventory>,
     /// What it is like now.
@@ -101,10 +91,6 @@ pub(crate) struct Shared {
     pub(crate) arbiter: Arbiter,
     /// The way to the leader, while that is not reached directly.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
-    /// The connection of the control stream, while that is open.
-    pub(crate) control: watch::Sender<Option<link::Client>>,
-    /// Where the members are that do not answer renewals.
-    pub(crate) unreached: watch::Receiver<BTreeSet<String>>,
     /// Raised with each new certificate.
     pub(crate) certificate: watch::Receiver<u64>,
     /// The set that is obeyed.
@@ -122,24 +108,11 @@ pub(crate) struct Shared {
     /// What it is to look for; none: nobody has said so yet.
     pub(crate) looks: watch::Sender<Option<Vec<PathCheck>>>,
     /// Volumes of jobs.
-    pub(crate) volumes: Volumes,
+    pub(crate) volumes: Arc<Volumes>,
     /// What this node serves to others.
-    pub(crate) file_server: FileServer,
+    pub(crate) file_server: Arc<FileServer>,
     /// Whose notices it follows.
     pub(crate) cloud: Option<cloud::Settings>,
     /// New assignments whose shims speak to those of other nodes.
     pub(crate) linked: mpsc::Sender<AssignmentId>,
-}
-
-impl Shared {
-    /// Where the member is that carries connections to the one at this address; none: that one is
-    /// reached directly, or nobody is.
-    pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let (unreached, roster) = (self.unreached.borrow(), self.rosters.watch());
-        // Not the addresses of the settings: they may be that very member by another name.
-        let roster = roster.borrow();
-        let mut others = roster.members.iter().map(|(_, at)| at);
-        let is_reached = |at: &&String| *at != address && !unreached.contains(*at);
-        unreached.contains(address).then(|| others.find(is_reached).cloned()).flatten()
-    }
 }

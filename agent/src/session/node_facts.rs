@@ -5,7 +5,7 @@ use crate::driver::Litter;
 use crate::health::Detail;
 use crate::health::probe::ProbeResult;
 use crate::inventory::hardware::Hardware;
-use crate::sys::wall_ms;
+use yard_agent_sys::wall_ms;
 use yard_common::condition::ConditionKind;
 use yard_core::health::Reading;
 use yard_proto::v1;

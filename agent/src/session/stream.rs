@@ -4,17 +4,14 @@
 //! obeyed one after another; while one is being written, pings go on. What cannot be read ends the
 //! stream and changes nothing.
 
-use super::data::DataCalls;
-use super::lease::{NewLease, held_now, times_of};
-use super::link::{LeaderRelay, Route};
-use super::{Shared, data, detail, health, link};
+use super::data::{self, DataCalls};
+use super::lease::{NewLease, times_of};
+use super::{Shared, detail, health};
+use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
 use crate::fatal::Fatal;
 use crate::file_server::Wanted;
-use crate::launch::Assignment;
-use crate::node_files::LeaseFile;
 use crate::setup::Heard;
-use crate::sys::wall_ms;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -25,6 +22,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use yard_agent_base::lease_file::held_now;
+use yard_agent_base::node_files::LeaseFile;
+use yard_agent_shim::launch::Assignment;
+use yard_agent_sys::wall_ms;
 use yard_common::ErrorCode;
 use yard_common::condition::ConditionKind;
 use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
@@ -39,11 +40,10 @@ use yard_core::command::{Inventory, PathCheck};
 use yard_core::lease::Terms;
 use yard_core::locality::Kept;
 use yard_proto::convert::error::Refused;
-use yard_proto::internal;
 use yard_proto::internal::agent_message::What as Out;
 use yard_proto::internal::coordinator_message::What as In;
 use yard_proto::internal::{
-    AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, Reports, Welcome,
+    self, AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, Reports, Welcome,
 };
 use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
@@ -193,7 +193,7 @@ pub(super) async fn serve(
         },
         Err(error) => error,
     };
-    shared.control.send_replace(None);
+    shared.cluster.control.send_replace(None);
     error
 }
 
@@ -225,7 +225,7 @@ impl Stream<'_> {
         &mut self,
         queue: mpsc::Receiver<AgentMessage>,
     ) -> Result<Streaming<CoordinatorMessage>, StreamError> {
-        let (tls, expect) = (&self.shared.tls, Expect::Any(PrincipalKind::Member));
+        let (tls, expect) = (&self.shared.cluster.tls, Expect::Any(PrincipalKind::Member));
         let (mut client, patience) = match &self.route.through {
             None => (link::client(&self.route.address, tls, expect)?, WELCOME),
             // Two connections, one after the other.
@@ -239,7 +239,7 @@ impl Stream<'_> {
         self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
         let opened = timeout(patience, client.control(ReceiverStream::new(queue))).await;
         let opened = opened.map_err(|_| StreamError::Silent)?;
-        self.shared.control.send_replace(opened.is_ok().then_some(client));
+        self.shared.cluster.control.send_replace(opened.is_ok().then_some(client));
         opened.map(tonic::Response::into_inner).map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
                 self.serve_nobody();
@@ -258,7 +258,7 @@ impl Stream<'_> {
         let (mut pings, mut heard) = (pings(), Instant::now());
         let mut obeying: Option<Obeying> = None;
         let (out, route) = (self.out.clone(), self.route);
-        let mut reached = pin!(link::reached(route, &self.shared.tls));
+        let mut reached = pin!(link::reached(route, &self.shared.cluster.tls));
         loop {
             let patience = if welcomed.is_some() { SILENCE } else { WELCOME };
             tokio::select! {
@@ -458,7 +458,7 @@ impl Stream<'_> {
     }
 
     async fn learn(&self, members: &internal::Members) -> Result<(), StreamError> {
-        Ok(self.shared.rosters.learn(members).await.map_err(Fatal::from)?)
+        Ok(self.shared.cluster.rosters.learn(members).await.map_err(Fatal::from)?)
     }
 
     /// Reads a set with its details; both are whole before anything of them is used.
@@ -516,7 +516,7 @@ impl Stream<'_> {
 
     /// The number of the member at this address.
     fn member_at(&self, address: &str) -> Option<u64> {
-        let roster = self.shared.rosters.watch();
+        let roster = self.shared.cluster.rosters.watch();
         let roster = roster.borrow();
         let found = roster.members.iter().find(|(_, at)| at == address);
         found.map(|(id, _)| id.0)

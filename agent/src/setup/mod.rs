@@ -15,16 +15,16 @@
 pub(crate) mod output;
 mod run;
 
-use crate::cgroup::Support;
 use crate::fatal::Fatal;
-use crate::node_files::{NodeFiles, NodeFilesError};
-use crate::paths::Paths;
-use crate::sys::wall_ms;
 use minicbor::{Decode, Encode};
 use run::{Outcome, Run};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
+use yard_agent_base::paths::Paths;
+use yard_agent_sys::wall_ms;
 use yard_common::id::{BootId, Incarnation};
 use yard_common::limits::{SETUP_PAUSE_MS, SETUP_PAUSE_MS_MAX};
 use yard_core::command::{Setup, SetupId, SetupReport, SetupStage};

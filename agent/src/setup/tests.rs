@@ -126,7 +126,7 @@ async fn until(what: &str, mut look: impl FnMut() -> bool) {
 
 fn lives(pid: &str) -> bool {
     let pid = pid.trim().parse().unwrap();
-    crate::process::stat(pid).is_some_and(|fact| !fact.zombie)
+    yard_agent_base::process::stat(pid).is_some_and(|fact| !fact.zombie)
 }
 
 #[tokio::test]

@@ -1,25 +1,24 @@
 //! The files that are shipped with a job: fetched once for the node, from whichever coordinator has
 //! them, or from the node that it names. A fetch that breaks off goes on elsewhere.
 
-use super::part::Part;
-use super::{Stage, Staged, Waiting};
+use super::{Context, Stage, Staged, Waiting};
+use crate::cluster::link;
 use crate::driver::PreflightFailure;
 use crate::peers::{self, FetchError};
-use crate::session::{Shared, link};
+use crate::trees::part::Part;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
+use yard_agent_base::shim_dir::STREAM;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, MemberId};
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::{FetchTreeRequest, TreePiece, TreeSource};
 use yard_runtime::digest::Hash;
 
-/// The stream of the files, in the directory of the shim.
-pub(crate) const STREAM: &str = "code";
 /// How long all members may bring nothing.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How long one of them may take for a piece.
@@ -44,7 +43,7 @@ impl Stage for Code {
         Box::pin(async move {
             let Some(code) = &staged.launch.code else { return Ok(()) };
             let (job, to) = (staged.orders.assignment.job, staged.home.join(STREAM));
-            bring(&staged.shared, job, code.tree, &to).await.map_err(|why| {
+            bring(&staged.context, job, code.tree, &to).await.map_err(|why| {
                 let why = format!("the files of the job cannot be fetched: {why}");
                 PreflightFailure { step: PrepareStep::Code, why }
             })
@@ -52,34 +51,34 @@ impl Stage for Code {
     }
 }
 
-async fn bring(shared: &Arc<Shared>, job: JobId, tree: Hash, to: &Path) -> Result<(), String> {
-    let _turn = shared.trees.turn(tree).await;
-    if !shared.trees.path(tree).exists() {
-        fetch(shared, job, tree).await?;
+async fn bring(context: &Arc<Context>, job: JobId, tree: Hash, to: &Path) -> Result<(), String> {
+    let _turn = context.trees.turn(tree).await;
+    if !context.trees.path(tree).exists() {
+        fetch(context, job, tree).await?;
     }
-    let (shared, to) = (Arc::clone(shared), to.to_path_buf());
-    let give = move || shared.trees.give(tree, &to);
+    let (context, to) = (Arc::clone(context), to.to_path_buf());
+    let give = move || context.trees.give(tree, &to);
     let given = tokio::task::spawn_blocking(give).await.map_err(|error| error.to_string())?;
     given.map_err(|error| error.to_string())
 }
 
 /// Fetches a stream, until it is whole or nobody has brought anything for long.
-async fn fetch(shared: &Shared, job: JobId, tree: Hash) -> Result<(), String> {
-    shared.trees.make_folder().map_err(|error| error.to_string())?;
+async fn fetch(context: &Context, job: JobId, tree: Hash) -> Result<(), String> {
+    context.trees.make_folder().map_err(|error| error.to_string())?;
     // That may be much, and nobody waits for it.
-    let trees = Arc::clone(&shared.trees);
+    let trees = Arc::clone(&context.trees);
     tokio::task::spawn_blocking(move || trees.remove_old());
-    let part = Part::begin(&shared.trees, tree).map_err(|error| error.to_string())?;
-    let from_nodes = shared.trees.asks_nodes();
+    let part = Part::begin(&context.trees, tree).map_err(|error| error.to_string())?;
+    let from_nodes = context.trees.asks_nodes();
     // Who reaches nobody is reached by nobody.
     let name = if from_nodes { Bytes::copy_from_slice(&part.name()) } else { Bytes::new() };
-    let mut fetch = Fetch { shared, job, part, name, from_nodes };
+    let mut fetch = Fetch { context, job, part, name, from_nodes };
     let (mut most, mut until) = (0, Instant::now() + PATIENCE);
     // Many nodes begin at once: not all of them with the same member.
     let mut turn = rand::random::<u32>() as usize;
     let mut why = "no coordinator is known".to_string();
     while Instant::now() < until {
-        let members = shared.rosters.watch().borrow().members.clone();
+        let members = context.cluster.rosters.watch().borrow().members.clone();
         for _ in 0..members.len() {
             turn = turn.wrapping_add(1);
             let (member, address) = &members[turn % members.len()];
@@ -98,7 +97,7 @@ async fn fetch(shared: &Shared, job: JobId, tree: Hash) -> Result<(), String> {
 
 /// A stream that is being fetched.
 struct Fetch<'a> {
-    shared: &'a Shared,
+    context: &'a Context,
     job: JobId,
     part: Part<'a>,
     /// By which other nodes read it here; empty: they do not.
@@ -136,8 +135,9 @@ impl Fetch<'_> {
         member: MemberId,
         address: &str,
     ) -> Result<(TreePiece, Streaming<TreePiece>), String> {
-        let through = self.shared.relay_for(address);
-        let client = link::client_by(through.as_deref(), member, address, &self.shared.tls);
+        let through = self.context.cluster.relay_for(address);
+        let client =
+            link::client_by(through.as_deref(), member, address, &self.context.cluster.tls);
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
             job_id: self.job.0,
@@ -160,9 +160,9 @@ impl Fetch<'_> {
         source: &TreeSource,
         member: &mut Streaming<TreePiece>,
     ) -> Result<(), String> {
-        let asked = peers::fetch(&self.shared.tls, source, self.part.held()).await;
+        let asked = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
         if let Err(FetchError::Unreached) = asked {
-            self.shared.trees.stay_alone();
+            self.context.trees.stay_alone();
         }
         let mut pieces = asked.map_err(|error| error.to_string())?;
         let mut until = Instant::now() + PATIENCE;

@@ -2,31 +2,21 @@
 //! keeps them, and queues the outputs for copying.
 
 use super::{Stage, Staged, Waiting, copy_queue};
-use crate::launch::make_dir;
-use crate::outputs::listing::is_empty;
-use crate::outputs::{KeptOutput, Notes, PLAN, Plan, Record, Undeclared, has_work};
-use crate::sys::wall_ms;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::process::Stdio;
+use std::{fs, io};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
+use yard_agent_base::output_record::{KeptOutput, Record, Undeclared};
+use yard_agent_base::output_size::is_empty;
+use yard_agent_base::task_files::make_dir;
+use yard_agent_data::outputs::{Notes, PLAN, Plan, collects, has_work, kept};
+use yard_agent_sys::wall_ms;
 use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
-use yard_core::launch::{LaunchSpec, OutputPlace, OutputSpec};
+use yard_core::launch::{LaunchSpec, OutputSpec};
 
 pub(super) struct Collect;
-
-/// Whether a job may leave files that the node must keep.
-pub(crate) fn collects(launch: &LaunchSpec) -> bool {
-    launch.code.is_some() || launch.image.is_some() || kept(launch).next().is_some()
-}
-
-/// The outputs that the cluster keeps.
-pub(super) fn kept(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
-    launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
-}
 
 impl Stage for Collect {
     fn name(&self) -> &'static str {
@@ -78,7 +68,7 @@ async fn collect(staged: &Staged) {
         }
     }
     if !record.outputs.is_empty() || record.undeclared.is_some() {
-        let paths = staged.shared.paths.clone();
+        let paths = staged.context.paths.clone();
         let store = move || {
             let has_outputs = !record.outputs.is_empty();
             Record::update(&key.directory(&paths), |stored| merged(record, stored))?;
@@ -127,7 +117,7 @@ async fn run_collector(staged: &Staged, plan: &Plan, undeclared: &Path) -> io::R
     if let (Ok(()), Some((uid, gid, _))) = (made, &plan.identity) {
         lchown(undeclared, Some(*uid), Some(*gid))?;
     }
-    let mut command = Command::new(&staged.shared.program);
+    let mut command = Command::new(&staged.context.program);
     command.arg("collect-outputs").arg(&staged.home).current_dir("/").env_clear();
     let ended = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     if !ended.status.success() {

@@ -3,17 +3,15 @@
 //! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
 //! leaves it when all copies exist, or when the node no longer has its outputs.
 
-use super::Staged;
 use super::outputs::{Outcome, copy_missing};
-use crate::outputs::Record;
-use crate::paths::Paths;
-use crate::session::Shared;
-use std::fs;
-use std::io;
+use super::{Context, Staged};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 use tokio::time::{Instant, sleep};
+use yard_agent_base::output_record::Record;
+use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
@@ -66,17 +64,17 @@ impl Key {
 }
 
 /// Works through the queue, one attempt at a time, until the task is dropped.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(context: Arc<Context>) {
     let mut retries = std::collections::BTreeMap::<Key, (Instant, Backoff)>::new();
     loop {
         sleep(POLL).await;
-        let paths = shared.paths.clone();
+        let paths = context.paths.clone();
         let queued = tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
         retries.retain(|key, _| queued.binary_search(key).is_ok());
         for key in queued {
             let first = || (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
             let (due, backoff) = retries.entry(key).or_insert_with(first);
-            if *due <= Instant::now() && retry(&shared, key).await {
+            if *due <= Instant::now() && retry(&context, key).await {
                 *due = Instant::now() + backoff.next(rand::random());
             }
         }
@@ -84,15 +82,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Tries an attempt's missing copies. Returns false if its assignment is still doing that itself.
-async fn retry(shared: &Shared, key: Key) -> bool {
-    let Some(mut record) = Record::read(&key.directory(&shared.paths)) else {
-        key.dequeue(&shared.paths);
+async fn retry(context: &Context, key: Key) -> bool {
+    let Some(mut record) = Record::read(&key.directory(&context.paths)) else {
+        key.dequeue(&context.paths);
         return true;
     };
-    if shared.paths.shim(record.assignment).exists() {
+    if context.paths.shim(record.assignment).exists() {
         return false;
     }
-    if copy_missing(shared, key, &mut record).await == Outcome::Done {
+    if copy_missing(context, key, &mut record).await == Outcome::Done {
         tracing::info!(job = %key.job, task = key.task, "the outputs of a job are copied");
     }
     true

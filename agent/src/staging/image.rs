@@ -1,14 +1,16 @@
 //! The image of a job: one digest for all nodes of an attempt, and its layers on this one.
 
 use super::{Stage, Staged, Waiting, mounts, secrets};
-use crate::cache::Kind;
+use crate::cluster::link;
 use crate::driver::PreflightFailure;
-use crate::images::root::Brought;
-use crate::images::{self, Asker, BROUGHT, Failure, Login, Parent, Pull};
-use crate::launch::{Account, AccountPolicy, Assignment, account_of};
-use crate::session::link;
+use crate::node_images;
+use yard_agent_base::account::{Account, AccountPolicy, account_of};
+use yard_agent_base::cache::Kind;
+use yard_agent_base::shim_dir::BROUGHT;
+use yard_agent_images::root::Brought;
+use yard_agent_images::{Asker, Failure, Login, Parent, Pull};
+use yard_agent_shim::launch::Assignment;
 use yard_common::cause::PrepareStep;
-use yard_common::id::AllocationId;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
 use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec};
@@ -68,17 +70,17 @@ async fn bring(staged: &Staged, image: &ImageSpec, account: &Account) -> Result<
     let login = move || -> Waiting<'_, _> {
         Box::pin(login(staged, image, account, host.unwrap_or_default()))
     };
-    let (identity, parent) = (account.identity.clone(), parent(assignment, id.allocation));
+    let (identity, parent) = (account.identity.clone(), parent(staged));
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
     };
     let asker = Asker { name, login: Box::new(login), identity, volume, pull: image.pull, parent };
     let claims = staged.home.join(Kind::Images.name());
-    let mut pull = Pull::new(&staged.shared, reference, asker).of_assignment(id, claims);
+    let mut pull = Pull::new(&staged.context.images, reference, asker).of_assignment(id, claims);
     let digest = digest(staged, image, &mut pull, host.is_none()).await?;
     let image = pull.fetch(digest).await?;
-    let cdi_dirs = staged.shared.images.settings.cdi_dirs.clone();
+    let cdi_dirs = staged.context.images.settings.cdi_dirs.clone();
     let brought = Brought { image, note: pull.note.take(), cdi_dirs };
     let bytes = minicbor::to_vec(brought).expect("writing to memory does not fail");
     Ok(std::fs::write(staged.home.join(BROUGHT), bytes)?)
@@ -109,7 +111,7 @@ async fn digest(
     if is_file && pinned != own {
         return Err(Failure::of_job(format!(
             "on {} it is not the one that the job has begun with; give a new image a new name",
-            staged.shared.name
+            staged.context.name
         )));
     }
     Ok(pinned)
@@ -124,7 +126,8 @@ async fn pin(staged: &Staged, found: Option<Digest>) -> Result<Option<Digest>, F
         async move { client.pin_image(request).await }
     };
     for _ in 0..PIN_WAITS {
-        let answer = link::ask_quickly(&staged.shared, &ask).await.map_err(Failure::of_node)?;
+        let answer =
+            link::ask_quickly(&staged.context.cluster, &ask).await.map_err(Failure::of_node)?;
         if !answer.is_awaited {
             return Ok(<[u8; 32]>::try_from(&*answer.digest).ok().map(Digest));
         }
@@ -150,7 +153,9 @@ async fn login(
 ) -> Result<Option<Login>, Failure> {
     let (what, bytes) = match &image.login {
         None => return Ok(None),
-        Some(ImageLogin::Cluster) => return images::of_cluster(&staged.shared, host).await,
+        Some(ImageLogin::Cluster) => {
+            return node_images::cluster_login(&staged.context.cluster, host).await;
+        }
         Some(ImageLogin::Secret(name)) => {
             let all = secrets::fetch(staged).await.map_err(Failure::of_job)?;
             let found = all.0.into_iter().find(|secret| *secret.name == **name);
@@ -158,7 +163,7 @@ async fn login(
         }
         Some(ImageLogin::DockerConfig) => {
             let path = format!("{}/.docker/config.json", account.home);
-            let read = staged.shared.images.read_as(account.identity.as_ref(), path.clone());
+            let read = staged.context.images.read_as(account.identity.as_ref(), path.clone());
             (path, read.await?)
         }
     };
@@ -168,7 +173,8 @@ async fn login(
 
 /// The node that this one reads from. The nodes of a gang form a tree in the order of their
 /// numbers, and not of their ranks: so no two wait for each other, whatever gangs they share.
-fn parent(assignment: &Assignment, allocation: AllocationId) -> Option<Parent> {
+fn parent(staged: &Staged) -> Option<Parent> {
+    let assignment = &staged.orders.assignment;
     let own = assignment.node()?.node?;
     let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.port > 0).collect();
     nodes.sort_by_key(|node| node.node);
@@ -177,5 +183,6 @@ fn parent(assignment: &Assignment, allocation: AllocationId) -> Option<Parent> {
     let parent = nodes.get(before.checked_sub(1)? / 2)?;
     let (node_id, address) = (parent.node?.0, parent.agent_address.clone());
     let at = TreeSource { node_id, address, port: parent.port.into(), ..TreeSource::default() };
-    Some(Parent { at, assignment: AssignmentId { allocation, group: parent.group } })
+    let id = AssignmentId { allocation: staged.orders.id.allocation, group: parent.group };
+    Some(node_images::parent(staged.context.cluster.tls.clone(), at, id))
 }

@@ -1,7 +1,8 @@
 //! Another job's output as the source of a download. Any coordinator serves it, from the
 //! producer's nodes or from its copies; a call that fails is repeated at the next coordinator.
 
-use crate::session::{Shared, link};
+use super::Context;
+use crate::cluster::link;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
@@ -22,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// The connection to one coordinator at a time.
 pub(super) struct Coordinators<'a> {
-    shared: &'a Shared,
+    context: &'a Context,
     turn: Cell<usize>,
     client: RefCell<Option<link::Client>>,
 }
@@ -42,10 +43,10 @@ pub(super) struct CallError {
 }
 
 impl<'a> Coordinators<'a> {
-    pub(super) fn new(shared: &'a Shared) -> Coordinators<'a> {
+    pub(super) fn new(context: &'a Context) -> Coordinators<'a> {
         // Nodes that start together spread over the coordinators.
         let turn = Cell::new(usize::from(rand::random::<u16>()));
-        Coordinators { shared, turn, client: RefCell::new(None) }
+        Coordinators { context, turn, client: RefCell::new(None) }
     }
 
     pub(super) async fn sources(&self, place: &InputPlace) -> Result<InputSources, CallError> {
@@ -82,12 +83,12 @@ impl<'a> Coordinators<'a> {
         if let Some(client) = self.client.borrow().clone() {
             return Ok(client);
         }
-        let members = self.shared.rosters.watch().borrow().members.clone();
+        let members = self.context.cluster.rosters.watch().borrow().members.clone();
         self.turn.set(self.turn.get() + 1);
         let member = members.get(self.turn.get() % members.len().max(1));
         let (id, address) = member.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
-        let through = self.shared.relay_for(address);
-        let client = link::client_by(through.as_deref(), *id, address, &self.shared.tls);
+        let through = self.context.cluster.relay_for(address);
+        let client = link::client_by(through.as_deref(), *id, address, &self.context.cluster.tls);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(self.client.borrow_mut().insert(client).clone())
     }

@@ -2,18 +2,19 @@
 //! is a shim, and removed with it.
 //!
 //! **Invariants.** Only the agent can enter the directory while it is written; the job's user gets
-//! it in [`crate::prepare`]. The ranks start with a complete input, or not at all.
+//! it in `yard_agent_shim::prepare`. The ranks start with a complete input, or not at all.
 
 use super::input_source::{CallError, Coordinators, TaskOutput};
-use super::{Stage, Staged, Waiting};
-use crate::disk;
+use super::{Context, Stage, Staged, Waiting};
 use crate::driver::PreflightFailure;
-use crate::session::Shared;
 use nix::unistd::geteuid;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use yard_agent_base::disk;
+use yard_agent_base::shim_dir::{JOB_INPUT_NOTES, JOB_INPUTS};
+use yard_agent_data::inputs::job_input_path;
 use yard_common::cause::PrepareStep;
 use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
@@ -25,21 +26,10 @@ use yard_runtime::download::{
 };
 use yard_runtime::shutdown::CancellationToken;
 
-/// Holds one directory for each input, in the directory of the shim.
-pub(crate) const JOB_INPUTS: &str = "job-inputs";
-/// Lines for the preparation log, in the directory of the shim.
-pub(crate) const JOB_INPUT_NOTES: &str = "job-input-notes";
 /// Missing files that a failure names, and notes that are logged for one input.
 const LINES_MAX: usize = 10;
 
 pub(super) struct Inputs;
-
-/// Where the job finds an input. It ends with the last component of the path that the job names,
-/// so that a file keeps its name.
-pub(crate) fn job_input_path(home: &Path, input: &InputSpec) -> PathBuf {
-    let name = Path::new(&*input.path).file_name().unwrap_or_default();
-    home.join(JOB_INPUTS).join(&*input.id).join(name)
-}
 
 impl Stage for Inputs {
     fn name(&self) -> &'static str {
@@ -51,14 +41,14 @@ impl Stage for Inputs {
     }
 
     fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
-        let (shared, home) = (staged.shared.clone(), staged.home.clone());
+        let (context, home) = (staged.context.clone(), staged.home.clone());
         let (job, inputs) = (staged.orders.assignment.job, staged.launch.inputs.clone());
         Box::pin(async move {
             let (runtime, unwanted) = (tokio::runtime::Handle::current(), CancellationToken::new());
             let _guard = unwanted.clone().drop_guard();
             // On a thread of its own: the files are written with blocking calls.
             let work = move || {
-                runtime.block_on(unwanted.run_until_cancelled(bring(&shared, job, &inputs, &home)))
+                runtime.block_on(unwanted.run_until_cancelled(bring(&context, job, &inputs, &home)))
             };
             let done = tokio::task::spawn_blocking(work).await.ok().flatten();
             done.unwrap_or_else(|| Err(transient("the download was interrupted".into())))
@@ -67,14 +57,14 @@ impl Stage for Inputs {
 }
 
 async fn bring(
-    shared: &Shared,
+    context: &Context,
     job: JobId,
     inputs: &[InputSpec],
     home: &Path,
 ) -> Result<(), PreflightFailure> {
     let local = |error: io::Error| transient(format!("cannot store the job's inputs: {error}"));
     make_private(&home.join(JOB_INPUTS)).map_err(local)?;
-    let (coordinators, mut notes) = (Coordinators::new(shared), Vec::new());
+    let (coordinators, mut notes) = (Coordinators::new(context), Vec::new());
     for input in inputs {
         let Some(producer) = input.job else { continue };
         let what = format!("inputs.{}: {} of job {producer}", input.id, input.path);

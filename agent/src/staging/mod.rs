@@ -2,7 +2,7 @@
 //! after its last rank.
 //!
 //! They run in the agent, since they speak to coordinators and outlive shims, and they may wait.
-//! What is quick, or a program of the job's user, is a step of [`crate::prepare`]: it finds what
+//! What is quick, or a program of the job's user, is a step of `yard_agent_shim::prepare`: it finds what
 //! its stage has brought.
 //!
 //! **A stage** is a file of this directory and its line in [`STAGES`].
@@ -15,27 +15,22 @@ mod input_source;
 mod inputs;
 mod mounts;
 mod outputs;
-mod part;
 mod run;
 mod secrets;
-mod trees;
-mod visits;
-
-pub(crate) use code::STREAM;
-pub(crate) use collect::collects;
-pub(crate) use inputs::{JOB_INPUT_NOTES, JOB_INPUTS, job_input_path};
-pub(crate) use part::{Progress, Readable};
-pub(crate) use trees::Trees;
-pub(crate) use visits::{VolumeSource, volume_for};
 
 pub(crate) use run::run;
 
-use crate::driver::PreflightFailure;
-use crate::launch::{Assignment, Orders};
-use crate::session::Shared;
+use crate::cluster::Cluster;
+use crate::driver::{self, PreflightFailure};
+use crate::file_server::FileServer;
+use crate::trees::Trees;
+use crate::volume_health::Volumes;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use yard_agent_base::paths::Paths;
+use yard_agent_images::Images;
+use yard_agent_shim::launch::{Assignment, Orders};
 use yard_core::launch::LaunchSpec;
 
 /// In the order in which they bring; they save and release in reverse. Volumes need secrets, and
@@ -56,14 +51,30 @@ fn stages_of(launch: &LaunchSpec) -> impl DoubleEndedIterator<Item = &'static dy
     STAGES.iter().copied().filter(|stage| stage.concerns(launch))
 }
 
-/// Whether there is one. An earlier coordinator knows of none.
-pub(crate) fn concern(assignment: &Assignment) -> bool {
+/// Whether any stage applies to an assignment. Older coordinators send no launch spec.
+#[must_use]
+pub fn needs_staging(assignment: &Assignment) -> bool {
     let launch = assignment.launch.as_ref();
     launch.is_some_and(|launch| stages_of(launch).next().is_some())
 }
 
-/// What is waited for.
+/// The future of a stage.
 pub(crate) type Waiting<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// What stages use of the agent.
+pub(crate) struct Context {
+    /// The node's name.
+    pub(crate) name: String,
+    pub(crate) paths: Paths,
+    /// The `yard` executable.
+    pub(crate) program: PathBuf,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) driver: Arc<driver::Handle>,
+    pub(crate) trees: Arc<Trees>,
+    pub(crate) images: Arc<Images>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) file_server: Arc<FileServer>,
+}
 
 /// An assignment on its way in or out.
 pub(crate) struct Staged {
@@ -71,7 +82,7 @@ pub(crate) struct Staged {
     pub(crate) launch: LaunchSpec,
     /// The directory of its shim, where steps look for what a stage has brought.
     pub(crate) home: PathBuf,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<Context>,
 }
 
 /// Something that comes from elsewhere, or goes there.

@@ -2,22 +2,19 @@
 //! the step of the same name, in the job's own mount namespace.
 
 use super::{Stage, Staged, Waiting, secrets};
-use crate::cgroup::GroupLimits;
 use crate::driver::PreflightFailure;
-use crate::images::OnVolume;
-use crate::launch::identity_of;
-use crate::mounts::{
-    BINDS, Bind, Binds, Failure, Order, ROOT, Source, Task, Wanted, flush, kind_of, let_go,
-};
-use crate::paths::tag;
-use crate::secret_files::Values;
 use std::path::Path;
+use yard_agent_base::account::identity_of;
+use yard_agent_base::cgroup::GroupLimits;
+use yard_agent_base::paths::tag;
+use yard_agent_base::secret_files::Values;
+use yard_agent_images::OnVolume;
+use yard_agent_volumes::mounts::{
+    BINDS, Bind, Binds, Failure, GROUP, Order, ROOT, Source, Task, Wanted, flush, key, kind_of,
+    let_go,
+};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{LaunchSpec, MountSpec};
-use yard_runtime::digest::Sha256;
-
-/// The control group that clients live in, which outlive the agent's unit.
-pub(super) const GROUP: &str = "volumes";
 
 pub(super) struct Mounts;
 
@@ -32,7 +29,7 @@ impl Stage for Mounts {
 
     fn bring<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Result<(), PreflightFailure>> {
         Box::pin(async move {
-            let root = staged.shared.paths.root();
+            let root = staged.context.paths.root();
             // Mount points have no symlinks, but the configured directory may.
             let real = root.canonicalize().unwrap_or_else(|_| root.into());
             let covers = |spec: &&MountSpec| {
@@ -62,7 +59,7 @@ impl Stage for Mounts {
             let binds = read(&staged.home).into_iter().flat_map(|binds| binds.all);
             for bind in binds.filter(|bind| !bind.read_only) {
                 let Source::Volume(directory) = &bind.source else { continue };
-                if let Err(why) = flush(&staged.shared.program, directory).await {
+                if let Err(why) = flush(&staged.context.program, directory).await {
                     let at = &bind.target;
                     lost.push(format!("mounts: {at}: {why}; it may lack what was written last"));
                 }
@@ -78,8 +75,8 @@ impl Stage for Mounts {
             let user = tag(staged.orders.id);
             for bind in binds.all.iter().rev() {
                 if let Source::Volume(directory) = &bind.source {
-                    let is_silent = staged.shared.volumes.is_silent(directory);
-                    let_go(&staged.shared.program, directory, &user, is_silent).await;
+                    let is_silent = staged.context.volumes.is_silent(directory);
+                    let_go(&staged.context.program, directory, &user, is_silent).await;
                 }
             }
         })
@@ -95,7 +92,7 @@ async fn bring(staged: &Staged) -> Result<(), Failure> {
     let own = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
     let owner = identity.as_ref().map_or(own, |identity| (identity.uid, identity.gid));
     let groups = identity.map_or_else(|| vec![own.1], |identity| identity.groups);
-    let scratch = staged.shared.paths.scratch(staged.orders.assignment.job, staged.orders.id);
+    let scratch = staged.context.paths.scratch(staged.orders.assignment.job, staged.orders.id);
     let secrets = match staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
         true => secrets::fetch(staged).await?,
         false => Values(Vec::new()),
@@ -107,8 +104,8 @@ async fn bring(staged: &Staged) -> Result<(), Failure> {
         let failed = |why| format!("mounts: {}: {why}", spec.target);
         let (source, order) = source_of(staged, spec, owner, &secrets).map_err(failed)?;
         if let Source::Local(directory) = &source {
-            let shared = &staged.shared;
-            shared.file_server.check(directory, shared.paths.root()).await.map_err(failed)?;
+            let context = &staged.context;
+            context.file_server.check(directory, context.paths.root()).await.map_err(failed)?;
         }
         volumes.extend(order.map(|order| (&spec.target, order)));
         binds.all.push(bind(spec, source));
@@ -118,7 +115,7 @@ async fn bring(staged: &Staged) -> Result<(), Failure> {
     let written = std::fs::write(staged.home.join(BINDS), bytes);
     written.map_err(|error| format!("mounts cannot be written down: {error}"))?;
     for (target, order) in volumes {
-        let mounted = staged.shared.volumes.mount(&staged.shared.program, &order).await;
+        let mounted = staged.context.volumes.mount(&staged.context.program, &order).await;
         mounted.map_err(|failure| {
             let why = format!("mounts: {target}: {}", failure.why);
             Failure { why, ..failure }
@@ -147,7 +144,7 @@ fn source_of(
     let owner_alone = kind.is_of_user.then_some(owner);
     let user_alone = kind.uploads_late(spec.read_only).then(|| tag(staged.orders.id));
     let key = key(spec, credentials.as_deref(), (owner_alone, user_alone));
-    let paths = &staged.shared.paths;
+    let paths = &staged.context.paths;
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let mut programs = staged.orders.settings.volume_programs.iter();
@@ -179,21 +176,6 @@ fn bind(spec: &MountSpec, source: Source) -> Bind {
     };
     let sub = spec.sub.as_deref().map(str::to_string);
     Bind { source, sub, target, read_only: spec.read_only }
-}
-
-/// What is the same for all jobs that share a mount; `alone`: the account, or the assignment, that
-/// shares it with no other.
-pub(super) fn key(
-    spec: &MountSpec,
-    credentials: Option<&str>,
-    alone: (Option<(u32, u32)>, Option<String>),
-) -> String {
-    let MountSpec { kind, source, options, secret, read_only, .. } = spec;
-    let alike = (kind, source, options, secret, read_only);
-    let mut hash = Sha256::default();
-    hash.update(&minicbor::to_vec((alike, alone)).expect("writing to memory does not fail"));
-    hash.update(credentials.unwrap_or_default().as_bytes());
-    hash.finish()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The volume on which the job finds a path; none: it is the node's own.

@@ -4,12 +4,10 @@
 //! The attempt does not end while no coordinator is reachable. Copies that are still missing when
 //! it ends are left to the [`super::copy_queue`].
 
-use super::collect::{kept, new_record, short};
+use super::collect::{new_record, short};
 use super::copy_queue::Key;
-use super::{Stage, Staged, Waiting};
-use crate::outputs::listing::size_of;
-use crate::outputs::{KeptOutput, Record};
-use crate::session::{Shared, link};
+use super::{Context, Stage, Staged, Waiting};
+use crate::cluster::link;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -23,13 +21,17 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use yard_agent_base::output_record::{KeptOutput, Record};
+use yard_agent_base::output_size::size_of;
+use yard_agent_data::outputs::kept;
 use yard_common::id::MemberId;
 use yard_common::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
 };
 use yard_core::agent::log_replica_members;
 use yard_core::launch::LaunchSpec;
-use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest, put_output_request::What};
+use yard_proto::internal::put_output_request::What;
+use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
 /// How long it may take to read one output, and to send it to one coordinator.
@@ -65,11 +67,11 @@ impl Stage for Outputs {
     fn save<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = Key::of(staged) else { return Vec::new() };
-            let stored = Record::read(&key.directory(&staged.shared.paths));
+            let stored = Record::read(&key.directory(&staged.context.paths));
             let mut record = stored.unwrap_or_else(|| new_record(staged));
             let (mut backoff, mut unreachable) = (Backoff::new(100, 2_000), Instant::now());
             loop {
-                match copy_missing(&staged.shared, key, &mut record).await {
+                match copy_missing(&staged.context, key, &mut record).await {
                     Outcome::Unreachable => unreachable = Instant::now(),
                     Outcome::Unknown if unreachable.elapsed() < CATCH_UP => {}
                     Outcome::Done | Outcome::Later | Outcome::Unknown => return Vec::new(),
@@ -81,14 +83,14 @@ impl Stage for Outputs {
 }
 
 /// Tries once to make each copy that an attempt lacks, and records the results.
-pub(super) async fn copy_missing(shared: &Shared, key: Key, record: &mut Record) -> Outcome {
+pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Record) -> Outcome {
     let mut outcome = Outcome::Done;
     for position in 0..record.outputs.len() {
         let mut output = record.outputs[position].clone();
-        outcome = outcome.max(copy(shared, key, record, &mut output).await);
+        outcome = outcome.max(copy(context, key, record, &mut output).await);
         record.outputs[position] = output;
     }
-    let (paths, new) = (shared.paths.clone(), record.clone());
+    let (paths, new) = (context.paths.clone(), record.clone());
     let store = move || {
         let stored = Record::update(&key.directory(&paths), |stored| {
             let Some(mut stored) = stored else { return new };
@@ -111,15 +113,15 @@ pub(super) async fn copy_missing(shared: &Shared, key: Key, record: &mut Record)
 }
 
 /// Sends one output to coordinators that lack it, until enough of them have it.
-async fn copy(shared: &Shared, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
-    let members = shared.rosters.watch().borrow().members.clone();
+async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
+    let members = context.cluster.rosters.watch().borrow().members.clone();
     let wanted = members.len().clamp(1, LOG_REPLICAS);
     output.holders.retain(|holder| members.iter().any(|(id, _)| id == holder));
-    let from = shared.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
+    let from = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
     if output.holders.len() >= wanted || !is_copied(&from).await {
         return Outcome::Done;
     }
-    let packed = timeout(TIMEOUT, pack(shared, record.login.as_deref(), &from)).await;
+    let packed = timeout(TIMEOUT, pack(context, record.login.as_deref(), &from)).await;
     let archive = match packed.unwrap_or_else(|_| Err("reading it took too long".into())) {
         Ok(archive) => Arc::new(archive),
         Err(cause) => {
@@ -142,7 +144,7 @@ async fn copy(shared: &Shared, key: Key, record: &Record, output: &mut KeptOutpu
     for member in log_replica_members(key.job, members.iter().map(|(id, _)| *id)) {
         let lacks = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
         let Some((_, address)) = members.iter().find(lacks) else { continue };
-        let sent = timeout(TIMEOUT, send(shared, (member, address), head.clone(), &archive)).await;
+        let sent = timeout(TIMEOUT, send(context, (member, address), head.clone(), &archive)).await;
         match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
             Ok(()) => output.holders.push(member),
             Err(status) => {
@@ -184,14 +186,14 @@ fn explain(status: &Status) -> (Outcome, String) {
 }
 
 /// Writes the archive of an output to an unnamed file. It is read as the job's user.
-async fn pack(shared: &Shared, login: Option<&str>, from: &Path) -> Result<File, String> {
+async fn pack(context: &Context, login: Option<&str>, from: &Path) -> Result<File, String> {
     let failed = |error: std::io::Error| format!("cannot write its archive: {error}");
-    let path = shared.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
+    let path = context.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR);
     let file = File::from(file.map_err(|errno| failed(errno.into()))?);
     let _ = std::fs::remove_file(&path);
-    let mut command = Command::new(&shared.program);
+    let mut command = Command::new(&context.program);
     command.arg("pack").arg(login.unwrap_or_default()).arg(from).current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(Stdio::piped());
     let running = command.kill_on_drop(true).spawn().map_err(failed)?;
@@ -203,13 +205,13 @@ async fn pack(shared: &Shared, login: Option<&str>, from: &Path) -> Result<File,
 }
 
 async fn send(
-    shared: &Shared,
+    context: &Context,
     (member, address): (MemberId, &str),
     head: OutputHead,
     archive: &Arc<File>,
 ) -> Result<(), Status> {
-    let through = shared.relay_for(address);
-    let client = link::client_by(through.as_deref(), member, address, &shared.tls);
+    let through = context.cluster.relay_for(address);
+    let client = link::client_by(through.as_deref(), member, address, &context.cluster.tls);
     let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
     let (archive, (out, queue)) = (Arc::clone(archive), mpsc::channel(STREAM_QUEUE_LEN_MAX));
     let read = spawn_blocking(move || {

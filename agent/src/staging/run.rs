@@ -1,14 +1,8 @@
 //! Carries out the stages of assignments, as the driver asks: each assignment by itself, and one
 //! stage after the other.
 
-use super::{Staged, stages_of};
+use super::{Context, Staged, stages_of};
 use crate::driver::{PreflightFailure, StageOrder};
-use crate::launch::{Orders, PrepareError};
-use crate::mounts;
-use crate::secret_files;
-use crate::session::Shared;
-use crate::shim::DETAIL;
-use crate::sys;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +10,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::secret_files;
+use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_shim::launch::Orders;
+use yard_agent_sys as sys;
+use yard_agent_volumes::mounts;
 use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 
@@ -24,18 +24,18 @@ const LONG: Duration = Duration::from_millis(500);
 
 /// Works until it is told to stop. What is half done then, the next agent does again.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    context: Arc<Context>,
     mut orders: mpsc::Receiver<StageOrder>,
     stop: CancellationToken,
 ) {
-    let (paths, program) = (shared.paths.clone(), shared.program.clone());
+    let (paths, program) = (context.paths.clone(), context.program.clone());
     let mut runner = Runner {
-        shared,
+        context,
         tasks: JoinSet::new(),
         bringing: BTreeMap::new(),
         saving: BTreeMap::new(),
     };
-    runner.tasks.spawn(super::copy_queue::run(runner.shared.clone()));
+    runner.tasks.spawn(super::copy_queue::run(runner.context.clone()));
     runner.tasks.spawn(async move {
         let known = paths.clone();
         let sweep = move || secret_files::sweep(known.root(), |id| known.shim(id).exists());
@@ -58,7 +58,7 @@ pub(crate) async fn run(
 }
 
 struct Runner {
-    shared: Arc<Shared>,
+    context: Arc<Context>,
     tasks: JoinSet<()>,
     /// How to end what brings something, and to hear that it has ended.
     bringing: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
@@ -68,7 +68,7 @@ struct Runner {
 
 impl Runner {
     fn begin(&mut self, order: StageOrder) {
-        let shared = self.shared.clone();
+        let context = self.context.clone();
         match order {
             StageOrder::Bring(id) => {
                 let (cancelled, (over, ended)) = (CancellationToken::new(), oneshot::channel());
@@ -77,9 +77,9 @@ impl Runner {
                     let _over = over;
                     tokio::select! {
                         () = cancelled.cancelled() => {}
-                        outcome = bring(&shared, id) => {
+                        outcome = bring(&context, id) => {
                             // A driver that has ended has no use for it.
-                            let _ = shared.driver.brought(id, outcome).await;
+                            let _ = context.driver.brought(id, outcome).await;
                         }
                     }
                 });
@@ -93,8 +93,8 @@ impl Runner {
                 let (known, end) = watch::channel(end);
                 self.saving.insert(id, known);
                 self.tasks.spawn(async move {
-                    let lost = save(&shared, id, end).await;
-                    let _ = shared.driver.saved(id, lost).await;
+                    let lost = save(&context, id, end).await;
+                    let _ = context.driver.saved(id, lost).await;
                 });
             }
             StageOrder::LetGo(id) => {
@@ -106,22 +106,22 @@ impl Runner {
                         // It answers nothing, and is gone with the end of its task.
                         let _ = ended.await;
                     }
-                    let_go(&shared, id).await;
-                    let _ = shared.driver.let_go(id).await;
+                    let_go(&context, id).await;
+                    let _ = context.driver.let_go(id).await;
                 });
             }
         }
     }
 }
 
-async fn bring(shared: &Arc<Shared>, id: AssignmentId) -> Result<(), PreflightFailure> {
-    let staged = staged(shared, id)?;
+async fn bring(context: &Arc<Context>, id: AssignmentId) -> Result<(), PreflightFailure> {
+    let staged = staged(context, id)?;
     for stage in stages_of(&staged.launch) {
         let (since_ms, mut brought) = (sys::wall_ms(), stage.bring(&staged));
         match timeout(LONG, &mut brought).await {
             Ok(outcome) => outcome?,
             Err(_) => {
-                let _ = shared.driver.brings(id, stage.name(), since_ms).await;
+                let _ = context.driver.brings(id, stage.name(), since_ms).await;
                 brought.await?;
             }
         }
@@ -131,12 +131,12 @@ async fn bring(shared: &Arc<Shared>, id: AssignmentId) -> Result<(), PreflightFa
 
 /// Saves what ranks have left. Returns what is not saved, for people.
 async fn save(
-    shared: &Arc<Shared>,
+    context: &Arc<Context>,
     id: AssignmentId,
     mut end: watch::Receiver<Instant>,
 ) -> Vec<String> {
     // Without its orders nothing was brought, and nothing ran.
-    let Ok(staged) = staged(shared, id) else { return Vec::new() };
+    let Ok(staged) = staged(context, id) else { return Vec::new() };
     let mut lost = Vec::new();
     for stage in stages_of(&staged.launch).rev() {
         tokio::select! {
@@ -160,20 +160,20 @@ async fn passed(end: &mut watch::Receiver<Instant>) {
     }
 }
 
-async fn let_go(shared: &Arc<Shared>, id: AssignmentId) {
+async fn let_go(context: &Arc<Context>, id: AssignmentId) {
     // What cannot be read was never brought.
-    let Ok(staged) = staged(shared, id) else { return };
+    let Ok(staged) = staged(context, id) else { return };
     for stage in stages_of(&staged.launch).rev() {
         stage.release(&staged).await;
     }
 }
 
-fn staged(shared: &Arc<Shared>, id: AssignmentId) -> Result<Staged, PreflightFailure> {
-    let home = shared.paths.shim(id);
+fn staged(context: &Arc<Context>, id: AssignmentId) -> Result<Staged, PreflightFailure> {
+    let home = context.paths.shim(id);
     let read = read(&home).and_then(|orders| Ok((orders.assignment.launch()?, orders)));
     let (launch, orders) =
         read.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })?;
-    Ok(Staged { orders, launch, home, shared: shared.clone() })
+    Ok(Staged { orders, launch, home, context: context.clone() })
 }
 
 fn read(home: &Path) -> Result<Orders, PrepareError> {

@@ -4,9 +4,9 @@
 //! an assignment of it.
 
 use super::{Stage, Staged, Waiting};
+use crate::cluster::link;
 use crate::driver::PreflightFailure;
-use crate::secret_files::{self, LACKS, Place, Value, Values};
-use crate::session::link;
+use yard_agent_base::secret_files::{self, LACKS, Place, Value, Values};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::SecretsRequest;
@@ -30,7 +30,7 @@ impl Stage for Secrets {
     }
 
     fn release<'a>(&'a self, staged: &'a Staged) -> Waiting<'a, ()> {
-        let (root, id) = (staged.shared.paths.root().to_path_buf(), staged.orders.id);
+        let (root, id) = (staged.context.paths.root().to_path_buf(), staged.orders.id);
         Box::pin(async move {
             // A job may have left a tree of any size there.
             let removal = tokio::task::spawn_blocking(move || secret_files::remove(&root, id));
@@ -42,7 +42,7 @@ impl Stage for Secrets {
 }
 
 async fn bring(staged: &Staged) -> Result<(), String> {
-    let place = Place::of(staged.shared.paths.root(), staged.orders.id).ok_or(LACKS)?;
+    let place = Place::of(staged.context.paths.root(), staged.orders.id).ok_or(LACKS)?;
     let mut values = fetch(staged).await?;
     // Credentials of its volumes are none of the job's business.
     let wanted = &staged.launch.secrets;
@@ -55,8 +55,9 @@ pub(super) async fn fetch(staged: &Staged) -> Result<Values, String> {
     let id = staged.orders.id;
     let request = SecretsRequest { allocation_id: id.allocation.0, group: id.group.into() };
     let ask = |mut client: link::Client| async move { client.secrets(request).await };
-    let values = link::ask_any(&staged.shared, ask).await?.secrets.into_iter().map(|secret| {
-        Value { name: secret.name, data: secret.value.unwrap_or_default().data.into() }
-    });
+    let values =
+        link::ask_any(&staged.context.cluster, ask).await?.secrets.into_iter().map(|secret| {
+            Value { name: secret.name, data: secret.value.unwrap_or_default().data.into() }
+        });
     Ok(Values(values.collect()))
 }

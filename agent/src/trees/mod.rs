@@ -4,10 +4,8 @@
 //! None is flushed, so that no job waits for the disk: after a boot, what was kept before it is
 //! removed.
 
-use super::part::{Progress, Readable};
-use crate::disk;
-use crate::paths::Paths;
-use crate::process;
+pub(crate) mod part;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -17,6 +15,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
+use yard_agent_base::download::{Progress, Readable};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::{disk, process};
 use yard_common::limits::TREES_BYTES_MAX;
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files::{FileError, private_folder};
@@ -70,7 +71,7 @@ impl Trees {
     }
 
     /// Whoever has the turn fetches; the others find it there.
-    pub(super) async fn turn(&self, tree: Hash) -> OwnedMutexGuard<()> {
+    pub(crate) async fn turn(&self, tree: Hash) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = lock(&self.turns);
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -80,13 +81,13 @@ impl Trees {
     }
 
     /// Makes the folder.
-    pub(super) fn make_folder(&self) -> Result<(), FileError> {
+    pub(crate) fn make_folder(&self) -> Result<(), FileError> {
         // Code of everybody lies there, and is for nobody but root.
         private_folder(&self.folder)
     }
 
     /// Removes what was kept before the machine was started. Blocks.
-    pub(super) fn remove_old(&self) {
+    pub(crate) fn remove_old(&self) {
         let all = self.folder.parent().and_then(|all| std::fs::read_dir(all).ok());
         for entry in all.into_iter().flatten().flatten() {
             let path = entry.path();
@@ -98,7 +99,7 @@ impl Trees {
     }
 
     /// Where a stream is while it comes in.
-    pub(super) fn part(&self, tree: Hash) -> PathBuf {
+    pub(crate) fn part(&self, tree: Hash) -> PathBuf {
         self.path(tree).with_extension(&self.part)
     }
 
@@ -115,12 +116,12 @@ impl Trees {
     }
 
     /// The same for a moment longer: it is whole.
-    pub(super) fn show_whole(&self, name: Hash, tree: Hash) {
+    pub(crate) fn show_whole(&self, name: Hash, tree: Hash) {
         lock(&self.shown).insert(name, Shown::Whole(tree, Instant::now()));
     }
 
     /// One comes in no more.
-    pub(super) fn hide(&self, name: Hash) {
+    pub(crate) fn hide(&self, name: Hash) {
         lock(&self.shown).retain(|one, shown| *one != name || matches!(shown, Shown::Whole(..)));
     }
 
@@ -138,17 +139,17 @@ impl Trees {
     }
 
     /// Whether other nodes may be asked.
-    pub(super) fn asks_nodes(&self) -> bool {
+    pub(crate) fn asks_nodes(&self) -> bool {
         lock(&self.alone_until).is_none_or(|until| Instant::now() >= until)
     }
 
     /// One of them was not reached.
-    pub(super) fn stay_alone(&self) {
+    pub(crate) fn stay_alone(&self) {
         *lock(&self.alone_until) = Some(Instant::now() + ALONE);
     }
 
     /// Gives an assignment a stream, which it has then whatever goes here. Blocks.
-    pub(super) fn give(&self, tree: Hash, to: &Path) -> io::Result<()> {
+    pub(crate) fn give(&self, tree: Hash, to: &Path) -> io::Result<()> {
         let path = self.path(tree);
         // An agent before may have been here.
         let _ = std::fs::remove_file(to);

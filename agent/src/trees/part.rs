@@ -1,38 +1,22 @@
 //! A stream of code that comes in. What of it is there is read by other nodes already.
 
-use super::trees::Trees;
+use super::Trees;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
+use yard_agent_base::download::{Progress, Readable};
 use yard_common::limits::CODE_LIST_BYTES_MAX;
 use yard_proto::internal::TreePiece;
 use yard_runtime::archive::StreamChecker;
 use yard_runtime::digest::Hash;
 use yard_runtime::files::PRIVATE;
 
-/// How far a stream is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
-    /// Bytes that are there.
-    pub(crate) held: u64,
-    /// Bytes of the whole; 0: nobody has said so yet.
-    pub(crate) size: u64,
-}
-
-/// A stream as others can read it, whole or on its way.
-#[derive(Clone, Debug)]
-pub(crate) struct Readable {
-    pub(crate) file: Arc<File>,
-    /// Of one on its way; it ends if the stream is given up.
-    pub(crate) progress: watch::Receiver<Progress>,
-}
-
 /// A stream on its way. Dropped before it is whole, it leaves nothing.
 #[derive(Debug)]
-pub(super) struct Part<'a> {
+pub(crate) struct Part<'a> {
     trees: &'a Trees,
     tree: Hash,
     /// By which other nodes read it: a secret, unlike the hash.
@@ -57,7 +41,7 @@ fn create(path: &PathBuf) -> io::Result<Arc<File>> {
 
 impl<'a> Part<'a> {
     /// Begins one.
-    pub(super) fn begin(trees: &'a Trees, tree: Hash) -> io::Result<Part<'a>> {
+    pub(crate) fn begin(trees: &'a Trees, tree: Hash) -> io::Result<Part<'a>> {
         let (path, name) = (trees.part(tree), rand::random());
         let (file, progress) = (create(&path)?, watch::Sender::default());
         let part = Part { trees, tree, name, path, file, progress, checker: checker(tree) };
@@ -72,23 +56,23 @@ impl<'a> Part<'a> {
     }
 
     /// What other nodes have to call it.
-    pub(super) fn name(&self) -> Hash {
+    pub(crate) fn name(&self) -> Hash {
         self.name
     }
 
     /// How much of it is there.
-    pub(super) fn held(&self) -> u64 {
+    pub(crate) fn held(&self) -> u64 {
         self.progress.borrow().held
     }
 
     /// Whether all of it is there.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.checker.is_whole()
     }
 
     /// Takes the next bytes. If they are not those of the stream, nothing of it is believed, and it
     /// begins anew.
-    pub(super) async fn take(&mut self, piece: TreePiece) -> Result<(), String> {
+    pub(crate) async fn take(&mut self, piece: TreePiece) -> Result<(), String> {
         let (file, at) = (Arc::clone(&self.file), self.held());
         let progress = Progress { held: at + piece.data.len() as u64, size: piece.size_bytes };
         let mut checker = std::mem::replace(&mut self.checker, checker(self.tree));
@@ -121,7 +105,7 @@ impl<'a> Part<'a> {
     }
 
     /// Gives it the name that a whole one has.
-    pub(super) fn finish(self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
         std::fs::rename(&self.path, self.trees.path(self.tree))?;
         self.trees.show_whole(self.name, self.tree);
         Ok(())
@@ -139,7 +123,7 @@ impl Drop for Part<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paths::Paths;
+    use yard_agent_base::paths::Paths;
     use yard_runtime::archive::{Content, Entry, Kind, Manifest};
 
     fn piece(data: &[u8]) -> TreePiece {

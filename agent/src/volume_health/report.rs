@@ -117,7 +117,7 @@ pub(crate) fn with_away(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mounts::server::SILENT;
+    use crate::volume_health::server::SILENT;
     use yard_common::id::AllocationId;
     use yard_core::command::check_capabilities;
 

@@ -4,10 +4,10 @@
 //! Only a server from which nothing comes keeps jobs away: whatever else is wrong with a mount, the
 //! next job may mend by mounting anew, or hears of it.
 
-use super::volume::Room;
 use std::mem::discriminant;
 use std::time::Duration;
 use tokio::time::Instant;
+use yard_agent_volumes::mounts::Room;
 
 /// How long a server must be silent, beyond the time for a look, until jobs are kept away from it.
 /// Each time that it comes back, it is twice as long: a server that is slow now and then must not

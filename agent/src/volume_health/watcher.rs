@@ -2,28 +2,27 @@
 //!
 //! A look is a process of its own, and there is one at a time for a volume. One that hangs is
 //! waited for: what it ends with is the first word of a server that answers again. What looks say
-//! of a server is `server`'s matter, what is told of it `told`'s.
+//! of a server is `server`'s matter, what is told of it `report`'s.
 //!
 //! With its last job a volume is gone. If its server did not answer then, it is mounted for a
 //! moment now and again, so that jobs come back when it answers, and not before.
 
+use super::report::{Uses, Watched, bound, facts};
 use super::server::{Found, SILENT, Server};
-use super::told::{Uses, Watched, bound, facts};
-use super::volume::{Order, Room, Task, WHAT};
-use super::{Failure, LOOK_MAX, MOUNT_MAX, let_go, mount, table, touch_until};
-use crate::driver::AssignmentStatus;
-use crate::paths::{from_tag, tag};
-use crate::session::Shared;
-use crate::sys::wall_ms;
+use crate::driver::{self, AssignmentStatus};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fmt, fs};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use yard_agent_base::paths::{Paths, from_tag, tag};
+use yard_agent_sys::wall_ms;
+use yard_agent_volumes::mounts::{
+    Failure, LOOK_MAX, MOUNT_MAX, Order, Room, Task, WHAT, let_go, mount, table, touch_until,
+};
 use yard_core::agent::AssignmentId;
 use yard_core::launch::MountSpec;
 use yard_runtime::shutdown::CancellationToken;
@@ -126,9 +125,20 @@ struct Volume {
     unused: Option<Instant>,
 }
 
+/// What the watcher uses of the agent.
+pub(crate) struct Context {
+    /// The node's name.
+    pub(crate) name: String,
+    pub(crate) paths: Paths,
+    /// The `yard` executable.
+    pub(crate) program: PathBuf,
+    pub(crate) driver: Arc<driver::Handle>,
+    pub(crate) volumes: Arc<Volumes>,
+}
+
 /// Watches until it is stopped.
 pub(crate) struct Watcher {
-    shared: Arc<Shared>,
+    context: Context,
     volumes: BTreeMap<String, Volume>,
     looks: JoinSet<(String, Found)>,
     /// Those that were taken away from a job that was killed and waits for them.
@@ -138,9 +148,9 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn new(shared: Arc<Shared>) -> Watcher {
+    pub(crate) fn new(context: Context) -> Watcher {
         let (volumes, looks) = (BTreeMap::new(), JoinSet::new());
-        Watcher { shared, volumes, looks, freed: BTreeSet::new(), frees: JoinSet::new() }
+        Watcher { context, volumes, looks, freed: BTreeSet::new(), frees: JoinSet::new() }
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
@@ -162,11 +172,11 @@ impl Watcher {
                 Some(_) = self.frees.join_next(), if !self.frees.is_empty() => {}
             }
             self.begin();
-            if self.volumes.is_empty() && self.shared.volumes.seen.borrow().is_empty() {
+            if self.volumes.is_empty() && self.context.volumes.seen.borrow().is_empty() {
                 continue;
             }
             // Whoever waits for the driver hears of its end.
-            let Ok((_, shares)) = self.shared.driver.shares().await else { continue };
+            let Ok((_, shares)) = self.context.driver.shares().await else { continue };
             self.free_killed(&shares);
             self.tell(&shares);
         }
@@ -175,13 +185,13 @@ impl Watcher {
     /// Whether it is being mounted for the first time. Whoever does so waits for an answer, and
     /// tells if there is none.
     fn is_new(&self, directory: &str) -> bool {
-        self.shared.volumes.orders().get(directory).is_some_and(|known| !known.is_done)
+        self.context.volumes.orders().get(directory).is_some_and(|known| !known.is_done)
     }
 
     /// Finds out which there are.
     fn scan(&mut self) {
-        let mut there = read_all(&self.shared.paths.volumes());
-        let mut orders = self.shared.volumes.orders();
+        let mut there = read_all(&self.context.paths.volumes());
+        let mut orders = self.context.volumes.orders();
         for (directory, known) in orders.iter_mut().filter(|(_, known)| known.is_silent) {
             known.is_silent = false;
             let Task::Mount(wanted) = &known.order.task else { continue };
@@ -226,7 +236,7 @@ impl Watcher {
                 true => *hang.entry(volume.spec.answers.clone()).or_default() += 1,
             }
         }
-        let orders = self.shared.volumes.orders();
+        let orders = self.context.volumes.orders();
         for (directory, volume) in self.volumes.iter_mut().filter(|(_, one)| one.due <= now) {
             let known = orders.get(directory);
             if volume.looks {
@@ -239,7 +249,7 @@ impl Watcher {
             }
             quick += 1;
             (volume.looks, volume.due) = (true, now + LOOK_MAX);
-            let (program, at) = (self.shared.program.clone(), directory.clone());
+            let (program, at) = (self.context.program.clone(), directory.clone());
             let order = known.map(|known| known.order.clone());
             match order.filter(|_| volume.uses.is_empty()) {
                 None => self.looks.spawn(async move {
@@ -270,7 +280,7 @@ impl Watcher {
                     continue;
                 }
                 self.freed.insert((directory.clone(), *id));
-                let (program, at) = (self.shared.program.clone(), directory.clone());
+                let (program, at) = (self.context.program.clone(), directory.clone());
                 let user = tag(*id);
                 self.frees.spawn(async move { let_go(&program, &at, &user, true).await });
             }
@@ -283,10 +293,10 @@ impl Watcher {
             shares.iter().find(|share| share.id == id).map_or(0, |share| share.job.0)
         };
         let watched = self.volumes.iter();
-        let watched = watched.map(|(at, volume)| volume.watched(at, &self.shared.name, job_of));
+        let watched = watched.map(|(at, volume)| volume.watched(at, &self.context.name, job_of));
         let mut all: Vec<Watched> = watched.collect();
         bound(&mut all);
-        self.shared.volumes.seen.send_if_modified(|told| {
+        self.context.volumes.seen.send_if_modified(|told| {
             let is_news = *told != all;
             *told = all;
             is_news

@@ -1,7 +1,7 @@
 //! Refused addresses of a control group of version 2: BPF programs that the kernel runs when its
 //! processes connect, or send without a connection. They stay for as long as the group.
 
-use super::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
+use crate::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
@@ -62,7 +62,7 @@ fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
 }
 
 /// Refuses these addresses, and no others, to a group of version 2 and all below it.
-pub(crate) fn refuse_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
+pub fn refuse_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
     for (kind, code) in programs(addresses) {
         if addresses.is_empty() {
             bpf::detach(group, kind)?;

@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 /// An instruction as its eight bytes.
-pub(super) type Instruction = [u8; 8];
+pub(crate) type Instruction = [u8; 8];
 
 const LOAD_WORD: u8 = 0x61;
 /// Compares 32 bits: the wider comparison would take the value for a signed one.
@@ -21,23 +21,23 @@ fn instruction(code: u8, registers: u8, offset: i16, value: u32) -> Instruction 
 }
 
 /// Loads 32 bits of the structure at register 1, from this offset in bytes.
-pub(super) fn load_word(to: u8, from: i16) -> Instruction {
+pub(crate) fn load_word(to: u8, from: i16) -> Instruction {
     instruction(LOAD_WORD, to | 1 << 4, from, 0)
 }
 
 /// Skips so many instructions, unless a register holds this value.
-pub(super) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
+pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
 
 /// Ends with a yes or a no.
-pub(super) fn answer(yes: bool) -> [Instruction; 2] {
+pub(crate) fn answer(yes: bool) -> [Instruction; 2] {
     [instruction(SET, 0, 0, u32::from(yes)), instruction(EXIT, 0, 0, 0)]
 }
 
 /// What a program is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Whether a device may be opened. Several programs of a group must all say yes.
     Device,
     /// Whether an address may be connected to. A group has one program; a new one replaces it.
@@ -102,7 +102,7 @@ unsafe fn bpf<T>(command: libc::c_int, argument: &T) -> io::Result<RawFd> {
 }
 
 /// Hands a program to the kernel.
-pub(super) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
+pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
     let (number, place) = kind.numbers();
@@ -125,7 +125,7 @@ pub(super) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
 }
 
 /// Has a group ask a program, and all groups below it.
-pub(super) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io::Result<()> {
+pub(crate) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
     let argument = Attach {
@@ -139,7 +139,7 @@ pub(super) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io
 }
 
 /// Takes the one program of a group away, if there is one.
-pub(super) fn detach(group: BorrowedFd<'_>, kind: Kind) -> io::Result<()> {
+pub(crate) fn detach(group: BorrowedFd<'_>, kind: Kind) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
     let (target, kind) = (group.as_raw_fd() as u32, kind.numbers().1);
     let argument = Attach { target, program: 0, kind, flags: 0 };
@@ -153,7 +153,7 @@ pub(super) fn detach(group: BorrowedFd<'_>, kind: Kind) -> io::Result<()> {
 /// Runs a program as the kernel does, for the instructions that it has. `words` is the structure
 /// at register 1.
 #[cfg(test)]
-pub(super) fn run(code: &[Instruction], words: &[u32]) -> bool {
+pub(crate) fn run(code: &[Instruction], words: &[u32]) -> bool {
     let (mut registers, mut at) = ([0u32; 6], 0);
     loop {
         let [op, to, a, b, w, x, y, z] = code[at];

@@ -4,7 +4,7 @@
 //! that process holds its memory lock, for example on an unresponsive NFS server. A shim has one
 //! thread and must keep its deadlines, so a forked child reads, and is killed if it takes too long.
 
-use super::boot_ms;
+use crate::boot_ms;
 use nix::fcntl::OFlag;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -22,7 +22,7 @@ const TIMEOUT_MS: u64 = 1_000;
 
 /// The arguments of each process, in order. The list ends early if a read blocks, and a process
 /// that has exited has no arguments.
-pub(crate) fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
+pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     let path = |pid: &i32| CString::new(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let paths: Vec<CString> = pids.iter().map(path).collect();
     let Ok((read, write)) = pipe2(OFlag::O_CLOEXEC) else { return Vec::new() };

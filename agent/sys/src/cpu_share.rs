@@ -4,18 +4,18 @@ use nix::libc;
 
 /// A part of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CpuShare {
+pub struct CpuShare {
     /// The number of the part.
-    pub(crate) part: u32,
+    pub part: u32,
     /// Into how many they are divided.
-    pub(crate) parts: u32,
+    pub parts: u32,
     /// CPUs that belong together, by their numbers: it gets all to which its part belongs. If there
     /// are none, its part alone.
-    pub(crate) groups: Vec<Vec<u32>>,
+    pub groups: Vec<Vec<u32>>,
 }
 
 /// A set of CPUs as the kernel has it.
-pub(super) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
+pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     // SAFETY: all zeros is an empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for cpu in numbers.iter().filter(|cpu| **cpu < libc::CPU_SETSIZE as u32) {
@@ -27,7 +27,7 @@ pub(super) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
 
 /// Chooses the CPUs of a part. None: there are fewer than parts, and none belong together, so all
 /// go on with all of them. Nothing here allocates: it runs in a child that uses our memory.
-pub(super) fn choose(
+pub(crate) fn choose(
     all: &libc::cpu_set_t,
     (part, parts): (usize, usize),
     groups: &[libc::cpu_set_t],

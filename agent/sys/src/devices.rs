@@ -1,20 +1,20 @@
 //! Device filter of a control group of version 2: a BPF program that the kernel runs at each
 //! opening. It stays for as long as the group.
 
-use super::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
+use crate::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
 use std::io;
 use std::os::fd::BorrowedFd;
 
 /// Of all devices with this major number, those with these minors are allowed. Other majors are not
 /// its concern.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DeviceRule {
+pub struct DeviceRule {
     /// The major number.
-    pub(crate) major: u32,
+    pub major: u32,
     /// Minors that may be opened.
-    pub(crate) allowed: Vec<u32>,
+    pub allowed: Vec<u32>,
     /// All minors that are there.
-    pub(crate) present: Vec<u32>,
+    pub present: Vec<u32>,
 }
 
 /// What is asked for is in a structure at register 1: kind of access, major, minor, 32 bits each.
@@ -33,13 +33,13 @@ fn program(rule: &DeviceRule) -> Vec<Instruction> {
 }
 
 /// Whether the kernel takes such programs from this process.
-pub(crate) fn can_filter_devices() -> bool {
+pub fn can_filter_devices() -> bool {
     let rule = DeviceRule { major: 0, allowed: Vec::new(), present: Vec::new() };
     bpf::load(Kind::Device, &program(&rule)).is_ok()
 }
 
 /// Applies a rule to a group of version 2, beside those that it is under already.
-pub(crate) fn filter_devices(group: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
+pub fn filter_devices(group: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
     let program = bpf::load(Kind::Device, &program(rule))?;
     bpf::attach(group, &program, Kind::Device)
 }
@@ -47,7 +47,7 @@ pub(crate) fn filter_devices(group: BorrowedFd<'_>, rule: &DeviceRule) -> io::Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::bpf::run;
+    use crate::bpf::run;
 
     fn allows(code: &[Instruction], major: u32, minor: u32) -> bool {
         run(code, &[0, major, minor])

@@ -4,25 +4,25 @@
 //! replace a file that root reads or executes. It receives the job's namespace as a descriptor, and
 //! enters it only to open or mount the paths that the job names.
 
-use super::KEPT_FD;
+use crate::KEPT_FD;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
 use std::io;
 
 /// The mount namespace that the shim passed to this process.
 #[derive(Debug)]
-pub(crate) struct JobMounts(File);
+pub struct JobMounts(File);
 
 impl JobMounts {
     /// Takes the descriptor over, so that programs started from here do not inherit it.
-    pub(crate) fn take() -> io::Result<JobMounts> {
+    pub fn take() -> io::Result<JobMounts> {
         let namespace = File::open(format!("/proc/self/fd/{KEPT_FD}"))?;
         nix::unistd::close(KEPT_FD)?;
         Ok(JobMounts(namespace))
     }
 
     /// Runs `work` in a thread that is in the namespace. The rest of the process stays outside.
-    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         let enter = || {
             // A thread that shares its root directory with others cannot change its namespace.
             unshare(CloneFlags::CLONE_FS)?;

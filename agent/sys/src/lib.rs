@@ -2,13 +2,12 @@
 //! reaping them, starting a process with everything set up between fork and exec, filters for the
 //! devices and the addresses of a control group, and the libraries that are loaded at run time.
 //!
-//! **Invariant:** this is the only module with `unsafe`. Between the start of a child and its
+//! **Invariant:** this is the only crate of the agent with `unsafe`. Between the start of a child and its
 //! program nothing is allocated and nothing is locked: all that it needs is laid out before.
 #![allow(unsafe_code)]
 
 mod addresses;
 mod bpf;
-mod child;
 mod command_lines;
 mod cpu_share;
 mod devices;
@@ -20,25 +19,24 @@ mod pmix;
 mod spawn;
 mod start;
 
-pub(crate) use addresses::refuse_addresses;
-pub(crate) use command_lines::command_lines;
-pub(crate) use cpu_share::CpuShare;
-pub(crate) use devices::{DeviceRule, can_filter_devices, filter_devices};
-pub(crate) use disguise::{Disguise, open_given};
-pub(crate) use job_mounts::JobMounts;
-pub(crate) use mounts::{make_read_only, map_ids};
-pub(crate) use nvml::gpu_memory_before_510;
-pub(crate) use pmix::{Answer, Event, PmixError, Server, is_known_pmix};
-pub(crate) use start::{
-    Identity, KEPT_FD, ProcessLimit, Program, SessionKind, StartError, StartStep, start,
+pub use addresses::refuse_addresses;
+pub use command_lines::command_lines;
+pub use cpu_share::CpuShare;
+pub use devices::{DeviceRule, can_filter_devices, filter_devices};
+pub use disguise::{Disguise, open_given};
+pub use job_mounts::JobMounts;
+pub use mounts::{make_read_only, map_ids};
+pub use nvml::gpu_memory_before_510;
+pub use pmix::{Answer, Event, PmixError, Server, Space, is_known_pmix};
+pub use start::{
+    Entrance, Identity, KEPT_FD, ProcessLimit, Program, SessionKind, StartError, StartStep, start,
 };
 
 use nix::libc;
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
-use std::ptr;
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{io, ptr};
 use tokio::io::unix::AsyncFd;
 
 /// Milliseconds of the boot clock, which also runs while the machine is suspended.
@@ -51,14 +49,14 @@ pub fn boot_ms() -> u64 {
 }
 
 /// The machine's clock, in milliseconds since 1970.
-pub(crate) fn wall_ms() -> u64 {
+pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// What the kernel says of an ended process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WaitStatus {
+pub enum WaitStatus {
     /// It returned this code.
     Exited(i32),
     /// This signal ended it.
@@ -67,7 +65,7 @@ pub(crate) enum WaitStatus {
 
 /// The answer to a question about children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waited {
+pub enum Waited {
     /// This one has ended.
     Ended(i32, WaitStatus),
     /// None has ended.
@@ -77,7 +75,7 @@ pub(crate) enum Waited {
 }
 
 /// Asks about any child (`None`) or one, without waiting. With `reap` the answer is given once.
-pub(crate) fn wait(pid: Option<i32>, reap: bool) -> io::Result<Waited> {
+pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<Waited> {
     // SAFETY: all zeros is a siginfo_t; the kernel leaves it so when nobody has ended.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let (kind, id) = match pid {
@@ -109,24 +107,24 @@ pub(crate) fn wait(pid: Option<i32>, reap: bool) -> io::Result<Waited> {
 ///
 /// # Errors
 /// If the system refuses; who it is then is not known, and it must end.
-pub(crate) fn become_user(identity: &Identity) -> io::Result<()> {
+pub fn become_user(identity: &Identity) -> io::Result<()> {
     let Identity { uid, gid, groups } = identity;
     // SAFETY: the process has one thread, and the list outlives the call.
-    match unsafe { child::become_user(Some((*uid, *gid, groups)), false) } {
+    match unsafe { start::child::become_user(Some((*uid, *gid, groups)), false) } {
         true => Ok(()),
         false => Err(io::Error::last_os_error()),
     }
 }
 
 /// From now on a signal does nothing to this process. Programs that it starts have the default.
-pub(crate) fn ignore(signal: nix::sys::signal::Signal) -> nix::Result<()> {
+pub fn ignore(signal: nix::sys::signal::Signal) -> nix::Result<()> {
     use nix::sys::signal::SigHandler;
     // SAFETY: no handler is installed, and none is replaced: this process has none.
     unsafe { nix::sys::signal::signal(signal, SigHandler::SigIgn) }.map(|_| ())
 }
 
 /// A file that is waited for by the runtime, and never waits itself.
-pub(crate) fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
+pub fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL)?);
     fcntl(&fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
@@ -135,7 +133,7 @@ pub(crate) fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
 }
 
 /// Tells a terminal its size in characters; whoever runs on it hears of the change.
-pub(crate) fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::Result<()> {
+pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::Result<()> {
     // SAFETY: the pointer is to a structure of the kind that this request takes.
     match unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, size) } {
         0 => Ok(()),
@@ -145,7 +143,7 @@ pub(crate) fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) 
 
 /// Takes file descriptor 0 over from the process that started this one, and puts `/dev/null` in
 /// its place.
-pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
+pub fn take_stdin() -> io::Result<OwnedFd> {
     // SAFETY: fcntl with a number.
     let taken = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, 3) };
     if taken < 0 {
@@ -162,7 +160,7 @@ pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
 }
 
 /// The first bytes of a stream, and the open files that were sent with them. Waits.
-pub(crate) fn receive_files(
+pub fn receive_files(
     stream: BorrowedFd<'_>,
     buffer: &mut [u8],
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
@@ -189,7 +187,7 @@ pub(crate) fn receive_files(
 
 /// Gives this process and all that it starts a session keyring of their own, which is empty: that
 /// of the agent may hold keys. A kernel without keyrings has none to share.
-pub(crate) fn leave_keyring() {
+pub fn leave_keyring() {
     const JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: without a name the call takes no pointer.
     unsafe { libc::syscall(libc::SYS_keyctl, JOIN_SESSION_KEYRING, ptr::null::<libc::c_char>()) };

@@ -6,12 +6,12 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Nothing can be written by this mount, nor by those below it.
-pub(crate) fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
+pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
     set(mount, libc::MOUNT_ATTR_RDONLY, 0)
 }
 
 /// Files of this mount belong to whom their numbers stand for in a user namespace.
-pub(crate) fn map_ids(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()> {
+pub fn map_ids(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()> {
     set(mount, libc::MOUNT_ATTR_IDMAP, users.as_raw_fd() as u64)
 }
 

@@ -5,7 +5,7 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use std::mem::MaybeUninit;
 
 /// Memory of a GPU in bytes: all of it, and what is in use.
-pub(crate) fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
+pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetMemoryInfo.as_ref())?;
     let mut memory = MaybeUninit::zeroed();
     // SAFETY: the handle is that of a device of this library, which is loaded for as long as the

@@ -11,10 +11,10 @@ const STACK: usize = 64 * 1024 / 16;
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 /// The stack of a child, which begins at a multiple of 16 as all stacks do.
-pub(super) struct Stack(Vec<u128>);
+pub(crate) struct Stack(Vec<u128>);
 
 impl Stack {
-    pub(super) fn new() -> Stack {
+    pub(crate) fn new() -> Stack {
         Stack(Vec::with_capacity(STACK))
     }
 
@@ -38,7 +38,7 @@ type Child<T> = extern "C" fn(&T) -> !;
 /// This process has one thread. What the child does must be allowed to a signal handler, on little
 /// stack, and must end in a program or in `_exit`.
 // SAFETY: for callers, see above.
-pub(super) unsafe fn spawn<T>(
+pub(crate) unsafe fn spawn<T>(
     group: Option<RawFd>,
     stack: &mut Stack,
     child: Child<T>,

@@ -1,16 +1,16 @@
 //! Agents and shims that are killed: ranks go on, statuses are exact, and what cannot be known is
 //! lost.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, HOST, Heard, LONG_MS, Node, Root, assignment, cgroups, eventually, id, lives, one,
     output, set, shim_directory, wanted,
 };
 use std::path::Path;
 use std::process::Command;
-use yard_agent::cgroup::Support;
-use yard_agent::logs::{Kind, Writer};
-use yard_agent::paths::Paths;
-use yard_agent::shim::record::History;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::paths::Paths;
+use yard_agent_shim::shim::record::History;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::{AttemptNumber, JobId, TaskRange};
@@ -177,7 +177,7 @@ async fn a_planned_stop_touches_no_rank() {
 fn a_shim_that_dies_leaves_nothing_behind() {
     for cgroup in [None, Some("none")] {
         let root = Root::new();
-        let name = crate::world::group_name(root.path());
+        let name = crate::machine::world::group_name(root.path());
         let mut agent = Agent::with_cgroup(root.path(), cgroup.unwrap_or(&name));
         let yaml = "command: 'setsid sleep 1000 & echo $!; sleep 1000'\narray: 0-2";
         let desired = set(1, vec![wanted(1, chain(3), DesiredPhase::Run)]);
@@ -227,7 +227,7 @@ fn what_no_directory_knows_of_ends_with_its_node() {
     let none = Support::none();
     for (is_grouped, command) in [(true, "exec env -i sleep 1000"), (false, "exec sleep 1000")] {
         let root = Root::new();
-        let name = crate::world::group_name(root.path());
+        let name = crate::machine::world::group_name(root.path());
         let groups = if is_grouped { cgroups(root.path()) } else { none.clone() };
         if is_grouped && groups == none {
             continue;
@@ -279,8 +279,8 @@ fn the_record_says_what_ran() {
 #[tokio::test]
 async fn a_directory_has_one_agent() {
     let node = Node::start().await;
-    let cgroups = yard_agent::cgroup::Support::none();
-    let options = crate::world::options(node.root.path(), "n2", cgroups);
+    let cgroups = yard_agent_base::cgroup::Support::none();
+    let options = crate::machine::world::options(node.root.path(), "n2", cgroups);
     let second = yard_agent::driver::Driver::start(options).await;
     assert!(matches!(second, Err(yard_agent::driver::DriverError::InUse { .. })), "{second:?}");
 }

@@ -1,7 +1,7 @@
 //! A checkpoint is asked for before the time limit passes.
 
-use crate::world::{Node, assignment, id, output, wanted};
-use yard_agent::logs::{Kind, Writer};
+use crate::machine::world::{Node, assignment, id, output, wanted};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};

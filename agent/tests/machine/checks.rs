@@ -1,7 +1,7 @@
 //! What the driver has checked: assignments before they are prepared, and the machine after one of
 //! them has failed.
 
-use crate::world::{Node, PATIENCE, Root, id, one, shim_directory, wanted};
+use crate::machine::world::{Node, PATIENCE, Root, id, one, shim_directory, wanted};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
 use yard_agent::driver::{Check, Checks, Options};

@@ -1,11 +1,11 @@
 //! What a rank has of the process that started its agent: nothing.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, HOST, Heard, LONG_MS, Node, Root, assignment, eventually, group_name, id, one, output,
     set, wanted,
 };
 use std::process::Command;
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 

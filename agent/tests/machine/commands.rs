@@ -1,8 +1,8 @@
 //! What ranks run: words, lines, and scripts as files.
 
-use crate::world::{LONG_MS, Node, eventually, id, one, output, wanted};
+use crate::machine::world::{LONG_MS, Node, eventually, id, one, output, wanted};
 use std::os::unix::fs::PermissionsExt;
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 

@@ -1,7 +1,7 @@
 //! Agents and shims that are killed between any two system calls of a start and an exit. A tracer
 //! kills them right before the call, so that every step is cut from the one before it.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, Heard, LONG_MS, Root, assignment, eventually, id, lives, one, set, wanted,
 };
 use std::process::{Child, Command, Stdio};

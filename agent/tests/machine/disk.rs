@@ -1,10 +1,10 @@
 //! The disk of a node: one job's bound, and what is kept free.
 
-use crate::world::{Node, Root, assignment, id, lives, one, wanted};
+use crate::machine::world::{Node, Root, assignment, id, lives, one, wanted};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
-use yard_agent::logs::{AttemptLogs, Kind, Piece, Writer};
-use yard_agent::paths::Paths;
+use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Writer};
+use yard_agent_base::paths::Paths;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, JobId};

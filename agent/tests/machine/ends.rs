@@ -1,7 +1,7 @@
 //! How ranks end, and that exactly this is reported.
 
-use crate::world::{Node, assignment, id, one, wanted};
-use yard_agent::logs::{Kind, Writer};
+use crate::machine::world::{Node, assignment, id, one, wanted};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -59,7 +59,7 @@ async fn a_chain_ends_task_by_task_with_its_own_numbers() {
     assert_eq!(node.heard.causes(id(1)), expected);
     assert_eq!(node.heard.started(id(1)), 20);
     assert_eq!(node.output(7, Writer::Rank(0), Kind::Out), "7 1\n");
-    let logs = yard_agent::paths::Paths::new(node.root.path()).attempt_logs(
+    let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
         yard_common::id::JobId(812),
         43,
         AttemptNumber(3),
@@ -101,7 +101,7 @@ async fn what_a_rank_leaves_behind_ends_with_it() {
     let yaml = "command: (setsid sleep 1000 & echo $!; setsid sh -c 'sleep 1000 & sleep 1000' &)";
     assert_eq!(node.end_of(1, yaml).await, ExitCause::Exited(0));
     let pid = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    assert!(!crate::world::lives(pid), "process {pid} was left behind");
+    assert!(!crate::machine::world::lives(pid), "process {pid} was left behind");
 }
 
 /// A script that copies its own output leaves a program that still has the last lines.
@@ -154,7 +154,7 @@ async fn a_missing_working_directory_says_what_to_do() {
 #[tokio::test]
 async fn lack_of_memory_is_told_apart_from_a_kill() {
     let mut node = Node::start().await;
-    let cgroups = crate::world::cgroups(node.root.path());
+    let cgroups = crate::machine::world::cgroups(node.root.path());
     let limits = cgroups.v1.iter().any(|(name, _)| name == "memory")
         || cgroups.controllers.iter().any(|name| name == "memory");
     let mut detail = assignment("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
@@ -177,7 +177,7 @@ async fn lack_of_memory_is_told_apart_from_a_kill() {
 #[tokio::test]
 async fn lack_of_memory_of_the_machine_is_not_the_jobs() {
     let mut node = Node::start().await;
-    let cgroups = crate::world::cgroups(node.root.path());
+    let cgroups = crate::machine::world::cgroups(node.root.path());
     // The group of all jobs stands for a machine that is full: the job is far from its own limit.
     let v1 = cgroups.v1.iter().find(|(name, _)| name == "memory");
     let limit = match (v1, &cgroups.v2) {

@@ -3,13 +3,14 @@
 //!
 //! `UPDATE=1` writes down what they find now, to be read as a diff.
 
-use crate::world::{Node, Root, assignment, id, one, variables, wanted};
+use crate::machine::world::{Node, Root, assignment, id, one, variables, wanted};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_agent::driver::Options;
-use yard_agent::launch::{GrantedGpu, TaskParams};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_shim::launch::TaskParams;
 use yard_core::agent::DesiredPhase;
 
 /// What differs between machines.

@@ -1,11 +1,12 @@
 //! How frameworks are started on the second node of a gang: stand-ins for their programs say how
 //! they were called.
 
-use crate::world::{Node, Root, assignment, eventually, id, one, wanted};
+use crate::machine::world::{Node, Root, assignment, eventually, id, one, wanted};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent::driver::Options;
-use yard_agent::launch::{Assignment, GangNode, GrantedGpu};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_shim::launch::{Assignment, GangNode};
 use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;

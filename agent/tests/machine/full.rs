@@ -1,8 +1,8 @@
 //! A disk that is full, of bytes or of files: what runs goes on to its own end, whatever happens to
 //! the agent, and what is new fails for the disk alone.
 
-use crate::disk::Disk;
-use crate::world::{Agent, Heard, LONG_MS, Node, Root, assignment, id, one, set, wanted};
+use crate::machine::disk::Disk;
+use crate::machine::world::{Agent, Heard, LONG_MS, Node, Root, assignment, id, one, set, wanted};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -33,7 +33,7 @@ fn fill(at: &Path, lack: Lack) {
 }
 
 /// A job that runs until there is a file of its name, and ends with its number.
-fn job(allocation: u64, gates: &Path) -> (AssignmentId, yard_agent::launch::Assignment) {
+fn job(allocation: u64, gates: &Path) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
     let gate = gates.join(allocation.to_string());
     let gate = gate.display();
     let yaml = format!(

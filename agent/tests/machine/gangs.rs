@@ -1,11 +1,11 @@
 //! Gangs of several nodes, all on this machine.
 
-use crate::world::{Node, Root, assignment, eventually, id, one, variables, wanted};
+use crate::machine::world::{Node, Root, assignment, eventually, id, one, variables, wanted};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_agent::driver::Options;
-use yard_agent::launch::{Assignment, GangNode};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_shim::launch::{Assignment, GangNode};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::DesiredPhase;
@@ -275,5 +275,5 @@ async fn the_code_of_a_failing_mpi_rank_is_the_end_of_the_gang() {
     nodes[0].desire(vec![wanted(1, one(), stop)], Vec::new()).await;
     nodes[0].until(|heard| heard.is_reaped(id(1))).await;
     let pid = nodes[0].output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    eventually("rank 0 is gone", || !crate::world::lives(pid));
+    eventually("rank 0 is gone", || !crate::machine::world::lives(pid));
 }

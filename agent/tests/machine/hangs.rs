@@ -1,8 +1,8 @@
 //! Processes that nobody can end: they wait in the kernel for a file system that never answers. And
 //! shims that hear nothing, for such a reason or another.
 
-use crate::adoption::shim_of;
-use crate::world::{
+use crate::machine::adoption::shim_of;
+use crate::machine::world::{
     Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, eventually, group_name, id, lease,
     lives, one, set, shim_directory, wanted,
 };
@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use tempfile::TempDir;
-use yard_agent::cgroup::Support;
-use yard_agent::shim::record::History;
+use yard_agent_base::cgroup::Support;
+use yard_agent_shim::shim::record::History;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::JobId;
@@ -168,7 +168,7 @@ async fn what_stopped_shims_watch_over_ends_all_the_same() {
     let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run];
     node.desire(wants(phases), Vec::new()).await;
     let mut lost = lease(2 * LONG_MS);
-    lost.fenced_ms = yard_agent::boot_ms();
+    lost.fenced_ms = yard_agent_sys::boot_ms();
     node.handle.lease(lost).await.unwrap();
     node.until(|heard| ALL.iter().all(|number| heard.is_reaped(id(*number)))).await;
     assert!(!ranks.iter().any(|rank| lives(*rank)));

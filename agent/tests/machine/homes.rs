@@ -1,9 +1,9 @@
 //! Working directories below homes that belong to their users alone.
 
-use crate::world::{HOST, Node, Root, assignment, id, wanted};
+use crate::machine::world::{HOST, Node, Root, assignment, id, wanted};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::AttemptNumber;

@@ -1,9 +1,9 @@
 //! The checkpoint signal and the stop signal reach the training program, wherever it runs below
 //! the main process.
 
-use crate::world::{LONG_MS, Node, eventually, id, one, wanted};
+use crate::machine::world::{LONG_MS, Node, eventually, id, one, wanted};
 use tempfile::TempDir;
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
@@ -78,7 +78,7 @@ impl Job {
         let yaml =
             format!("workdir: {}\ncommand: |\n  {command}\n{fields}", scripts.path().display());
         let mut node = Node::start().await;
-        let mut detail = crate::world::assignment(&yaml);
+        let mut detail = crate::machine::world::assignment(&yaml);
         // With a notice of the same length, a checkpoint is requested at the start.
         detail.time_limit_ms = Some(600_000);
         node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;

@@ -1,10 +1,10 @@
 //! What a job may use, and that its neighbours keep what is theirs.
 
-use crate::world::{Node, Root, assignment, cgroups, eventually, id, one, wanted};
+use crate::machine::world::{Node, Root, assignment, cgroups, eventually, id, one, wanted};
 use std::net::{TcpListener, TcpStream, UdpSocket};
-use yard_agent::cgroup::{GpuNodes, Support};
-use yard_agent::launch::{Assignment, GrantedGpu};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::cgroup::{GpuNodes, GrantedGpu, Support};
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_shim::launch::Assignment;
 use yard_common::ExitCause;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 

@@ -1,7 +1,5 @@
 //! The agent with real processes: every story runs a driver, its shims, and ranks that exit, hang,
 //! fork and are killed.
-// Clippy knows tests by their attribute, and not what they are made of.
-#![allow(clippy::unwrap_used)]
 
 mod adoption;
 mod checkpoint;
@@ -18,8 +16,6 @@ mod gangs;
 mod hangs;
 mod homes;
 mod launcher_signals;
-#[path = "../support/leftovers.rs"]
-mod leftovers;
 mod limits;
 mod mpi;
 mod place;

@@ -1,10 +1,10 @@
 //! Ranks of MPI with real libraries: Debian has MPICH and Open MPI beside each other.
 
-use crate::gangs::{nodes, start};
-use crate::world::{Node, id, one, wanted};
+use crate::machine::gangs::{nodes, start};
+use crate::machine::world::{Node, id, one, wanted};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::DesiredPhase;

@@ -1,10 +1,11 @@
 //! What a rank finds: its variables, its user, its limits, its files.
 
-use crate::world::{Node, assignment, id, one, variables, wanted};
+use crate::machine::world::{Node, assignment, id, one, variables, wanted};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use yard_agent::launch::{GrantedGpu, ShownTasks};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_shim::launch::ShownTasks;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};

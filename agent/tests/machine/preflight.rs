@@ -1,9 +1,9 @@
 //! The preflight of a gang: whether it runs the all-reduce, and on which port.
 
-use crate::gangs::{nodes, start};
-use crate::world::id;
+use crate::machine::gangs::{nodes, start};
+use crate::machine::world::id;
 use std::os::unix::fs::PermissionsExt;
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::launch::PORTS;
 

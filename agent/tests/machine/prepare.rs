@@ -1,11 +1,11 @@
 //! What there is before the ranks, and what is left of it: steps, and the job's own command.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, cgroups, eventually, id, lives, one,
     set, shim_directory, wanted,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -43,7 +43,7 @@ async fn a_gang_is_ready_when_it_has_succeeded() {
     );
     let detail = assignment(&yaml);
     node.desire(vec![wanted(1, one(), DesiredPhase::Prepare)], vec![(id(1), detail)]).await;
-    let logs = yard_agent::paths::Paths::new(node.root.path()).attempt_logs(
+    let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
         yard_common::id::JobId(812),
         0,
         AttemptNumber(1),
@@ -106,7 +106,7 @@ async fn a_job_that_is_stopped_meanwhile_ends() {
     let yaml =
         "command: echo ran\nprepare: 'trap \"\" TERM; echo $$; sleep 1000 & wait; sleep 1000'";
     node.run(1, yaml).await;
-    let logs = yard_agent::paths::Paths::new(node.root.path()).attempt_logs(
+    let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
         yard_common::id::JobId(812),
         0,
         AttemptNumber(1),

@@ -1,7 +1,7 @@
 //! Who hears the signal that asks a job to stop: main processes, or everybody.
 
-use crate::world::{LONG_MS, Node, eventually, id, one, output, wanted};
-use yard_agent::logs::{Kind, Writer};
+use crate::machine::world::{LONG_MS, Node, eventually, id, one, output, wanted};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 

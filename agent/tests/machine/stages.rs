@@ -1,10 +1,13 @@
 //! What assignments need from elsewhere comes before they have a shim, and is let go of after them.
 
-use crate::world::{Node, PATIENCE, Root, assignment, eventually, id, one, shim_directory, wanted};
+use crate::machine::world::{
+    Node, PATIENCE, Root, assignment, eventually, id, one, shim_directory, wanted,
+};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
-use yard_agent::driver::{Options, PreflightFailure, StageOrder};
-use yard_agent::logs::{Kind, Writer};
+use yard_agent::driver::{Options, PreflightFailure, StageOrder, Stages};
+use yard_agent::needs_staging;
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -16,7 +19,8 @@ const JOB: &str = "command: 'echo here'\noutputs: [model]";
 /// A node, and what it wants brought and let go.
 async fn node(root: Root) -> (Node, Receiver<StageOrder>) {
     let (queue, orders) = mpsc::channel(16);
-    let change = |options: &mut Options| options.stages = Some(queue);
+    let change =
+        |options: &mut Options| options.stages = Some(Stages { applies: needs_staging, queue });
     (Node::with(root, "n1", change).await, orders)
 }
 

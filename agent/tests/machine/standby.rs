@@ -1,11 +1,11 @@
 //! Processes that stand by to be shims: they serve the next jobs, and stay with nobody.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, Heard, LONG_MS, Root, assignment, cgroups, eventually, id, lives, one, set,
     shim_directory, wanted,
 };
 use std::path::{Path, PathBuf};
-use yard_agent::cgroup::GroupLimits;
+use yard_agent_base::cgroup::GroupLimits;
 use yard_common::ExitCause;
 use yard_common::limits::STANDBY_SHIMS;
 use yard_core::agent::DesiredPhase;

@@ -1,9 +1,9 @@
 //! How ranks are stopped: the signal, the grace, the kill, and the deadline of the lease.
 
-use crate::world::{
+use crate::machine::world::{
     Agent, Heard, LONG_MS, Node, Root, assignment, eventually, id, lease, lives, one, set, wanted,
 };
-use yard_agent::logs::{Kind, Writer};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::Sequence;
@@ -59,7 +59,7 @@ async fn what_is_no_longer_wanted_is_gone_without_a_trace() {
     node.until(|heard| heard.is_reaped(id(1))).await;
     let (_, shares) = node.handle.shares().await.unwrap();
     assert_eq!(shares, []);
-    let shims = yard_agent::paths::Paths::new(node.root.path()).shims();
+    let shims = yard_agent_base::paths::Paths::new(node.root.path()).shims();
     assert_eq!(std::fs::read_dir(shims).unwrap().count(), 0);
 }
 
@@ -78,13 +78,13 @@ fn ranks_kill_themselves_at_the_deadline() {
     let more = vec![wanted(1, one(), DesiredPhase::Run), wanted(2, one(), DesiredPhase::Run)];
     agent.desire(&set(2, more), &[(id(2), assignment("command: 'true'"))]);
     agent.until(&mut heard, |heard| heard.started(id(2)) == 1);
-    let out = || crate::world::output(root.path(), 0, Writer::Rank(0), Kind::Out);
+    let out = || crate::machine::world::output(root.path(), 0, Writer::Rank(0), Kind::Out);
     eventually("the rank runs", || out().ends_with('\n'));
     let pid = out().trim().parse().unwrap();
     agent.kill();
-    let before_ms = yard_agent::boot_ms();
+    let before_ms = yard_agent_sys::boot_ms();
     eventually("the rank is dead", || !lives(pid));
-    assert!(yard_agent::boot_ms() - before_ms <= 3_000 + 1_000, "the kill came too late");
+    assert!(yard_agent_sys::boot_ms() - before_ms <= 3_000 + 1_000, "the kill came too late");
     let mut agent = Agent::start(root.path());
     agent.until(&mut heard, |heard| heard.is_reaped(id(1)));
     assert_eq!(heard.causes(id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
@@ -103,10 +103,10 @@ async fn ranks_that_are_cut_off_are_asked_to_stop_before_they_are_killed() {
     node.until(|heard| heard.started(id(1)) == 1).await;
     eventually("the trap is set", || node.output(0, Writer::Rank(0), Kind::Out) == "on\n");
     // An agent that knows of a lease which ends at once, and of a fence within the job's grace.
-    let now_ms = yard_agent::boot_ms();
+    let now_ms = yard_agent_sys::boot_ms();
     let near =
         Lease { strict_ms: now_ms, fenced_ms: now_ms + 25_000, grace_ms: 25_000, ..lease(0) };
-    let file = yard_agent::paths::Paths::new(node.root.path()).lease();
+    let file = yard_agent_base::paths::Paths::new(node.root.path()).lease();
     std::fs::write(&file, b"").unwrap();
     node.handle.lease(near).await.unwrap();
     node.until(|heard| heard.is_reaped(id(1))).await;
@@ -117,21 +117,21 @@ async fn ranks_that_are_cut_off_are_asked_to_stop_before_they_are_killed() {
 #[tokio::test]
 async fn nothing_starts_without_the_lease() {
     let root = Root::new();
-    let cgroups = crate::world::cgroups(root.path());
-    let options = crate::world::options(root.path(), "n1", cgroups);
+    let cgroups = crate::machine::world::cgroups(root.path());
+    let options = crate::machine::world::options(root.path(), "n1", cgroups);
     let handle = yard_agent::driver::Driver::start(options).await.unwrap();
     let mut reports = handle.connected(Sequence(0)).await.unwrap();
     let desired = set(1, vec![wanted(1, one(), DesiredPhase::Run)]);
     handle.desired(desired, vec![(id(1), assignment("command: 'true'"))]).await.unwrap();
-    let record = crate::world::shim_directory(root.path(), 1).join("record");
+    let record = crate::machine::world::shim_directory(root.path(), 1).join("record");
     let prepared = || {
-        let history = yard_agent::shim::record::History::read(&record);
+        let history = yard_agent_shim::shim::record::History::read(&record);
         history.is_ok_and(|history| history.prepared)
     };
     eventually("the shim is prepared", prepared);
-    let history = yard_agent::shim::record::History::read(&record).unwrap();
+    let history = yard_agent_shim::shim::record::History::read(&record).unwrap();
     assert!(!history.start_given && history.starting == 0, "{history:?}");
-    handle.lease(crate::world::lease(LONG_MS)).await.unwrap();
+    handle.lease(crate::machine::world::lease(LONG_MS)).await.unwrap();
     let mut heard = Heard::default();
     while !heard.is_reaped(id(1)) {
         heard.hear(reports.recv().await.unwrap());

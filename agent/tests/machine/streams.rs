@@ -1,7 +1,7 @@
 //! Standard output and error, as programs open them by name.
 
-use crate::world::{Node, assignment, id, one, wanted};
-use yard_agent::logs::{Kind, Writer};
+use crate::machine::world::{Node, assignment, id, one, wanted};
+use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
@@ -21,7 +21,8 @@ async fn opened_anew_they_append_whoever_the_user_is() {
         let mut detail = assignment(&format!("prepare: {OPENS}\ncommand: {OPENS}"));
         detail.login = Some(login.clone());
         let job = yard_common::id::JobId(812);
-        let logs = yard_agent::paths::Paths::new(node.root.path()).logs().join(job.to_string());
+        let logs =
+            yard_agent_base::paths::Paths::new(node.root.path()).logs().join(job.to_string());
         let _ = std::fs::remove_dir_all(logs);
         let wants = wanted(allocation, one(), DesiredPhase::Run);
         node.desire(vec![wants], vec![(id(allocation), detail)]).await;
@@ -40,7 +41,7 @@ async fn all_that_was_written_is_there_at_the_end() {
     let yaml = "ranks_per_node: 3\ncommand: seq 1 300000";
     assert_eq!(node.end_of(1, yaml).await, ExitCause::Exited(0));
     let all: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
-    let logs = yard_agent::paths::Paths::new(node.root.path()).attempt_logs(
+    let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
         yard_common::id::JobId(812),
         0,
         yard_common::id::AttemptNumber(1),

@@ -1,6 +1,6 @@
 //! What jobs leave on the disk of a node cannot stop its agent.
 
-use crate::world::{Agent, Node, Root, eventually, id};
+use crate::machine::world::{Agent, Node, Root, eventually, id};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use yard_common::ExitCause;

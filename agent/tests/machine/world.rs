@@ -7,11 +7,11 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 use tempfile::TempDir;
-use yard_agent::cgroup::{GpuNodes, Support};
 use yard_agent::driver::{Driver, Handle, Options};
-use yard_agent::launch::{Assignment, GangNode, GrantedGpu, TaskParams};
-use yard_agent::logs::{AttemptLogs, Kind, LogError, Piece, Writer};
-use yard_agent::paths::Paths;
+use yard_agent_base::cgroup::{GpuNodes, GrantedGpu, Support};
+use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Writer};
+use yard_agent_base::paths::Paths;
+use yard_agent_shim::launch::{Assignment, GangNode, TaskParams};
 use yard_common::id::{
     AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId, Sequence,
 };
@@ -130,7 +130,7 @@ pub(crate) fn set(generation: u64, assignments: Vec<DesiredAssignment>) -> Desir
 
 /// A lease whose deadlines are all so far ahead.
 pub(crate) fn lease(ahead_ms: u64) -> Lease {
-    let at_ms = yard_agent::boot_ms() + ahead_ms;
+    let at_ms = yard_agent_sys::boot_ms() + ahead_ms;
     Lease {
         id: LeaseId(1),
         strict_ms: at_ms,
@@ -229,7 +229,7 @@ impl Drop for Root {
             let _ = std::fs::remove_dir(group);
         }
         // What jobs left may be too deep for whoever removes it otherwise.
-        let _ = yard_agent::tree::remove_whole(self.path());
+        let _ = yard_agent_base::tree::remove_whole(self.path());
     }
 }
 

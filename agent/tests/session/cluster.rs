@@ -1,6 +1,6 @@
 //! Members of one cluster, with the CAs that they have in common.
 
-use crate::member::{Book, Event, Member, Will, said};
+use crate::session::member::{Book, Event, Member, Will, said};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

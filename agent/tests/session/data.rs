@@ -1,8 +1,8 @@
 //! Questions about logs and files.
 
-use crate::cluster::Cluster;
-use crate::member::Event;
-use crate::node::{Root, detail, joined, reference, set, started, told};
+use crate::session::cluster::Cluster;
+use crate::session::member::Event;
+use crate::session::node::{Root, detail, joined, reference, set, started, told};
 use yard_common::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_core::agent::ReportKind;
 use yard_proto::internal::agent_data::What;

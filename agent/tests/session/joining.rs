@@ -1,8 +1,8 @@
 //! A machine becomes a node, once.
 
-use crate::cluster::Cluster;
-use crate::member::Event;
-use crate::node::{Root, detail, join_options, joined, options, set, told};
+use crate::session::cluster::Cluster;
+use crate::session::member::Event;
+use crate::session::node::{Root, detail, join_options, joined, options, set, told};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use yard_agent::join::{JoinError, join};

@@ -1,13 +1,13 @@
 //! Renewals, certificates, and leaving on purpose.
 
-use crate::cluster::{Cluster, PATIENCE};
-use crate::member::Event;
-use crate::node::{Root, detail, id, joined, options, set, started, told};
+use crate::session::cluster::{Cluster, PATIENCE};
+use crate::session::member::Event;
+use crate::session::node::{Root, detail, id, joined, options, set, started, told};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use yard_agent::lease_file::LeaseFile;
 use yard_agent::service::Service;
+use yard_agent_base::lease_file::LeaseFile;
 use yard_common::id::{BootId, LeaseId, NodeId};
 use yard_core::agent::{Lease, ReportKind};
 use yard_core::lease::Renewal;
@@ -154,7 +154,7 @@ async fn what_runs_goes_on_while_the_agent_is_away() {
     handle.leave().await.unwrap();
     assert_eq!(asked(&cluster, 0).await, (120_000, false));
     let lease = deadlines(&root);
-    let left_ms = lease.maintenance_ms - yard_agent::boot_ms();
+    let left_ms = lease.maintenance_ms - yard_agent_sys::boot_ms();
     assert!((60_000..120_000).contains(&left_ms), "{lease:?}");
     // It ends meanwhile, and the next agent tells how.
     std::fs::write(&gate, "").unwrap();

@@ -1,7 +1,7 @@
 //! Output in a directory of the user's: who the process is that writes there.
 
-use crate::cluster::Cluster;
-use crate::node::{JOB, Root, detail, joined, set, started, told};
+use crate::session::cluster::Cluster;
+use crate::session::node::{JOB, Root, detail, joined, set, started, told};
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;

@@ -119,7 +119,7 @@ impl Member {
 
     fn issue(&self, csr: &[u8], node: u32) -> Result<AgentCertificate, Status> {
         let book = self.book.lock().unwrap();
-        let now_ms = crate::cluster::wall_ms() + book.clock_ahead_ms;
+        let now_ms = crate::session::cluster::wall_ms() + book.clock_ahead_ms;
         let principal = Principal::Node(NodeId(node));
         let issued = book.authority.issue(csr, principal, &[], now_ms, book.life_ms);
         let issued = issued.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -389,7 +389,7 @@ impl AgentService for Member {
         request: Request<RenewAgentCertificateRequest>,
     ) -> Result<Response<AgentCertificate>, Status> {
         let (node, _) = node_of(&request)?;
-        self.book.lock().unwrap().life_ms = crate::cluster::LONG_MS;
+        self.book.lock().unwrap().life_ms = crate::session::cluster::LONG_MS;
         let issued = self.issue(&request.into_inner().csr_der, node)?;
         self.tell(Event::Certificate);
         Ok(Response::new(issued))
@@ -438,7 +438,7 @@ macro_rules! node_service {
             ) -> Result<Response<v1::Changed>, Status> {
                 node_of(&request)?;
                 let request = request.into_inner();
-                assert_eq!(request.node, crate::node::NAME);
+                assert_eq!(request.node, crate::session::node::NAME);
                 let asked = (request.for_ms, request.back);
                 self.book.lock().unwrap().maintenance.push(asked);
                 if self.will.lock().unwrap().back_waits {

@@ -1,6 +1,6 @@
 //! A node that has joined, and jobs for it.
 
-use crate::cluster::Cluster;
+use crate::session::cluster::Cluster;
 use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;

@@ -1,8 +1,8 @@
 //! The control stream: sets come, reports go, and what breaks begins anew.
 
-use crate::cluster::Cluster;
-use crate::member::Event;
-use crate::node::{Root, detail, id, joined, set, started, told};
+use crate::session::cluster::Cluster;
+use crate::session::member::Event;
+use crate::session::node::{Root, detail, id, joined, set, started, told};
 use yard_common::ExitCause;
 use yard_common::id::{Generation, Incarnation, LeaseId};
 use yard_convert::wire::Payload;

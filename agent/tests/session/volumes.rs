@@ -1,10 +1,10 @@
 //! Volumes of jobs. Only root mounts.
 
-use crate::cluster::Cluster;
-use crate::node::{Root, detail, id, joined, set, started, told};
+use crate::session::cluster::Cluster;
+use crate::session::node::{Root, detail, id, joined, set, started, told};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use yard_agent::paths::Paths;
+use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ExitCause};

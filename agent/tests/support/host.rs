@@ -1,37 +1,22 @@
 //! The program that tests run as shim, as the stand-in for `ssh`, and as an agent of its own that
 //! they can kill: `host agent ROOT CGROUP`, driven by lines on its standard input.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 
-use std::ffi::OsString;
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
-use yard_agent::cgroup::{GpuNodes, Support};
 use yard_agent::driver::{Driver, Options};
-use yard_agent::launch::Assignment;
+use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_shim::launch::Assignment;
 use yard_common::id::{LeaseId, Sequence};
 use yard_core::agent::{AssignmentId, Desired, Fence, Lease};
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args().skip(1);
-    match arguments.next().as_deref() {
-        Some("shim") => yard_agent::shim::main(arguments.map(OsString::from)),
-        Some("shim-dial") => yard_agent::helper::call::dial(arguments),
-        Some("mpi-watch") => yard_agent::shim::mpi_watch_main(arguments),
-        Some("checkpoint-files") => yard_agent::checkpoints::main(arguments),
-        Some("pmix-server") => yard_agent::pmix::main(arguments),
-        Some("deliver") => yard_agent::log_export::main(arguments),
-        Some("mount-volume") => yard_agent::mounts::volume_main(arguments),
-        Some("bind-volumes") => yard_agent::mounts::bind_main(),
-        Some("network-check") => yard_agent::network_check::main(arguments),
-        Some("find-inputs") => yard_agent::inputs::find_main(),
-        Some("copy-inputs") => yard_agent::inputs::copy_main(),
-        Some("copy-public-inputs") => yard_agent::inputs::copy_public_main(),
-        Some("python-packages") => yard_agent::packages::main(),
-        Some("image-root") => yard_agent::images::root_main(arguments),
-        Some("sweep") => yard_agent::tree::main(arguments),
-        Some("agent") => agent(arguments.collect()),
-        _ => ExitCode::FAILURE,
+    let mut arguments = std::env::args_os().skip(1);
+    let Some(name) = arguments.next() else { return ExitCode::FAILURE };
+    if name == "agent" {
+        return agent(arguments.map(|word| word.to_string_lossy().into_owned()).collect());
     }
+    yard_agent::run_subprogram(&name, arguments).unwrap_or(ExitCode::FAILURE)
 }
 
 /// An agent whose coordinator is the test.
@@ -69,7 +54,7 @@ fn agent(arguments: Vec<String>) -> ExitCode {
                 runtime.block_on(handle.desired(set, details)).is_ok()
             }
             ["lease", ahead_ms, fenced_ms] => {
-                let at_ms = |ahead: &str| yard_agent::boot_ms() + ahead.parse().unwrap_or(0);
+                let at_ms = |ahead: &str| yard_agent_sys::boot_ms() + ahead.parse().unwrap_or(0);
                 let (at_ms, fenced_ms) = (at_ms(ahead_ms), at_ms(fenced_ms));
                 let lease = Lease {
                     id: LeaseId(1),

@@ -1,13 +1,12 @@
 //! Volumes for people who run nothing on this node: the same mounts as those of jobs.
 
-use super::mounts::{GROUP, key};
-use crate::cgroup::{GroupLimits, Support};
-use crate::mounts::{Order, Task, Wanted, kind_of};
-use crate::paths::Paths;
+use crate::mounts::{GROUP, Order, Task, Wanted, key, kind_of};
+use yard_agent_base::cgroup::{GroupLimits, Support};
+use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
 /// Where they find one.
-pub(crate) enum VolumeSource {
+pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
     /// Where this order mounts it. It names no user yet.
@@ -18,7 +17,7 @@ pub(crate) enum VolumeSource {
 ///
 /// # Errors
 /// For people: why this node has no such thing.
-pub(crate) fn volume_for(
+pub fn volume_for(
     (paths, cgroups, programs): (&Paths, &Support, &[(String, String)]),
     spec: &MountSpec,
     owner: (u32, u32),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Says that an entry is whole.
-pub(crate) const WHOLE: &str = "whole";
+pub const WHOLE: &str = "whole";
 
 /// Between two looks at a lock that is not waited for without end.
 const LOOK: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ type Lock<'a> = (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) ->
 /// An entry that this process has a lock of, with all that it starts: whoever dies lets it go once
 /// nothing is left that might still write.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub struct Entry {
     path: PathBuf,
     lock: File,
 }
@@ -28,12 +28,12 @@ pub(crate) struct Entry {
 impl Entry {
     /// Takes an entry for this process alone, and makes it if it is not there. `waits` is called if
     /// somebody else has it.
-    pub(crate) fn take(directory: &Path, key: &str, waits: impl FnMut()) -> io::Result<Entry> {
+    pub fn take(directory: &Path, key: &str, waits: impl FnMut()) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock, &File::lock), waits)
     }
 
     /// The same, for whom it is of no use later than that: the error is `TimedOut`.
-    pub(crate) fn take_until(
+    pub fn take_until(
         directory: &Path,
         key: &str,
         until: Instant,
@@ -55,7 +55,7 @@ impl Entry {
     }
 
     /// The same for one that several may fill at a time.
-    pub(crate) fn share(directory: &Path, key: &str) -> io::Result<Entry> {
+    pub fn share(directory: &Path, key: &str) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock_shared, &File::lock_shared), || {})
     }
 
@@ -92,21 +92,23 @@ impl Entry {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// The directory of the entry.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Whether the entry was filled completely.
+    pub fn is_whole(&self) -> bool {
         self.path.join(WHOLE).exists()
     }
 
     /// Notes that it is used now: it stays for longer than others.
-    pub(crate) fn touch(&self) -> io::Result<()> {
+    pub fn touch(&self) -> io::Result<()> {
         File::create(self.path.join(WHOLE))?.set_modified(SystemTime::now())
     }
 
     /// Removes what is there of it.
-    pub(crate) fn clear(&self) -> io::Result<()> {
+    pub fn clear(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.path)? {
             if let Removed::Refused(why) = remove(&entry?.path(), &mut || true) {
                 return Err(io::Error::other(why));
@@ -116,7 +118,7 @@ impl Entry {
     }
 
     /// All of it is there, also after a power cut.
-    pub(crate) fn finish(&self) -> io::Result<()> {
+    pub fn finish(&self) -> io::Result<()> {
         nix::unistd::syncfs(&self.lock)?;
         File::create(self.path.join(WHOLE))?.sync_all()?;
         self.lock.sync_all()

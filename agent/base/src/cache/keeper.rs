@@ -6,17 +6,15 @@ use super::order::in_use;
 use super::{is_key, locality};
 use crate::disk;
 use crate::paths::Paths;
-use crate::session::Shared;
 use crate::tree::{Root, WalkEvent, look, remove, walk};
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use yard_common::limits::{
@@ -26,6 +24,9 @@ use yard_common::limits::{
 use yard_core::locality::{Kept, LocalityKey};
 use yard_runtime::shutdown::CancellationToken;
 
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::cache::keeper";
+
 /// Between two looks at the free space.
 const LOOK: Duration = Duration::from_secs(1);
 /// Between two looks at what there is.
@@ -33,7 +34,7 @@ const COUNT: Duration = Duration::from_secs(30);
 
 /// What the node keeps.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub struct Keeper {
     paths: Paths,
     /// The budget; none: a part of the disk.
     bytes_max: Option<u64>,
@@ -60,8 +61,12 @@ struct Found {
     bytes: u64,
 }
 
-/// Looks after the cache until it is stopped.
-pub(crate) async fn tend(shared: Arc<Shared>, stop: CancellationToken) {
+/// Evicts entries until it is stopped. `spared` lists the entries that must stay, and may block.
+pub async fn tend(
+    keeper: Arc<Keeper>,
+    spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
+    stop: CancellationToken,
+) {
     let mut looks = interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -69,28 +74,28 @@ pub(crate) async fn tend(shared: Arc<Shared>, stop: CancellationToken) {
             () = stop.cancelled() => return,
             _ = looks.tick() => {}
         }
-        let (shared, stop) = (shared.clone(), stop.clone());
-        let tended =
-            move || shared.cache.tend(&|| shared.images.spared(), &|| !stop.is_cancelled());
+        let (keeper, spared, stop) = (keeper.clone(), spared.clone(), stop.clone());
+        let tended = move || keeper.tend(&spared, &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(tended).await {
-            tracing::error!(%error, "the cache was not looked at");
+            tracing::error!(target: LOG_TARGET, %error, "the cache was not looked at");
         }
     }
 }
 
 impl Keeper {
-    pub(crate) fn new(paths: &Paths, bytes_max: Option<u64>) -> Keeper {
+    /// The cache of an agent, with its budget in bytes; none: a share of the disk.
+    pub fn new(paths: &Paths, bytes_max: Option<u64>) -> Keeper {
         let (state, kept) = (Mutex::default(), watch::Sender::default());
         Keeper { paths: paths.clone(), bytes_max, state, kept }
     }
 
     /// What the node keeps for jobs to come, as the leader is told it.
-    pub(crate) fn kept(&self) -> watch::Receiver<Vec<Kept>> {
+    pub fn kept(&self) -> watch::Receiver<Vec<Kept>> {
         self.kept.subscribe()
     }
 
     /// What an entry takes of the disk. Blocks.
-    pub(crate) fn bytes_of(&self, path: &Path) -> u64 {
+    pub fn bytes_of(&self, path: &Path) -> u64 {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.look(path.into()).map_or(0, |found| found.bytes)
     }
@@ -166,18 +171,18 @@ impl Keeper {
             match self.evict(&one.path, goes_on) {
                 Ok(true) => {
                     bytes -= one.bytes;
-                    tracing::info!(path = %one.path.display(), bytes = one.bytes, "not kept");
+                    tracing::info!(target: LOG_TARGET, path = %one.path.display(), bytes = one.bytes, "not kept");
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(path = %one.path.display(), %error, "it stays in the cache");
+                    tracing::warn!(target: LOG_TARGET, path = %one.path.display(), %error, "it stays in the cache");
                 }
             }
         }
     }
 
     /// Removes an entry, unless somebody uses it. Returns whether it did.
-    pub(crate) fn evict(&self, path: &Path, goes_on: &dyn Fn() -> bool) -> io::Result<bool> {
+    pub fn evict(&self, path: &Path, goes_on: &dyn Fn() -> bool) -> io::Result<bool> {
         let entry = enter(path)?;
         if flock(&entry, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);

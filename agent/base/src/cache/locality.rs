@@ -24,7 +24,7 @@ const LEFT: Duration = Duration::from_secs(60);
 pub(super) type Noted = Vec<(LocalityKey, PathBuf)>;
 
 /// Notes by which name an entry is known. Without it, jobs may be sent to nodes that lack it.
-pub(crate) fn note(paths: &Paths, key: LocalityKey, entry: &Path) -> io::Result<()> {
+pub fn note(paths: &Paths, key: LocalityKey, entry: &Path) -> io::Result<()> {
     let place = paths.locality();
     DirBuilder::new().recursive(true).mode(0o700).create(&place)?;
     let below = entry.strip_prefix(paths.cache()).map_err(io::Error::other)?;

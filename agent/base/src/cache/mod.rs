@@ -6,7 +6,7 @@
 //!   <key>/               an entry; whoever fills it or begins to use it holds its lock
 //!     whole              made last; its time is that of the last use
 //! cache/public/65533/    copies for all accounts, which a user without any rights makes
-//! cache/images/0/        see `crate::images`
+//! cache/images/0/        see `yard_agent_images`
 //! ```
 //!
 //! - `entry` is how programs of a job use it, which run as the job's user.
@@ -24,19 +24,21 @@ mod keeper;
 mod locality;
 mod order;
 
-pub(crate) use entry::{Entry, WHOLE};
-pub(crate) use keeper::{Keeper, tend};
-pub(crate) use locality::note;
-pub(crate) use order::{Answer, answers, ask, in_use, take_order};
+pub use entry::{Entry, WHOLE};
+pub use keeper::{Keeper, tend};
+pub use locality::note;
+pub use order::{Answer, answers, ask, in_use, take_order};
 
-use crate::launch::{Account, PrepareError, make_dir};
+use crate::account::Account;
 use crate::paths::Paths;
+use crate::prepare_error::PrepareError;
+use crate::task_files::make_dir;
 use std::path::PathBuf;
 use yard_runtime::digest::Sha256;
 
 /// What is kept: a directory of the cache, and the file of a shim that names its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// Virtual environments.
     Packages,
     /// Copies of inputs.
@@ -50,7 +52,8 @@ pub(crate) enum Kind {
 impl Kind {
     const ALL: [Kind; 4] = [Kind::Packages, Kind::Inputs, Kind::Public, Kind::Images];
 
-    pub(crate) fn name(self) -> &'static str {
+    /// The name of its directory in the cache, and of its file in a shim's directory.
+    pub fn name(self) -> &'static str {
         match self {
             Kind::Packages => "packages",
             Kind::Inputs => "inputs",
@@ -73,7 +76,7 @@ impl Kind {
 const KEY_LEN: usize = 20;
 
 /// The name of an entry whose content follows from all of these.
-pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
+pub fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
     let mut hash = Sha256::default();
     for part in parts {
         // Where one ends and the next begins counts.
@@ -84,18 +87,14 @@ pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 }
 
 /// Whether a line of an answer names an entry.
-pub(crate) fn is_key(text: &str) -> bool {
+pub fn is_key(text: &str) -> bool {
     // Those of images are whole digests: nobody must find two layers with one key.
     [KEY_LEN, 64].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Makes the directory of an account, in which nobody else writes.
-pub(crate) fn directory_of(
-    paths: &Paths,
-    kind: Kind,
-    account: &Account,
-) -> Result<PathBuf, PrepareError> {
+pub fn directory_of(paths: &Paths, kind: Kind, account: &Account) -> Result<PathBuf, PrepareError> {
     let above = paths.cache().join(kind.name());
     make_dir(&above, 0o711)?;
     let directory = above.join(account.uid.to_string());

@@ -2,8 +2,8 @@
 //! which the program has as its standard input. The job finds it by no other way.
 
 use super::{Kind, is_key};
-use crate::launch::PrepareError;
 use crate::paths::Paths;
+use crate::prepare_error::PrepareError;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -16,7 +16,7 @@ use std::path::Path;
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
 /// Writes an order into the directory of a shim. Returns what the program gets as its input.
-pub(crate) fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {
+pub fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {
     let path = home.join(kind.name());
     let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
     let mut options = OpenOptions::new();
@@ -26,7 +26,7 @@ pub(crate) fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<Fi
 }
 
 /// What this program is to do, and where it answers.
-pub(crate) fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)> {
+pub fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)> {
     let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut bytes = Vec::new();
     file.rewind()?;
@@ -37,7 +37,7 @@ pub(crate) fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)>
 
 /// What a program answers, line by line.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub struct Answer {
     file: File,
     is_empty: bool,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Answer {
 impl Answer {
     /// Answers one thing more. An entry that is named, by its key, is left alone by the agent from
     /// now on: its lock is held meanwhile.
-    pub(crate) fn add(&mut self, line: &str) -> io::Result<()> {
+    pub fn add(&mut self, line: &str) -> io::Result<()> {
         if std::mem::take(&mut self.is_empty) {
             self.file.set_len(0)?;
             self.file.rewind()?;
@@ -55,7 +55,7 @@ impl Answer {
 }
 
 /// What a program has answered: it ran as the job's user, who may have written anything.
-pub(crate) fn answers(home: &Path, kind: Kind) -> Vec<String> {
+pub fn answers(home: &Path, kind: Kind) -> Vec<String> {
     read(home, kind).unwrap_or_default()
 }
 
@@ -72,7 +72,7 @@ fn read(home: &Path, kind: Kind) -> io::Result<Vec<String>> {
 }
 
 /// All entries that assignments of this node use. Whatever cannot be read may name any of them.
-pub(crate) fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
+pub fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
     let mut named = BTreeSet::new();
     let homes = match std::fs::read_dir(paths.shims()) {
         Err(error) if is_none(&error) => return Ok(named),

@@ -32,17 +32,17 @@ impl CpuList {
     }
 
     /// Each of them.
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = u32> {
+    pub fn numbers(&self) -> impl Iterator<Item = u32> {
         self.0.iter().copied()
     }
 
     /// Adds those of another list.
-    pub(crate) fn add(&mut self, other: &CpuList) {
+    pub fn add(&mut self, other: &CpuList) {
         self.0.extend(&other.0);
     }
 
     /// The CPUs that this process may use.
-    pub(crate) fn of_this_process() -> CpuList {
+    pub fn of_this_process() -> CpuList {
         use nix::sched::{CpuSet, sched_getaffinity};
         let set =
             sched_getaffinity(nix::unistd::Pid::from_raw(0)).unwrap_or_else(|_| CpuSet::new());
@@ -90,7 +90,7 @@ impl fmt::Display for CpuList {
 
 /// How the CPUs of a machine belong together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Topology {
+pub struct Topology {
     /// The CPUs of each NUMA node.
     nodes: Vec<CpuList>,
     /// The CPUs of each core.
@@ -99,7 +99,7 @@ pub(crate) struct Topology {
 
 impl Topology {
     /// As the kernel shows it below `/sys`, of the CPUs that may be used.
-    pub(crate) fn read(devices: &Path, usable: &CpuList) -> Topology {
+    pub fn read(devices: &Path, usable: &CpuList) -> Topology {
         let list = |path: &Path| -> Option<CpuList> {
             let list: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
             Some(CpuList(list.0.intersection(&usable.0).copied().collect()))
@@ -124,7 +124,7 @@ impl Topology {
     }
 
     /// So many CPUs that nobody has taken; none if there are not enough.
-    pub(crate) fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
+    pub fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
         let free = |of: &CpuList| -> BTreeSet<u32> { &of.0 - &taken.0 };
         let rooms: Vec<BTreeSet<u32>> = self.nodes.iter().map(free).collect();
         let fitting = rooms.iter().filter(|room| room.len() >= count);

@@ -2,12 +2,11 @@
 //! and no others.
 
 use super::{CgroupError, Group};
-use crate::launch::GrantedGpu;
-use crate::sys::{DeviceRule, filter_devices};
 use minicbor::{Decode, Encode};
 use std::fs;
 use std::os::fd::AsFd;
 use std::path::Path;
+use yard_agent_sys::{DeviceRule, filter_devices};
 use yard_common::limits::NODE_DEVICES_MAX;
 
 /// Where the driver of the GPUs shows which device file is which.
@@ -33,15 +32,17 @@ impl Default for GpuNodes {
 }
 
 /// A whole GPU, as its driver shows it.
-pub(crate) struct GpuNode {
-    pub(crate) uuid: String,
-    pub(crate) minor: u32,
-    pub(crate) model: String,
+pub struct GpuNode {
+    /// The GPU's UUID.
+    pub uuid: String,
+    /// The minor number of its device file.
+    pub minor: u32,
+    pub model: String,
 }
 
 impl GpuNodes {
     /// Each GPU.
-    pub(crate) fn found(&self) -> Vec<GpuNode> {
+    pub fn found(&self) -> Vec<GpuNode> {
         let entries = fs::read_dir(Path::new(&self.directory)).into_iter().flatten().flatten();
         let read = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("information")).ok()?;
@@ -57,7 +58,7 @@ impl GpuNodes {
 
     /// What an assignment with these GPUs may open. None: the driver shows no GPU, or not all that
     /// were granted, as with parts of one (MIG), which are behind the device file of the whole.
-    pub(crate) fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
+    pub fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
         let found = self.found();
         let minor = |gpu: &GrantedGpu| {
             found.iter().find(|node| node.uuid == gpu.uuid).map(|node| node.minor)
@@ -75,11 +76,7 @@ impl Group {
     ///
     /// # Errors
     /// If it cannot be applied.
-    pub(crate) fn allow_devices(
-        &self,
-        rule: &DeviceRule,
-        programs: bool,
-    ) -> Result<(), CgroupError> {
+    pub fn allow_devices(&self, rule: &DeviceRule, programs: bool) -> Result<(), CgroupError> {
         if let Some(path) = self.v2().filter(|_| programs) {
             let failed =
                 |source| CgroupError { path: path.clone(), what: "filter the devices of", source };
@@ -95,6 +92,17 @@ impl Group {
         }
         Ok(())
     }
+}
+
+/// A GPU that an assignment may use.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct GrantedGpu {
+    /// NVML's UUID.
+    #[n(0)]
+    pub uuid: String,
+    /// Position in the node's inventory.
+    #[n(1)]
+    pub index: u32,
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ impl OutOfMemory {
 
 impl Support {
     /// The memory that its groups may take, all together: what was granted and not given back.
-    pub(crate) fn promised_memory(&self) -> u64 {
+    pub fn promised_memory(&self) -> u64 {
         let v1 = self.v1.iter().find(|(name, _)| name == "memory").map(|(_, at)| at);
         let roots = [(self.v2.as_ref(), "memory.max"), (v1, "memory.limit_in_bytes")];
         let promised = roots.into_iter().map(|(root, file)| {

@@ -9,19 +9,21 @@ mod devices;
 mod limits;
 mod memory;
 
-pub(crate) use cpus::Topology;
-pub use cpus::{CpuList, CpuListError};
-pub use devices::GpuNodes;
+pub use cpus::{CpuList, CpuListError, Topology};
+pub use devices::{GpuNodes, GrantedGpu};
 pub use limits::{CpuBound, GroupLimits};
 pub use memory::{Lack, OutOfMemory};
 
-use crate::sys;
-use std::fs;
-use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 use thiserror::Error;
+use yard_agent_sys as sys;
+use yard_agent_sys::Entrance;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::cgroup";
 
 /// Controllers that are used, of whichever version has them.
 const CONTROLLERS: [&str; 4] = ["memory", "pids", "cpu", "cpuset"];
@@ -80,15 +82,6 @@ pub struct Usage {
     pub written_bytes: Option<u64>,
     /// How many they are.
     pub processes: u32,
-}
-
-/// The way into a group of version 2.
-#[derive(Debug)]
-pub struct Entrance {
-    /// Its directory, for kernels that start a process in it; none: they must not.
-    pub(crate) directory: Option<OwnedFd>,
-    /// Where a process writes `0` to enter it, for others.
-    pub(crate) procs: OwnedFd,
 }
 
 impl Support {
@@ -158,19 +151,19 @@ impl Support {
         if let Err(error) = &refused
             && !addresses.is_empty()
         {
-            tracing::warn!(%error, ?addresses, "jobs are not kept from these addresses");
+            tracing::warn!(target: LOG_TARGET, %error, ?addresses, "jobs are not kept from these addresses");
         }
         self.refuses = refused.is_ok() || addresses.is_empty();
     }
 
     /// Whether a job can have CPUs for itself.
-    pub(crate) fn has_cpusets(&self) -> bool {
+    pub fn has_cpusets(&self) -> bool {
         let v2 = self.controllers.iter().any(|name| name == CPUSET);
         v2 || self.v1.iter().any(|(name, _)| name == CPUSET)
     }
 
     /// Whether a job can be kept from the GPUs of others.
-    pub(crate) fn keeps_gpus_apart(&self) -> bool {
+    pub fn keeps_gpus_apart(&self) -> bool {
         self.programs || self.v1.iter().any(|(name, _)| name == DEVICES)
     }
 
@@ -204,7 +197,7 @@ impl Support {
     }
 
     /// Whether there are any: without them, processes are found in another way.
-    pub(crate) fn is_there(&self) -> bool {
+    pub fn is_there(&self) -> bool {
         self.roots().next().is_some()
     }
 
@@ -213,7 +206,7 @@ impl Support {
     }
 
     /// Every process in a group of this agent, its shims too.
-    pub(crate) fn members(&self) -> Vec<i32> {
+    pub fn members(&self) -> Vec<i32> {
         // Each of them is in one of each kind.
         let inner = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
         inner.flat_map(|entry| self.find(&entry.file_name().to_string_lossy()).members()).collect()
@@ -236,14 +229,14 @@ impl Support {
     ///
     /// # Errors
     /// If a directory cannot be made.
-    pub(crate) fn group_v1(&self, tag: &str) -> Result<Group, CgroupError> {
+    pub fn group_v1(&self, tag: &str) -> Result<Group, CgroupError> {
         let group = self.find(tag);
         group.v1().try_for_each(|path| make(path))?;
         Ok(group)
     }
 
     /// Removes the groups that are called so and are empty.
-    pub(crate) fn remove_empty(&self, is_called: impl Fn(&str) -> bool) {
+    pub fn remove_empty(&self, is_called: impl Fn(&str) -> bool) {
         for root in self.roots() {
             let inner = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
             let called = inner.filter(|entry| is_called(&entry.file_name().to_string_lossy()));
@@ -304,7 +297,7 @@ fn sum_of(text: &str, name: &str) -> u64 {
 }
 
 /// Moves this process into a group.
-pub(crate) fn enter(at: &Path) -> Result<(), CgroupError> {
+pub fn enter(at: &Path) -> Result<(), CgroupError> {
     let path = at.join("cgroup.procs");
     fs::write(&path, "0").map_err(|source| CgroupError { path, what: "enter", source })
 }
@@ -321,12 +314,12 @@ fn make(path: &Path) -> Result<(), CgroupError> {
 impl Group {
     /// The groups of version 1, which a shim enters for all that it will start: they inherit them
     /// for nothing, while each move costs milliseconds.
-    pub(crate) fn v1(&self) -> impl Iterator<Item = &PathBuf> {
+    pub fn v1(&self) -> impl Iterator<Item = &PathBuf> {
         self.v1.iter().map(|(_, at)| at)
     }
 
     /// The group of version 2.
-    pub(crate) fn v2(&self) -> Option<&PathBuf> {
+    pub fn v2(&self) -> Option<&PathBuf> {
         self.v2.as_ref()
     }
 
@@ -335,7 +328,7 @@ impl Group {
     ///
     /// # Errors
     /// If one cannot be renamed; those before it have the new name.
-    pub(crate) fn rename_v1(&self, to: &Group) -> Result<(), CgroupError> {
+    pub fn rename_v1(&self, to: &Group) -> Result<(), CgroupError> {
         self.v1.iter().zip(&to.v1).try_for_each(|((_, from), (_, to))| {
             let failed = |source| CgroupError { path: from.clone(), what: "rename", source };
             fs::rename(from, to).map_err(failed)
@@ -346,7 +339,7 @@ impl Group {
     ///
     /// # Errors
     /// If it cannot be entered.
-    pub(crate) fn enter_v2(&self, entered: &[PathBuf]) -> Result<(), CgroupError> {
+    pub fn enter_v2(&self, entered: &[PathBuf]) -> Result<(), CgroupError> {
         self.v2.iter().filter(|at| !entered.contains(at)).try_for_each(|at| enter(at))
     }
 
@@ -383,7 +376,7 @@ impl Group {
     }
 
     /// As [`Group::kill`], and spares a shim, which is in the groups of version 1 of its ranks.
-    pub(crate) fn kill_but(&self, shim: Option<i32>) {
+    pub fn kill_but(&self, shim: Option<i32>) {
         let at_once = self.v2.as_ref().map(|at| fs::write(at.join("cgroup.kill"), "1"));
         if !matches!(at_once, Some(Ok(()))) {
             let mut members = self.members();
@@ -393,7 +386,7 @@ impl Group {
     }
 
     /// Whether it is a group at all: without any, its processes are found in another way.
-    pub(crate) fn is_there(&self) -> bool {
+    pub fn is_there(&self) -> bool {
         self.directories().next().is_some()
     }
 

@@ -6,14 +6,15 @@
 //! the standard library.
 
 pub mod call;
+pub mod message;
 
 /// That program; empty: the machine that built this one could not link it.
-pub(crate) const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
+pub const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
 
 #[cfg(test)]
 mod tests {
     use super::call::{Refusal, Report, dial_request, exchange, report_request};
-    use crate::shim::message::{JobReport, RshReply, RshRequest};
+    use crate::helper::message::{JobReport, RshReply, RshRequest};
     use crate::wire;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
@@ -54,7 +55,7 @@ mod tests {
         // By another process: a file that a thread of this one has open cannot be run.
         let from = concat!(env!("OUT_DIR"), "/helper");
         assert!(std::process::Command::new("cp").arg(from).arg(&path).status().unwrap().success());
-        assert_eq!(crate::launch::elf::needed(&path), Vec::<String>::new());
+        assert_eq!(crate::elf::needed(&path), Vec::<String>::new());
         let run = |words: &[&str]| {
             let mut command = std::process::Command::new(&path);
             command.env("YARD_SOCKET", "/none/sock").env("YARD_CHECKPOINT_DIR", folder.path());

@@ -11,21 +11,21 @@ use yard_runtime::files;
 
 /// Where a part of a stream begins in the file that it is delivered to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ExportOffset {
+pub struct ExportOffset {
     /// Its first byte, in the stream.
     #[n(0)]
-    pub(crate) stream_at: u64,
+    pub stream_at: u64,
     /// The same in the file.
     #[n(1)]
-    pub(crate) target_at: u64,
+    pub target_at: u64,
     /// The line that stands before it there.
     #[n(2)]
-    pub(crate) marker: String,
+    pub marker: String,
 }
 
 impl ExportOffset {
     /// What is noted beside a stream's file; none: nothing was delivered yet.
-    pub(crate) fn read(stream: &Path) -> Option<ExportOffset> {
+    pub fn read(stream: &Path) -> Option<ExportOffset> {
         let bytes = files::read(&beside(stream), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
@@ -34,7 +34,7 @@ impl ExportOffset {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(crate) fn note(&self, stream: &Path) -> io::Result<()> {
+    pub fn note(&self, stream: &Path) -> io::Result<()> {
         let bytes = minicbor::to_vec(self).map_err(io::Error::other)?;
         let new = beside(stream).with_extension("sent-new");
         std::fs::write(&new, bytes)?;
@@ -43,7 +43,7 @@ impl ExportOffset {
 
     /// The next byte of the stream that is to be delivered, if so much is there. None: the file is
     /// shorter than it was.
-    pub(crate) fn next(&self, target_len: u64) -> Option<u64> {
+    pub fn next(&self, target_len: u64) -> Option<u64> {
         Some(self.stream_at.saturating_add(target_len.checked_sub(self.target_at)?))
     }
 }

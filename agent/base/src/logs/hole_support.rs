@@ -15,7 +15,7 @@ const BLOCK: usize = 4_096;
 ///
 /// # Errors
 /// Those of the file system, but for the one that says no.
-pub(crate) fn makes_holes(directory: &Path) -> io::Result<bool> {
+pub fn makes_holes(directory: &Path) -> io::Result<bool> {
     let path = directory.join(NAME);
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);

@@ -5,7 +5,7 @@
 //! What cannot be written is missing, and nobody waits for it.
 
 use super::Piece;
-use crate::launch::open_output;
+use crate::task_files::open_output;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,7 @@ const TRIES: u32 = 100;
 
 /// A stream as it is written.
 #[derive(Debug)]
-pub(crate) struct Parted {
+pub struct Parted {
     stream: PathBuf,
     /// Whose output it is: user and group.
     owner: (u32, u32),
@@ -37,19 +37,19 @@ pub(crate) struct Parted {
 
 impl Parted {
     /// A stream of which there is nothing yet.
-    pub(crate) fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<Parted> {
+    pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<Parted> {
         let part_max = bytes_max.max(LOG_BOUND_BYTES_LEAST) / 4;
         let open = Some((open_output(stream, owner)?, part_max));
         Ok(Parted { stream: stream.into(), owner, part_max, len: 0, open, parts: Vec::new() })
     }
 
     /// Bytes so far, those that are missing included.
-    pub(crate) fn len(&self) -> u64 {
+    pub fn len(&self) -> u64 {
         self.len
     }
 
     /// Adds bytes.
-    pub(crate) fn write(&mut self, mut data: &[u8]) {
+    pub fn write(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             if self.open.as_ref().is_none_or(|(_, end)| *end <= self.len) {
                 self.open = self.next_part().ok();

@@ -9,8 +9,8 @@
 //! undeclared files are never removed before they expire, except by `yard rm`. A directory is
 //! renamed before it is removed, so that readers never see half of an attempt.
 
-use crate::outputs::Record;
-use crate::outputs::listing::{is_empty, size_of};
+use crate::output_record::Record;
+use crate::output_size::{is_empty, size_of};
 use crate::paths::{OUTPUTS, Paths};
 use crate::tree::{Entry, Removed, Root, WalkEvent, look, remove, walk};
 use nix::sys::statvfs::statvfs;
@@ -195,7 +195,7 @@ impl Retention {
     ///
     /// # Errors
     /// If there is no list of what is there.
-    pub(crate) fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
+    pub fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
         let jobs = self.ended_jobs()?.into_iter().filter_map(|job| job_of(&job));
         let of_job = |job| {
             let attempts = self.attempts_of(job).into_iter();
@@ -205,7 +205,7 @@ impl Retention {
     }
 
     /// The attempts of a job that have a directory here, sorted.
-    pub(crate) fn attempts_of(&self, job: JobId) -> Vec<(TaskIndex, AttemptNumber)> {
+    pub fn attempts_of(&self, job: JobId) -> Vec<(TaskIndex, AttemptNumber)> {
         let numbers = |path: PathBuf| {
             let (task, attempt) = path.file_name()?.to_str()?.split_once('.')?;
             Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
@@ -221,7 +221,7 @@ impl Retention {
     ///
     /// # Errors
     /// `ResourceBusy` if the job holds something on this node; else those of the file system.
-    pub(crate) fn set_aside(&self, job: JobId) -> io::Result<Option<PathBuf>> {
+    pub fn set_aside(&self, job: JobId) -> io::Result<Option<PathBuf>> {
         if self.holds(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
@@ -236,13 +236,13 @@ impl Retention {
     }
 
     /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-    pub(crate) fn until_wall_ms(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> u64 {
+    pub fn until_wall_ms(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> u64 {
         let path = self.paths.attempt_logs(job, task, attempt);
         until_wall_ms(&path, Record::read(&path).as_ref())
     }
 
     /// The jobs that have ended and have outputs here, with their bytes; the largest come first.
-    pub(crate) fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
+    pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
         let of_job = |job: &PathBuf| {
             let all = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
             let sizes = all.map(|output| size_of(&output)).filter(|(_, files)| *files > 0);
@@ -259,7 +259,7 @@ impl Retention {
     }
 
     /// Whether a job has an assignment here. One that cannot be looked at counts as one that has.
-    pub(crate) fn holds(&self, job: JobId) -> bool {
+    pub fn holds(&self, job: JobId) -> bool {
         match fs::read_dir(self.paths.jobs().join(job.to_string())) {
             Ok(mut entries) => entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
@@ -423,7 +423,7 @@ fn used_percent(all: u64, free: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outputs::Undeclared;
+    use crate::output_record::Undeclared;
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 

@@ -17,7 +17,7 @@ const BLOCK: u64 = 4_096;
 ///
 /// # Errors
 /// Those of the file system; `Unsupported` if it makes no holes. The file is then as it was.
-pub(crate) fn bound(stream: &Path, bytes_max: u64) -> io::Result<bool> {
+pub fn bound(stream: &Path, bytes_max: u64) -> io::Result<bool> {
     make_hole(stream, bytes_max, u64::MAX)
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn bound(stream: &Path, bytes_max: u64) -> io::Result<bool> {
 ///
 /// # Errors
 /// As `bound`.
-pub(crate) fn bound_behind(stream: &Path, bytes_max: u64, delivered: u64) -> io::Result<bool> {
+pub fn bound_behind(stream: &Path, bytes_max: u64, delivered: u64) -> io::Result<bool> {
     let made = make_hole(stream, bytes_max, delivered)?;
     let last = bytes_max.max(LOG_BOUND_BYTES_LEAST).saturating_add(LOG_EXPORT_LAG_BYTES_MAX);
     Ok(make_hole(stream, last, u64::MAX)? || made)
@@ -57,7 +57,7 @@ fn make_hole(stream: &Path, bytes_max: u64, delivered: u64) -> io::Result<bool> 
 
 /// What one stream of a listing may take: both streams of a rank share what the rank may. They are
 /// neighbours there.
-pub(crate) fn share_of(streams: &[Stream], at: usize, bytes_max: u64) -> u64 {
+pub fn share_of(streams: &[Stream], at: usize, bytes_max: u64) -> u64 {
     let neighbours = [at.checked_sub(1), at.checked_add(1)];
     let neighbours = neighbours.iter().flatten().filter_map(|at| streams.get(*at));
     let own = streams.get(at).map(|stream| stream.writer);
@@ -66,7 +66,7 @@ pub(crate) fn share_of(streams: &[Stream], at: usize, bytes_max: u64) -> u64 {
 }
 
 /// Makes holes in the output of an attempt. What fails is left as it is.
-pub(crate) fn bound_all(logs: &AttemptLogs, bytes_max: u64) {
+pub fn bound_all(logs: &AttemptLogs, bytes_max: u64) {
     let streams = logs.streams().unwrap_or_default();
     for (at, stream) in streams.iter().enumerate() {
         let own_max = share_of(&streams, at, bytes_max);

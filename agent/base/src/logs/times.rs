@@ -18,18 +18,20 @@ const MARK_BYTES: usize = 16;
 
 /// The stream had `upto` bytes by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
-    pub(crate) upto: u64,
-    pub(crate) wall_ms: u64,
+pub struct Mark {
+    /// The length of the stream in bytes.
+    pub upto: u64,
+    /// When it had that length, in milliseconds since 1970.
+    pub wall_ms: u64,
 }
 
 /// The marks of one stream, in the order of both numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Times(Vec<Mark>);
+pub struct Times(Vec<Mark>);
 
 impl Times {
     /// What is noted beside a stream's file; what cannot be read is nothing.
-    pub(crate) fn read(stream: &Path) -> Times {
+    pub fn read(stream: &Path) -> Times {
         let bytes =
             files::read(&beside(stream), 2 * LOG_MARKS_MAX * MARK_BYTES).unwrap_or_default();
         let mut marks: Vec<Mark> = Vec::new();
@@ -54,7 +56,7 @@ impl Times {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(crate) fn note(&mut self, stream: &Path, upto: u64, wall_ms: u64) -> io::Result<()> {
+    pub fn note(&mut self, stream: &Path, upto: u64, wall_ms: u64) -> io::Result<()> {
         let last = self.0.last();
         if upto <= last.map_or(0, |last| last.upto) {
             return Ok(());
@@ -93,7 +95,7 @@ impl Times {
     }
 
     /// Where the bytes begin that were written from a moment on; none: nothing is known.
-    pub(crate) fn since(&self, wall_ms: u64) -> Option<u64> {
+    pub fn since(&self, wall_ms: u64) -> Option<u64> {
         let first = self.0.partition_point(|mark| mark.wall_ms < wall_ms);
         match first {
             0 if self.0.is_empty() => None,
@@ -103,14 +105,14 @@ impl Times {
     }
 
     /// Where the bytes end that were written by a moment, from an offset on.
-    pub(crate) fn by(&self, offset: u64, wall_ms: u64) -> u64 {
+    pub fn by(&self, offset: u64, wall_ms: u64) -> u64 {
         let first = self.0.partition_point(|mark| mark.upto <= offset);
         let marks = self.0.iter().skip(first).take_while(|mark| mark.wall_ms <= wall_ms);
         marks.last().map_or(offset, |mark| mark.upto)
     }
 
     /// The mark of the byte at an offset: it and what follows up to there was written by then.
-    pub(crate) fn of(&self, offset: u64) -> Option<Mark> {
+    pub fn of(&self, offset: u64) -> Option<Mark> {
         self.0.get(self.0.partition_point(|mark| mark.upto <= offset)).copied()
     }
 }

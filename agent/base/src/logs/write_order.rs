@@ -23,12 +23,13 @@ const LAUNCHER: u64 = 1 << 32;
 
 /// The turn of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Turn {
-    pub(crate) stream: (Writer, Kind),
+pub struct Turn {
+    /// The stream that was written.
+    pub stream: (Writer, Kind),
     /// So many bytes it had at its end.
-    pub(crate) upto: u64,
+    pub upto: u64,
     /// When that was; later than the end of the turn before.
-    pub(crate) wall_ms: u64,
+    pub wall_ms: u64,
 }
 
 impl Turn {
@@ -63,11 +64,11 @@ impl Turn {
 
 /// The turns of one attempt, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct WriteOrder(Vec<Turn>);
+pub struct WriteOrder(Vec<Turn>);
 
 impl WriteOrder {
     /// What is noted in a directory; what cannot be read is nothing.
-    pub(crate) fn read(directory: &Path) -> WriteOrder {
+    pub fn read(directory: &Path) -> WriteOrder {
         let path = directory.join(NAME);
         let bytes = files::read(&path, 2 * LOG_TURNS_MAX * TURN_BYTES).unwrap_or_default();
         let (whole, _) = bytes.as_chunks::<TURN_BYTES>();
@@ -82,12 +83,12 @@ impl WriteOrder {
     }
 
     /// Whether there is none.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The time of the last one.
-    pub(crate) fn last_ms(&self) -> u64 {
+    pub fn last_ms(&self) -> u64 {
         self.0.last().map_or(0, |turn| turn.wall_ms)
     }
 
@@ -95,7 +96,7 @@ impl WriteOrder {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(crate) fn note(&mut self, directory: &Path, new: &[Turn]) -> io::Result<()> {
+    pub fn note(&mut self, directory: &Path, new: &[Turn]) -> io::Result<()> {
         self.0.extend_from_slice(new);
         let path = directory.join(NAME);
         let options = || {
@@ -145,12 +146,11 @@ impl WriteOrder {
 }
 
 /// The stream of a file, and the directory of its attempt.
-pub(crate) fn stream_of(path: &Path) -> Option<(PathBuf, (Writer, Kind))> {
+pub fn stream_of(path: &Path) -> Option<(PathBuf, (Writer, Kind))> {
     let stream = parse_name(path.file_name()?.to_str()?)?;
     Some((path.parent()?.to_path_buf(), stream))
 }
 
-#[cfg(test)]
 impl From<Vec<Turn>> for WriteOrder {
     fn from(turns: Vec<Turn>) -> WriteOrder {
         WriteOrder(turns)

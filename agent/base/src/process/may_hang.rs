@@ -27,9 +27,9 @@ fn hanging<T>(with: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
     with(&mut HANGING.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// As if an answer of this process were waited for.
-#[cfg(test)]
-pub(crate) fn hang(pid: i32, hangs: bool) {
+/// For tests: treats a process as if reading its memory hung.
+#[doc(hidden)]
+pub fn simulate_hang(pid: i32, hangs: bool) {
     hanging(|hanging| if hangs { hanging.insert(pid) } else { hanging.remove(&pid) });
 }
 

@@ -11,10 +11,8 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use remove::{RemoveError, remove_whole};
-pub(crate) use remove::{Removed, remove};
-pub use sweep::main;
-pub(crate) use sweep::{AGAIN, ASIDE, NOW, is_free};
+pub use remove::{RemoveError, Removed, remove, remove_whole};
+pub use sweep::{AGAIN, ASIDE, NOW, is_free, main};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat, openat2,
@@ -34,14 +32,16 @@ const DIRECTORY: OFlags =
 
 /// A name in an open directory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry<'a> {
-    pub(crate) above: BorrowedFd<'a>,
-    pub(crate) name: &'a CStr,
+pub struct Entry<'a> {
+    /// The directory that contains the entry.
+    pub above: BorrowedFd<'a>,
+    /// The entry's name in that directory.
+    pub name: &'a CStr,
 }
 
 /// What a walk has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WalkEvent {
+pub enum WalkEvent {
     /// A directory, before what is in it.
     Directory,
     /// Anything else.
@@ -56,13 +56,14 @@ pub(crate) enum WalkEvent {
 
 /// Where a walk begins. Whatever leads there is the agent's own.
 #[derive(Debug)]
-pub(crate) struct Root {
+pub struct Root {
     above: OwnedFd,
     name: CString,
 }
 
 impl Root {
-    pub(crate) fn of(at: &Path) -> Result<Root, Errno> {
+    /// Opens the parent directory of a path.
+    pub fn of(at: &Path) -> Result<Root, Errno> {
         let (Some(above), Some(name)) = (at.parent(), at.file_name()) else {
             return Err(Errno::INVAL);
         };
@@ -72,14 +73,15 @@ impl Root {
         Ok(Root { above, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
     }
 
-    pub(crate) fn entry(&self) -> Entry<'_> {
+    /// The path as an entry of its parent directory.
+    pub fn entry(&self) -> Entry<'_> {
         Entry { above: self.above.as_fd(), name: &self.name }
     }
 }
 
 impl Entry<'_> {
     /// Opens a directory, unless something is mounted there.
-    pub(crate) fn enter(self) -> Result<OwnedFd, Errno> {
+    pub fn enter(self) -> Result<OwnedFd, Errno> {
         let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
         match openat2(self.above, self.name, DIRECTORY, Mode::empty(), beneath) {
             // Linux has it since 5.6, and some containers do not let it through.
@@ -119,18 +121,14 @@ fn mount_of(file: BorrowedFd<'_>) -> Option<String> {
 
 /// What is known of a name in an open directory. A file system that is mounted there is not asked:
 /// what it said last is good enough.
-pub(crate) fn look(
-    above: BorrowedFd<'_>,
-    name: impl Arg,
-    wanted: StatxFlags,
-) -> Result<Statx, Errno> {
+pub fn look(above: BorrowedFd<'_>, name: impl Arg, wanted: StatxFlags) -> Result<Statx, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
     statx(above, name, flags, wanted)
 }
 
 /// Shows all that lies below an open directory, until `visit` breaks off. At most `depth_max`
 /// directories are open at a time; what can no more be read is left out.
-pub(crate) fn walk(
+pub fn walk(
     root: OwnedFd,
     depth_max: usize,
     visit: &mut dyn FnMut(Entry<'_>, WalkEvent) -> ControlFlow<()>,

@@ -22,7 +22,7 @@ const AGAIN_MAX: u32 = 8;
 
 /// What came of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Removed {
+pub enum Removed {
     /// Nothing is left.
     All,
     /// It was broken off.
@@ -44,7 +44,7 @@ pub enum RemoveError {
 
 /// Removes what is there, a directory with all that is in it or anything else, as long as `goes_on`
 /// says so; it is asked at each entry. What is mounted in it stays, with the directories above.
-pub(crate) fn remove(at: &Path, goes_on: &mut dyn FnMut() -> bool) -> Removed {
+pub fn remove(at: &Path, goes_on: &mut dyn FnMut() -> bool) -> Removed {
     let root = match Root::of(at) {
         Ok(root) => root,
         Err(Errno::NOENT) => return Removed::All,

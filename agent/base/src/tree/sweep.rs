@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use yard_common::limits::{SWEEP_TOLD_MAX, SWEEP_TURN_MS};
 
 /// The end of the name of what is being removed.
-pub(crate) const NOW: &str = ".now";
+pub const NOW: &str = ".now";
 /// The end of the name of what was being removed when the agent or the machine was stopped. It is
 /// tried once more: mostly that is a large tree, and nothing is wrong with it.
-pub(crate) const AGAIN: &str = ".again";
+pub const AGAIN: &str = ".again";
 /// The end of the name of what was set aside, as it had stopped whoever removed it.
-pub(crate) const ASIDE: &str = ".aside";
+pub const ASIDE: &str = ".aside";
 /// Names that are taken from the list at a time: it may be long, and changes meanwhile.
 const LISTED_MAX: usize = 1_024;
 /// Between two signs of life.
@@ -96,7 +96,7 @@ fn turn(at: &Path, beat: &mut Instant, out: &mut dyn Write) -> io::Result<Remove
 }
 
 /// Whether what has this name is to be removed, and nobody does so.
-pub(crate) fn is_free(name: &str) -> bool {
+pub fn is_free(name: &str) -> bool {
     !name.ends_with(NOW) && !name.ends_with(ASIDE)
 }
 

@@ -6,8 +6,6 @@
 
 use super::tree::{Visit, each};
 use super::{Input, Order, THERE, name_of};
-use crate::cache::{Answer, Entry, key, take_order};
-use crate::disk;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -17,6 +15,8 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use yard_agent_base::cache::{Answer, Entry, key, take_order};
+use yard_agent_base::disk;
 use yard_common::limits::CACHE_SPARED_PERCENT;
 use yard_runtime::digest::Sha256;
 

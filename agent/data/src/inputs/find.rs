@@ -1,13 +1,13 @@
 //! The program that looks for the inputs of a job: `yard find-inputs`, as the job's user.
 
 use super::{ABSENT, Input, LACKS, Lies, Order, THERE};
-use crate::cache::take_order;
-use crate::mounts::MISTAKE;
 use nix::unistd::{AccessFlags, access};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::ExitCode;
+use yard_agent_base::cache::take_order;
+use yard_agent_base::prepare_error::MISTAKE;
 use yard_common::spec::nearest;
 
 /// Names of a directory that are looked at, and those that are told.

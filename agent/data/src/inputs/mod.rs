@@ -16,50 +16,53 @@ pub use public::main as copy_public_main;
 
 use minicbor::{Decode, Encode};
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use yard_agent_base::shim_dir::JOB_INPUTS;
 use yard_core::launch::InputSpec;
 
 /// An input, as the program that looks for it is told of it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Input {
+pub struct Input {
+    /// The input as the job specifies it.
     #[n(0)]
-    pub(crate) spec: InputSpec,
+    pub spec: InputSpec,
     /// Where the job finds it.
     #[n(1)]
-    pub(crate) path: String,
+    pub path: String,
+    /// Where the input is stored.
     #[n(2)]
-    pub(crate) lies: Lies,
+    pub lies: Lies,
     /// Another place that the same words may mean; none: they are clear.
     #[n(3)]
-    pub(crate) other: Option<String>,
+    pub other: Option<String>,
     /// What tells it from others that a job finds at the same path.
     #[n(4)]
-    pub(crate) origin: String,
+    pub origin: String,
     /// Where it is on a volume that is public; none: a copy is for the account alone.
     #[n(5)]
-    pub(crate) public: Option<PublicPlace>,
+    pub public: Option<PublicPlace>,
 }
 
 /// A place on a public volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct PublicPlace {
+pub struct PublicPlace {
     /// The directory of the volume on this node.
     #[n(0)]
-    pub(crate) volume: String,
+    pub volume: String,
     /// The path on it, which begins with a stroke.
     #[n(1)]
-    pub(crate) path: String,
+    pub path: String,
 }
 
 /// What the copy of a path is called within its entry.
-pub(crate) fn name_of(path: &Path) -> &OsStr {
+pub fn name_of(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("all"))
 }
 
 /// Where an input lies, and so who is to blame if it is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub(crate) enum Lies {
+pub enum Lies {
     /// On the node: others may have it.
     #[n(0)]
     OnNode,
@@ -76,27 +79,36 @@ pub(crate) enum Lies {
 
 /// What is to be looked for, or copied.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Order {
+pub struct Order {
     /// The name of the node, for people.
     #[n(0)]
-    pub(crate) node: String,
+    pub node: String,
+    /// The inputs of the job.
     #[n(1)]
-    pub(crate) inputs: Vec<Input>,
+    pub inputs: Vec<Input>,
     /// The cache of the account, for copies.
     #[n(2)]
-    pub(crate) cache: String,
+    pub cache: String,
     /// What one copy may take.
     #[n(3)]
-    pub(crate) bytes_max: u64,
+    pub bytes_max: u64,
     /// How long all copies may take, in milliseconds; none: as long as it likes.
     #[n(4)]
-    pub(crate) copy_ms: Option<u64>,
+    pub copy_ms: Option<u64>,
 }
 
-/// What is answered for an input that is there, and for one that the job does without.
+/// The answer for an input that exists.
 pub(crate) const THERE: &str = "-";
-pub(crate) const ABSENT: &str = "!";
+/// The answer for an optional input that does not exist.
+pub const ABSENT: &str = "!";
 /// What is answered for one that is to be copied for the account alone.
-pub(crate) const PRIVATE: &str = "private";
+pub const PRIVATE: &str = "private";
 /// What is answered for one that others may have, before its position and why.
-pub(crate) const LACKS: &str = "lacks";
+pub const LACKS: &str = "lacks";
+
+/// Where the job finds an input. It ends with the last component of the path that the job names,
+/// so that a file keeps its name.
+pub fn job_input_path(home: &Path, input: &InputSpec) -> PathBuf {
+    let name = Path::new(&*input.path).file_name().unwrap_or_default();
+    home.join(JOB_INPUTS).join(&*input.id).join(name)
+}

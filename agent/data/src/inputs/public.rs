@@ -7,9 +7,6 @@
 
 use super::copy::{Problem, copy, say_why, time_limit};
 use super::{Input, Order, PRIVATE, PublicPlace, THERE};
-use crate::cache::{Answer, Entry, take_order};
-use crate::launch::EVERYBODY;
-use crate::sys::Disguise;
 use nix::fcntl::{OFlag, open};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -21,6 +18,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
+use yard_agent_base::account::EVERYBODY;
+use yard_agent_base::cache::{Answer, Entry, take_order};
+use yard_agent_sys::Disguise;
 
 /// Runs it.
 #[must_use]

@@ -3,29 +3,28 @@
 //! It opens the node's directories first and then drops its privileges. It prints [`Notes`] as
 //! JSON. The destination directories exist already and belong to the user.
 
-use super::listing::is_empty;
 use super::new_files::{Baseline, skipped_in};
 use super::plan::{Base, PathOutput, Place, Plan, Source};
 use super::transfer::{Transfer, retarget_links, transfer};
-use crate::sys::{Identity, become_user};
-use crate::tree::Root;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fs, io};
+use yard_agent_base::output_size::is_empty;
+use yard_agent_base::tree::Root;
+use yard_agent_sys::{Identity, become_user};
 
 /// What the user should know about each output, by name.
-pub(crate) type Notes = BTreeMap<String, String>;
+pub type Notes = BTreeMap<String, String>;
 
 /// Whether the process has anything to do. Most jobs leave no files, and then none is started.
-pub(crate) fn has_work(plan: &Plan, home: &Path) -> bool {
+pub fn has_work(plan: &Plan, home: &Path) -> bool {
     let has_new_files = |place: &Place| -> io::Result<bool> {
         let directory = place.enter(plan.open(home, place.base)?)?;
         let stop = &mut |_: &Path| ControlFlow::Break(());

@@ -2,20 +2,29 @@
 //!
 //! Before the ranks start, the shim writes a `plan`: where the working directory is, and which of
 //! its paths are outputs. After the last process has exited, `collect` moves these paths next to
-//! the attempt's logs, together with all other `new_files`. The `record` says until when they are
-//! kept and which coordinators have copies, and `listing` reports that to users.
+//! the attempt's logs, together with all other `new_files`. The `output_record` of the base
+//! crate says until when they are kept and which coordinators have copies.
 //!
 //! **Invariant:** root only reads the names, sizes and hashes in a working directory, and follows
 //! no link there. Files are moved and copied by a process of the job's user.
 
+use yard_core::launch::{LaunchSpec, OutputPlace, OutputSpec};
+
 mod collect;
-pub(crate) mod listing;
 mod new_files;
 mod plan;
-mod record;
 mod transfer;
 
-pub use collect::main as collect_main;
-pub(crate) use collect::{Notes, has_work};
-pub(crate) use plan::{Base, PARKED_SCRATCH, PLAN, PathOutput, Place, Plan, Source};
-pub(crate) use record::{KeptOutput, Record, Undeclared};
+pub use collect::{Notes, has_work, main as collect_main};
+pub use plan::{Base, PARKED_SCRATCH, PLAN, PathOutput, Place, Plan, Source};
+
+/// Whether a job may leave files that the node must keep.
+pub fn collects(launch: &LaunchSpec) -> bool {
+    launch.code.is_some() || launch.image.is_some() || kept(launch).next().is_some()
+}
+
+/// The outputs that the cluster keeps.
+/// The outputs of a job that the cluster keeps.
+pub fn kept(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
+    launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
+}

@@ -4,8 +4,6 @@
 //! content as the uploaded file of that name. So an untouched directory costs one `statx` per file.
 
 use super::plan::{Base, PLAN, Place};
-use crate::staging::STREAM;
-use crate::tree::{Entry, WalkEvent, look, walk};
 use rustix::fs::{FileType, Mode, OFlags, StatxFlags, openat, readlinkat};
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -17,6 +15,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::shim_dir::STREAM;
+use yard_agent_base::tree::{Entry, WalkEvent, look, walk};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
 use yard_runtime::archive::{Content, Kind, StreamReader};
 use yard_runtime::digest::Sha256;
@@ -150,8 +150,8 @@ fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tree::Root;
     use std::fs;
+    use yard_agent_base::tree::Root;
     use yard_runtime::archive::{Manifest, hash_file, list};
 
     fn write(root: &Path, files: &[(&str, &str)]) {

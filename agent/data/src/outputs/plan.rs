@@ -1,63 +1,66 @@
 //! What is to be collected from the working directory of an assignment. The plan is a file in the
 //! shim's directory, which the job cannot change. It is removed when the files are collected.
 
-use crate::images::TOP;
-use crate::tree::{Entry, Root};
 use minicbor::{Decode, Encode};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::shim_dir::TOP;
+use yard_agent_base::tree::{Entry, Root};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_runtime::files;
 
 /// The name of the plan's file. Files that changed after it was written are the job's work.
-pub(crate) const PLAN: &str = "collect";
+pub const PLAN: &str = "collect";
 /// Where the scratch directory waits, in the shim's directory, if the assignment was released
 /// before its files were collected, for example after a reboot.
-pub(crate) const PARKED_SCRATCH: &str = "scratch";
+pub const PARKED_SCRATCH: &str = "scratch";
 
 /// What to collect, and as which user.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// User, primary group and all groups; none: those of the agent.
     #[n(0)]
-    pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
+    pub identity: Option<(u32, u32, Vec<u32>)>,
     /// The assignment's scratch directory.
     #[n(1)]
-    pub(crate) scratch: String,
+    pub scratch: String,
     /// The attempt's directory of outputs, which has one subdirectory per name.
     #[n(2)]
-    pub(crate) destination: String,
+    pub destination: String,
+    /// The outputs that are declared as paths.
     #[n(3)]
-    pub(crate) outputs: Vec<PathOutput>,
+    pub outputs: Vec<PathOutput>,
     /// The directory that is searched for undeclared files; none: it outlives the job.
     #[n(4)]
-    pub(crate) searched: Option<Place>,
+    pub searched: Option<Place>,
     /// The name under which undeclared files are kept.
     #[n(5)]
-    pub(crate) undeclared_name: String,
+    pub undeclared_name: String,
 }
 
 /// An output that is a path below the working directory.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct PathOutput {
+pub struct PathOutput {
+    /// The name of the output.
     #[n(0)]
-    pub(crate) name: String,
+    pub name: String,
     /// The path as the job file has it, for messages.
     #[n(1)]
-    pub(crate) path: String,
+    pub path: String,
     /// The absolute path as the job's processes see it.
     #[n(2)]
-    pub(crate) job_path: String,
+    pub job_path: String,
+    /// Where the job writes it.
     #[n(3)]
-    pub(crate) source: Source,
+    pub source: Source,
 }
 
 /// Where the agent finds a path of the job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Source {
+pub enum Source {
     /// In a directory that is deleted with the assignment: the files are moved.
     #[n(0)]
     Temporary(#[n(0)] Place),
@@ -71,16 +74,19 @@ pub(crate) enum Source {
 
 /// A relative path below one of the assignment's directories.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Place {
+pub struct Place {
+    /// The directory that `path` is relative to.
     #[n(0)]
-    pub(crate) base: Base,
+    pub base: Base,
+    /// The path below `base`.
     #[n(1)]
-    pub(crate) path: String,
+    pub path: String,
 }
 
 /// A directory that is deleted with the assignment. Only the agent can change the path to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Base {
+pub enum Base {
+    /// The scratch directory of the assignment.
     #[n(0)]
     Scratch,
     /// The writable layer of the job's image.
@@ -90,11 +96,12 @@ pub(crate) enum Base {
 
 impl Plan {
     /// Reads the plan from a shim's directory; none: there is nothing left to collect.
-    pub(crate) fn read(home: &Path) -> Option<Plan> {
+    pub fn read(home: &Path) -> Option<Plan> {
         minicbor::decode(&files::read(&home.join(PLAN), 2 * DETAIL_BYTES_MAX).ok()?).ok()
     }
 
-    pub(crate) fn write(&self, home: &Path) -> io::Result<()> {
+    /// Writes the plan into the directory of a shim.
+    pub fn write(&self, home: &Path) -> io::Result<()> {
         std::fs::write(home.join(PLAN), minicbor::to_vec(self).map_err(io::Error::other)?)
     }
 
@@ -112,7 +119,7 @@ impl Plan {
 
 impl Source {
     /// The source of a path below this one.
-    pub(crate) fn join(&self, below: &str) -> Source {
+    pub fn join(&self, below: &str) -> Source {
         match self {
             Source::Temporary(Place { base, path }) => {
                 let path = Path::new(path).join(below).to_string_lossy().into_owned();

@@ -1,9 +1,8 @@
 //! Conda environment files. Conda installs their conda packages. Their `pip:` list is installed
 //! like a requirements file, so that the node's index and local projects work in the same way.
 
-use super::Failure;
 use super::index::Variables;
-use crate::launch::Activation;
+use super::{Activation, Failure};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use yard_common::spec::python::parse_conda_file;

@@ -8,12 +8,12 @@ use super::installer::{Installer, Place};
 use super::overlay::{self, Overlay, Project};
 use super::snapshot::Snapshot;
 use super::{ENVIRONMENT, Failure, Order};
-use crate::cache::{Answer, Entry, key};
 use minicbor::{Decode, Encode};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::cache::{Answer, Entry, key};
 
 /// The entry with downloads, which the next environment may need too.
 const DOWNLOADS: &str = "downloads";

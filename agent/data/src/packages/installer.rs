@@ -6,11 +6,11 @@ use super::process::{self, Ended};
 use super::python::Python;
 use super::wanted::{Form, Wanted, with_extras};
 use super::{ENVIRONMENT, Failure, Order, verdict};
-use crate::cache::key;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use yard_agent_base::cache::key;
 
 /// Temporary files for the installer. They are in its working directory, because `-r` in them is
 /// relative to the file.

@@ -1,5 +1,5 @@
 //! Python environments of jobs. Dependencies are installed once for an account and cached for its
-//! next jobs (`crate::cache`). Projects that are part of the job's code are installed for each job,
+//! next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed for each job,
 //! into an overlay in its scratch directory (docs/adr/0056).
 //!
 //! The program `yard python-packages` does this as the job's user and where the ranks will run,
@@ -16,6 +16,7 @@
 //! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
 //! interpreter, the installer and its settings. No cached environment refers to a job's directory.
 
+mod activation;
 mod conda;
 mod environment;
 mod index;
@@ -30,8 +31,8 @@ mod snapshot;
 mod verdict;
 mod wanted;
 
-use crate::cache::{Answer, take_order};
-use crate::mounts::MISTAKE;
+pub use activation::Activation;
+
 use environment::Builder;
 use index::Variables;
 use installer::{Installer, Tool};
@@ -40,15 +41,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use wanted::Wanted;
+use yard_agent_base::cache::{Answer, take_order};
+use yard_agent_base::prepare_error::MISTAKE;
 use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
 
 /// The directory of the environment, within its entry of the cache.
-pub(crate) const ENVIRONMENT: &str = "env";
+pub const ENVIRONMENT: &str = "env";
 /// How a program ends that tells of another one that was killed: the shim knows why.
 const KILLED: u8 = 137;
 /// The programs that create environments.
-pub(crate) const PROGRAMS: [&str; 5] = ["uv", "python3", CONDAS[0], CONDAS[1], CONDAS[2]];
+pub const PROGRAMS: [&str; 5] = ["uv", "python3", CONDAS[0], CONDAS[1], CONDAS[2]];
 /// The programs that read conda environment files, the fastest first.
 const CONDAS: [&str; 3] = ["micromamba", "mamba", "conda"];
 
@@ -65,26 +68,28 @@ pub struct Settings {
 
 /// What the program is to do.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct Order {
+pub struct Order {
     /// The cache of the account.
     #[n(0)]
-    pub(crate) cache: String,
+    pub cache: String,
     /// The files that travel with the job.
     #[n(1)]
-    pub(crate) code: String,
+    pub code: String,
     /// Their hash.
     #[n(2)]
-    pub(crate) tree: [u8; 32],
+    pub tree: [u8; 32],
     /// The one that lists packages.
     #[n(3)]
-    pub(crate) file: String,
+    pub file: String,
+    /// The node's package settings.
     #[n(4)]
-    pub(crate) settings: Settings,
+    pub settings: Settings,
     /// The name of the node, for people.
     #[n(5)]
-    pub(crate) node: String,
+    pub node: String,
+    /// The job's Python options.
     #[n(6)]
-    pub(crate) options: PythonOptions,
+    pub options: PythonOptions,
 }
 
 /// Why there is no environment.
@@ -189,14 +194,14 @@ fn tool(
 
 /// Where a program is, in the directories in which the job looks for them.
 fn program(name: &str, path: &str) -> Option<PathBuf> {
-    let places = crate::launch::paths(name, path).into_iter().map(PathBuf::from);
+    let places = yard_agent_base::search_path::paths(name, path).into_iter().map(PathBuf::from);
     places
         .into_iter()
         .find(|place| nix::unistd::access(place, nix::unistd::AccessFlags::X_OK).is_ok())
 }
 
 /// What a machine can do for jobs with packages: `found` says where the [`PROGRAMS`] are.
-pub(crate) fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
+pub fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
     let (uv, python) = (found("uv"), found("python3"));
     let capability = |name: &str, found: Result<String, String>| Capability {
         name: name.into(),

@@ -3,13 +3,11 @@
 //! The overlay is an installation prefix next to the code directory. A `.pth` file in the cached
 //! environment adds it to `sys.path`, so it also applies to that environment's console scripts.
 
-use super::{Failure, local, pyproject, requirements};
-use crate::launch::Activation;
+use super::{Activation, Failure, local, pyproject, requirements};
 use minicbor::{Decode, Encode};
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 use yard_common::spec::python::PythonOptions;
 
 /// The variable by which the cached environment finds the overlay.

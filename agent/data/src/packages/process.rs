@@ -1,12 +1,12 @@
 //! Runs an installer: shows its output without logins, keeps the end of it, and watches the disk.
 
 use super::{Failure, verdict};
-use crate::disk;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
+use yard_agent_base::disk;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 
 /// How much of the output is kept to find the cause of a failure.

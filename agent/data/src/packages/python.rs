@@ -197,7 +197,7 @@ mod tests {
     fn a_version_that_the_node_lacks_is_reported() {
         let place = tempfile::tempdir().unwrap();
         // Symlinks, because a script that was just written may still be open in a forked process.
-        let fake = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/python-version.sh");
+        let fake = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/packages/fake_python.sh");
         for name in ["python3", "python3.9"] {
             symlink(&fake, place.path().join(name)).unwrap();
         }

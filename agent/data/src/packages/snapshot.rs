@@ -3,12 +3,12 @@
 //!
 //! The next job has another scratch directory, so its path is replaced in text files and symlinks.
 
-use crate::launch::elf;
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use yard_agent_base::elf;
 
 /// In an entry of the cache: the files, and the scratch directory that they were saved from.
 const FILES: &str = "files";

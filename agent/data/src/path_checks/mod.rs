@@ -8,7 +8,6 @@ mod program;
 
 pub use program::main;
 
-use crate::sys::wall_ms;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -17,21 +16,22 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use yard_agent_sys::wall_ms;
 use yard_common::limits::{LOOK_HANGS_MS, LOOK_MS, LOOK_PATH_BYTES_MAX, LOOK_THERE_MS, LOOKS_MAX};
 use yard_core::command::{Lack, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
 
 /// Checks paths, and reports what it found.
 #[derive(Debug)]
-pub(crate) struct PathChecker {
+pub struct PathChecker {
     /// Our own program.
-    pub(crate) program: PathBuf,
+    pub program: PathBuf,
     /// The directories in which ranks look for programs.
-    pub(crate) directories: String,
+    pub directories: String,
     /// What is to be looked for; none: nobody has said so since the agent began.
-    pub(crate) heard: watch::Receiver<Option<Vec<PathCheck>>>,
+    pub heard: watch::Receiver<Option<Vec<PathCheck>>>,
     /// What was found.
-    pub(crate) told: watch::Sender<Vec<PathResult>>,
+    pub told: watch::Sender<Vec<PathResult>>,
 }
 
 /// What is known of one path.
@@ -51,7 +51,7 @@ type Outcome = (PathCheck, Option<Option<Lack>>);
 
 impl PathChecker {
     /// Looks until it is stopped.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub async fn run(mut self, stop: CancellationToken) {
         let mut checks: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
         let mut running: JoinSet<Outcome> = JoinSet::new();
         // What was told before holds until there is something newer.

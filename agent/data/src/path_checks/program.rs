@@ -4,13 +4,13 @@
 //! share of another machine. What hangs, hangs here. It writes what is missing and why, with a zero
 //! byte between them, and nothing if all is there.
 
-use crate::launch::identity_of;
-use crate::sys::become_user;
 use nix::errno::Errno;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use yard_agent_base::account::identity_of;
+use yard_agent_sys::become_user;
 use yard_core::command::{Lack, PathCheck};
 
 /// The words that it is started with.

@@ -2,10 +2,9 @@
 
 use super::program::Out;
 use super::{OnVolume, PIECE_BYTES, Request};
-use crate::images::Failure;
-use crate::images::layer::{decompressed, is_compressed};
-use crate::images::unpack::within;
-use crate::launch::paths;
+use crate::Failure;
+use crate::compression::{decompressed, is_compressed};
+use crate::unpack::within;
 use nix::libc;
 use rustix::fs::{Mode, OFlags};
 use std::fs::{File, OpenOptions};
@@ -15,6 +14,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use yard_agent_base::search_path::paths;
 use yard_common::image::Digest;
 use yard_runtime::digest::Sha256;
 

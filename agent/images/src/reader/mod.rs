@@ -12,26 +12,25 @@ mod files;
 mod program;
 mod registry;
 
-pub(super) use files::unsquashfs;
+pub(crate) use files::unsquashfs;
 pub use program::main;
 
-use super::{Failure, Login, lock};
-use crate::cgroup::{GroupLimits, Support};
-use crate::wire::frame;
+use crate::{Failure, Login, lock};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::fmt;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
+use yard_agent_base::cgroup::{GroupLimits, Support};
+use yard_agent_base::wire::frame;
 
 /// The control group of all readers.
 const GROUP: &str = "images";
@@ -57,54 +56,54 @@ const VARIABLES: [&str; 8] = [
 
 /// Who a reader is.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Setup {
+pub(crate) struct Setup {
     /// User, group and all groups; none: it stays who the agent is.
     #[n(0)]
-    pub(super) identity: Option<(u32, u32, Vec<u32>)>,
+    pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
     /// None: it reads files.
     #[n(1)]
-    pub(super) registry: Option<Access>,
+    pub(crate) registry: Option<Access>,
     /// None: its files are the node's own.
     #[n(2)]
-    pub(super) volume: Option<OnVolume>,
+    pub(crate) volume: Option<OnVolume>,
 }
 
 /// A volume that a job finds its file on. The node has it elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct OnVolume {
+pub struct OnVolume {
     /// Where the job finds it.
     #[n(0)]
-    pub(crate) target: String,
+    pub target: String,
     /// Where it is mounted, which the user need have no way to; none: it is a directory of the
     /// node.
     #[n(1)]
-    pub(crate) mount: Option<String>,
+    pub mount: Option<String>,
     /// What is at the target: below the mount, or on the node.
     #[n(2)]
-    pub(crate) path: String,
+    pub path: String,
 }
 
 /// The way to a registry.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Access {
+pub(crate) struct Access {
     #[n(0)]
-    pub(super) host: String,
+    pub(crate) host: String,
     #[n(1)]
-    pub(super) login: Option<Login>,
+    pub(crate) login: Option<Login>,
     /// Texts with certificates.
     #[n(2)]
-    pub(super) authorities: Vec<String>,
+    pub(crate) authorities: Vec<String>,
     /// A proxy, and the hosts that it is not for.
     #[n(3)]
-    pub(super) proxy: (Option<String>, Option<String>),
+    pub(crate) proxy: (Option<String>, Option<String>),
     /// Whether it has no TLS.
     #[n(4)]
-    pub(super) is_plain: bool,
+    pub(crate) is_plain: bool,
 }
 
 /// What a reader is asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// The digest that a tag or a digest of a repository names, as text.
     #[n(0)]
     Digest(#[n(0)] String, #[n(1)] String),
@@ -149,7 +148,7 @@ enum Reply {
 
 /// The readers of a node.
 #[derive(Clone)]
-pub(super) struct Readers {
+pub(crate) struct Readers {
     program: PathBuf,
     cgroups: Support,
     idle: Arc<Mutex<Vec<(Instant, Reader)>>>,
@@ -178,12 +177,12 @@ impl Drop for Reader {
 }
 
 /// An answer that comes.
-pub(super) struct Answer {
+pub(crate) struct Answer {
     reader: Option<Reader>,
     /// Who keeps the reader afterwards; none: nobody.
     keeper: Option<Readers>,
     /// The bytes of the whole, once the first have come, if the reader knows.
-    pub(super) size: Option<u64>,
+    pub(crate) size: Option<u64>,
 }
 
 fn broken(error: io::Error) -> Failure {
@@ -191,12 +190,12 @@ fn broken(error: io::Error) -> Failure {
 }
 
 impl Readers {
-    pub(super) fn new(program: PathBuf, cgroups: Support) -> Readers {
+    pub(crate) fn new(program: PathBuf, cgroups: Support) -> Readers {
         Readers { program, cgroups, idle: Arc::default() }
     }
 
     /// Asks for something.
-    pub(super) async fn ask(&self, setup: &Setup, request: &Request) -> Result<Answer, Failure> {
+    pub(crate) async fn ask(&self, setup: &Setup, request: &Request) -> Result<Answer, Failure> {
         let kept = {
             let mut idle = lock(&self.idle);
             let at = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
@@ -213,7 +212,7 @@ impl Readers {
     }
 
     /// Asks a new reader, which starts in a directory that it need have no way to.
-    pub(super) async fn ask_in(
+    pub(crate) async fn ask_in(
         &self,
         directory: &Path,
         setup: &Setup,
@@ -259,7 +258,7 @@ impl Readers {
 
 impl Answer {
     /// The next bytes, which may be none at all; none: that was all.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         while let Some(reader) = &mut self.reader {
             let silent = |_| Failure::of_source(format!("nothing has come for {SILENCE:?}"));
             match timeout(SILENCE, reader.reply()).await.map_err(silent)?.map_err(broken)? {
@@ -277,7 +276,7 @@ impl Answer {
     }
 
     /// All of it, if it has at most so many bytes.
-    pub(super) async fn whole(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+    pub(crate) async fn whole(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
         let mut all = Vec::new();
         while let Some(data) = self.next().await? {
             all.extend(data);

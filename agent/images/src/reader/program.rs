@@ -2,15 +2,15 @@
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, Reply, Request, Setup, files};
-use crate::cgroup;
-use crate::images::Failure;
-use crate::sys::{self, Identity};
-use crate::wire;
+use crate::Failure;
 use nix::sys::resource::{Resource, setrlimit};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
+use yard_agent_base::{cgroup, wire};
+use yard_agent_sys as sys;
+use yard_agent_sys::Identity;
 
 /// Memory of one that speaks to a registry. The library reads documents whole, however long.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;

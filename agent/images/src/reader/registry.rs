@@ -2,10 +2,11 @@
 
 use super::program::Out;
 use super::{Access, PIECE_BYTES, Request};
-use crate::images::{Blame, Failure};
+use crate::{Blame, Failure};
 use futures_util::{StreamExt, stream};
-use oci_client::client::{BlobResponse, Certificate, CertificateEncoding};
-use oci_client::client::{ClientConfig, ClientProtocol};
+use oci_client::client::{
+    BlobResponse, Certificate, CertificateEncoding, ClientConfig, ClientProtocol,
+};
 use oci_client::errors::{OciDistributionError as Error, OciErrorCode};
 use oci_client::manifest::{
     IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE,

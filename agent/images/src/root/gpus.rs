@@ -4,11 +4,11 @@
 use super::cdi::{self, Edits};
 use super::tree::Tree;
 use super::{Failure, Made};
-use crate::cgroup::GpuNodes;
 use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use yard_agent_base::cgroup::GpuNodes;
 
 /// How the names of the driver's libraries for computing, video and management begin, as in
 /// NVIDIA's container toolkit.
@@ -48,13 +48,16 @@ const GENERATE: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
 
 /// The GPUs of an assignment.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Gpus {
+pub struct Gpus {
+    /// The UUIDs of the granted GPUs.
     #[n(0)]
-    pub(crate) uuids: Vec<String>,
+    pub uuids: Vec<String>,
+    /// The GPU device files of the node.
     #[n(1)]
-    pub(crate) nodes: GpuNodes,
+    pub nodes: GpuNodes,
+    /// Directories with files of the Container Device Interface.
     #[n(2)]
-    pub(crate) cdi_dirs: Vec<String>,
+    pub cdi_dirs: Vec<String>,
 }
 
 impl Gpus {

@@ -18,14 +18,11 @@ mod namespaces;
 mod probe;
 mod tree;
 
-pub(crate) use gpus::Gpus;
-pub(crate) use probe::capabilities;
+pub use gpus::Gpus;
+pub use probe::capabilities;
 
-use super::store::{self, ROOT};
-use super::{Blame, Failure, Pulled};
-use crate::mounts::MISTAKE;
-use crate::paths::Paths;
-use crate::sys::{self, JobMounts};
+use crate::store::{self, ROOT};
+use crate::{Blame, Failure, Pulled};
 use minicbor::{Decode, Encode};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::sys::stat::{Mode, umask};
@@ -35,6 +32,10 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 use tree::{Bind, Tree};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_sys as sys;
+use yard_agent_sys::JobMounts;
 
 /// Bytes of what is handed to the shim.
 const MADE_BYTES_MAX: usize = 128 * 1024;
@@ -46,115 +47,121 @@ const SHARED: [&str; 8] = ["/", "/dev", "/dev/shm", "/opt", "/run", "/tmp", "/va
 
 /// What a stage has brought for the shim.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Brought {
+pub struct Brought {
+    /// The image.
     #[n(0)]
-    pub(crate) image: Pulled,
+    pub image: Pulled,
     /// For people.
     #[n(1)]
-    pub(crate) note: Option<String>,
+    pub note: Option<String>,
     /// Directories with files of the Container Device Interface.
     #[n(2)]
-    pub(crate) cdi_dirs: Vec<String>,
+    pub cdi_dirs: Vec<String>,
 }
 
 /// What is to be made.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct Order {
+pub struct Order {
     /// The directory that all layers are in.
     #[n(0)]
-    pub(crate) store: String,
+    pub store: String,
     /// Their directories below that, the lowest first.
     #[n(1)]
-    pub(crate) layers: Vec<String>,
+    pub layers: Vec<String>,
     /// Whether they are the user's own files, and have their variables in `/etc/environment`.
     #[n(2)]
-    pub(crate) is_squashed: bool,
+    pub is_squashed: bool,
     /// A directory that is not there yet, for what ranks write.
     #[n(3)]
-    pub(crate) top: String,
+    pub top: String,
     #[n(4)]
-    pub(crate) user: User,
+    pub user: User,
     /// Whether the user is root inside.
     #[n(5)]
-    pub(crate) as_root: bool,
+    pub as_root: bool,
     /// The directory that is `/tmp` inside.
     #[n(6)]
-    pub(crate) tmp: String,
+    pub tmp: String,
     /// Bytes of `/dev/shm`; none: as the kernel has it.
     #[n(7)]
-    pub(crate) shm_bytes: Option<u64>,
+    pub shm_bytes: Option<u64>,
     /// Files and directories of the node that are at the same paths inside.
     #[n(8)]
-    pub(crate) shown: Vec<String>,
+    pub shown: Vec<String>,
     /// The working directory of the job: that of the node if there is one, else that of the image.
     #[n(9)]
-    pub(crate) workdir: String,
+    pub workdir: String,
     /// Present if the job has not named it. Where ranks start instead, if the image says so.
     #[n(10)]
-    pub(crate) unnamed: Option<Unnamed>,
+    pub unnamed: Option<Unnamed>,
     /// None: it has none.
     #[n(11)]
-    pub(crate) gpus: Option<Gpus>,
+    pub gpus: Option<Gpus>,
     /// Whether it gets the devices of InfiniBand.
     #[n(12)]
-    pub(crate) rdma: bool,
+    pub rdma: bool,
     /// Whether the job has a mount namespace, in which `shown` and `workdir` are resolved.
     #[n(13)]
-    pub(crate) has_job_mounts: bool,
+    pub has_job_mounts: bool,
 }
 
 /// The `WORKDIR` of the image, for a job that names no directory.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Unnamed(#[n(0)] pub(crate) Option<String>);
+pub struct Unnamed(#[n(0)] pub Option<String>);
 
 /// The account of the job.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct User {
+pub struct User {
+    /// The login.
     #[n(0)]
-    pub(crate) name: String,
+    pub name: String,
+    /// The home directory.
     #[n(1)]
-    pub(crate) home: String,
+    pub home: String,
     /// User and main group.
     #[n(2)]
-    pub(crate) ids: (u32, u32),
+    pub ids: (u32, u32),
+    /// The ids of the user's groups.
     #[n(3)]
-    pub(crate) groups: Vec<u32>,
+    pub groups: Vec<u32>,
 }
 
 /// What ranks have to know of what was made.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct Made {
+pub struct Made {
     /// Where they start.
     #[n(0)]
-    pub(crate) directory: String,
+    pub directory: String,
     /// The best shell that the image has.
     #[n(1)]
-    pub(crate) shell: String,
+    pub shell: String,
     /// Variables that go over those of the image.
     #[n(2)]
-    pub(crate) env: Vec<(String, String)>,
+    pub env: Vec<(String, String)>,
     /// A directory whose libraries come before all others.
     #[n(3)]
-    pub(crate) libraries: Option<String>,
+    pub libraries: Option<String>,
     /// For people.
     #[n(4)]
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// The namespaces of an attempt, as the shim holds them.
 #[derive(Debug)]
-pub(crate) struct Root {
-    pub(crate) made: Made,
+pub struct Root {
+    /// What the mounting process reported.
+    pub made: Made,
     /// Its root directory.
-    pub(crate) directory: OwnedFd,
-    pub(crate) mounts: OwnedFd,
+    pub directory: OwnedFd,
+    /// The mount namespace.
+    pub mounts: OwnedFd,
     /// None: its users are those of the node.
-    pub(crate) users: Option<OwnedFd>,
+    pub users: Option<OwnedFd>,
 }
 
 impl Order {
     /// One for an image of the node's store, of which no more is said.
-    pub(crate) fn of(paths: &Paths, image: &Pulled) -> Order {
+    pub fn of(paths: &Paths, image: &Pulled) -> Order {
         Order {
             store: store::directory(paths).to_string_lossy().into(),
             layers: image.layers.iter().map(|key| format!("{key}/{ROOT}")).collect(),
@@ -166,7 +173,7 @@ impl Order {
 
 impl Root {
     /// Takes what the process has handed over, once it has ended.
-    pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
+    pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
         let mut bytes = vec![0; MADE_BYTES_MAX];
         let (len, files) = sys::receive_files(socket, &mut bytes)?;
         let made = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;

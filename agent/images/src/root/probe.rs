@@ -1,11 +1,8 @@
 //! Whether this machine can start ranks in images: found out by making a root of an empty one.
 
 use super::{Order, User};
-use crate::helper::PROGRAM;
-use crate::images::lock;
-use crate::images::reader::unsquashfs;
-use crate::paths::Paths;
-use crate::tree::remove;
+use crate::lock;
+use crate::reader::unsquashfs;
 use nix::unistd::{getegid, geteuid};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -17,6 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use yard_agent_base::helper::PROGRAM;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::tree::remove;
 use yard_common::limits::LABEL_BYTES_MAX;
 use yard_core::command::{Capability, capability};
 
@@ -34,7 +34,7 @@ type Lacks = [Option<String>; 2];
 static FOUND: Mutex<BTreeMap<PathBuf, (Instant, Lacks)>> = Mutex::new(BTreeMap::new());
 
 /// What the machine of an agent with this directory and program can do with images.
-pub(crate) fn capabilities(root: &Path, program: &Path) -> [Capability; 3] {
+pub fn capabilities(root: &Path, program: &Path) -> [Capability; 3] {
     let known = lock(&FOUND).get(root).cloned();
     let holds = |(at, lacks): &(Instant, Lacks)| *lacks == [None, None] || at.elapsed() < AGAIN;
     let [image, as_root] = known.filter(holds).map(|(_, lacks)| lacks).unwrap_or_else(|| {

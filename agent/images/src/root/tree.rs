@@ -2,8 +2,7 @@
 //! node.
 
 use super::{Failure, Order, step};
-use crate::images::unpack::open_in;
-use crate::sys::{self, Disguise};
+use crate::unpack::open_in;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
 use rustix::fs::{
@@ -19,6 +18,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use yard_agent_sys as sys;
+use yard_agent_sys::Disguise;
 
 const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 const DIRECTORY: OFlags = PLACE.union(OFlags::DIRECTORY);

@@ -4,8 +4,7 @@
 //! looked up with the directory as its root, and its last part is never followed. No device is
 //! made, and no attribute that overlayfs would obey, but for the marks of what a layer removes.
 
-use super::Failure;
-use crate::disk;
+use crate::Failure;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
     chownat, fchmod, fchown, fsetxattr, futimens, linkat, mkdirat, mknodat, open, openat, openat2,
@@ -21,6 +20,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use tar::EntryType;
+use yard_agent_base::disk;
 use yard_common::limits::IMAGE_HEADER_BYTES_MAX;
 
 /// A file whose name begins so removes the rest of its name from the layers below.
@@ -83,7 +83,7 @@ impl<R: Read> Read for Bounded<'_, R> {
 }
 
 /// Unpacks an archive into a directory that is empty.
-pub(super) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
+pub(crate) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
     let damaged = |error| Failure::of_job(format!("a layer is damaged ({error}); build it again"));
     let mut layer = Layer {
         path: into,
@@ -125,7 +125,7 @@ fn failure(path: &Path, error: io::Error) -> Failure {
 }
 
 /// A name of an archive, below its root.
-pub(super) fn within(name: &Path) -> PathBuf {
+pub(crate) fn within(name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
     for part in name.components() {
         match part {
@@ -138,7 +138,7 @@ pub(super) fn within(name: &Path) -> PathBuf {
 }
 
 /// Opens a path as somebody does whose root is this directory.
-pub(super) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     // The kernel gives up on `..` if anything was renamed or mounted meanwhile, anywhere.

@@ -1,7 +1,7 @@
 //! Archives as builders of images write them, and as nobody should.
 
 use super::*;
-use crate::images::Blame;
+use crate::Blame;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use tar::{Builder, Header};

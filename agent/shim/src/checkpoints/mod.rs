@@ -18,11 +18,11 @@ mod watch;
 
 pub(crate) use watch::{FINISH_SIGNAL, NODES_DISAGREE};
 
-use crate::cache::take_order;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::ExitCode;
+use yard_agent_base::cache::take_order;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::policy::CheckpointFormat;
 
@@ -111,5 +111,9 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.why);
-    if failure.is_of_job { crate::mounts::MISTAKE.into() } else { ExitCode::FAILURE }
+    if failure.is_of_job {
+        yard_agent_base::prepare_error::MISTAKE.into()
+    } else {
+        ExitCode::FAILURE
+    }
 }

@@ -4,8 +4,6 @@
 use super::layout::{self, Candidate, Complete};
 use super::sharing::{self, Problem};
 use super::{Order, integrity};
-use crate::helper::call::{self, Report};
-use crate::mounts::MISTAKE;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
@@ -16,6 +14,8 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use yard_agent_base::helper::call::{self, Report};
+use yard_agent_base::prepare_error::MISTAKE;
 use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
 use yard_common::spec::policy::CheckpointFormat;
 

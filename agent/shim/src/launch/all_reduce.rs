@@ -1,8 +1,8 @@
 //! An all-reduce of all nodes before the first task, with the PyTorch of the job's own `python3`.
 
-use super::error::PrepareError;
 use super::sandbox::Sandbox;
 use super::task::{Process, process};
+use yard_agent_base::prepare_error::PrepareError;
 
 /// What runs on each node.
 const PROGRAM: &str = include_str!("../prepare/all_reduce.py");

@@ -1,8 +1,9 @@
 //! Details of an assignment, which the coordinator sends beside the desired set.
 
-use super::error::PrepareError;
-use crate::shim::gang::parent;
+use crate::gang_tree::parent;
 use minicbor::{Decode, Encode};
+use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::{Amounts, ExitCause};
 use yard_core::launch::{LaunchSpec, Starts};
@@ -118,17 +119,6 @@ pub struct GangNode {
     pub agent_address: String,
 }
 
-/// A GPU that an assignment may use.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct GrantedGpu {
-    /// NVML's UUID.
-    #[n(0)]
-    pub uuid: String,
-    /// Position in the node's inventory.
-    #[n(1)]
-    pub index: u32,
-}
-
 /// Parameters of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskParams {
@@ -168,7 +158,7 @@ impl Assignment {
 
     /// Whether its shim speaks to those of the other nodes. `is_local`: all of them are on this
     /// machine.
-    pub(crate) fn is_linked(&self, is_local: bool) -> bool {
+    pub fn is_linked(&self, is_local: bool) -> bool {
         let links = |launch: LaunchSpec| match launch.starts {
             Starts::Program(_) => true,
             // It may reach the others in a way of its own, and runs where there is no other.

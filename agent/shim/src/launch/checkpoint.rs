@@ -1,8 +1,8 @@
 //! Checkpoints in a sandbox: their directory, the programs that examine it, and how a job is asked
 //! for one (by a file that it polls, and by a signal if it names one).
 
+use super::Sandbox;
 use super::task::{Process, text};
-use super::{PrepareError, Sandbox};
 use crate::checkpoints::{Order, Resume};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::launch::Checkpoint;
@@ -107,7 +108,10 @@ impl Sandbox {
         let variables = vec![
             text(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
             text(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
-            text(&super::mark(&self.orders.settings, &crate::paths::tag(self.orders.id)))?,
+            text(&super::mark(
+                &self.orders.settings,
+                &yard_agent_base::paths::tag(self.orders.id),
+            ))?,
         ];
         let tool = self.own_tool(&["yard", "checkpoint-files", verb])?;
         Ok(Process { input, variables, directory: Some(c"/".into()), ..tool })

@@ -3,10 +3,10 @@
 use super::Process;
 use super::environment::Variables;
 use super::sandbox::Sandbox;
-use crate::images::Config;
-use crate::images::root::Root;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use yard_agent_images::Config;
+use yard_agent_images::root::Root;
 
 /// `PATH` of an image that has none, as Docker has it.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -1,8 +1,8 @@
 //! The CPUs to which ranks of MPI are bound, as the job wishes.
 
-use crate::cgroup::CpuList;
-use crate::sys::CpuShare;
 use std::path::Path;
+use yard_agent_base::cgroup::CpuList;
+use yard_agent_sys::CpuShare;
 use yard_core::launch::{CpuGroup, Mpi};
 
 /// Where the kernel shows which CPUs belong together.

@@ -1,14 +1,13 @@
 //! The environment of a rank: nothing of the agent's own, all that DESIGN promises, what the steps
 //! of preparing add ([`crate::prepare`]), then what the launcher and the job set.
 
-use super::assignment::GrantedGpu;
-use super::checkpoint;
 use super::orders::NodeSettings;
 use super::sandbox::Sandbox;
 use super::task::TaskContext;
-use super::virtual_env;
+use super::{checkpoint, virtual_env};
 use std::collections::BTreeMap;
 use std::path::Path;
+use yard_agent_base::cgroup::GrantedGpu;
 use yard_core::launch::Variable;
 
 /// The variables of one process.
@@ -16,12 +15,12 @@ pub(crate) type Variables = BTreeMap<String, String>;
 
 /// A variable that marks every process of an assignment; found in `/proc` where there is no
 /// cgroup.
-pub(crate) fn mark(settings: &NodeSettings, tag: &str) -> String {
+pub fn mark(settings: &NodeSettings, tag: &str) -> String {
     format!("YARD_ASSIGNMENT={}/{tag}", settings.root)
 }
 
 /// How the marks of all assignments of an agent's directory begin.
-pub(crate) fn mark_below(root: &Path) -> String {
+pub fn mark_below(root: &Path) -> String {
     format!("YARD_ASSIGNMENT={}/", root.to_string_lossy())
 }
 
@@ -67,10 +66,11 @@ impl Sandbox {
             let path = others.map_or(modules.to_string(), |others| format!("{modules}:{others}"));
             all.insert("PYTHONPATH".into(), path);
         }
-        let (name, value) = mark(&self.orders.settings, &crate::paths::tag(self.orders.id))
-            .split_once('=')
-            .map(|(name, value)| (name.to_string(), value.to_string()))
-            .unwrap_or_default();
+        let (name, value) =
+            mark(&self.orders.settings, &yard_agent_base::paths::tag(self.orders.id))
+                .split_once('=')
+                .map(|(name, value)| (name.to_string(), value.to_string()))
+                .unwrap_or_default();
         all.insert(name, value);
         all
     }

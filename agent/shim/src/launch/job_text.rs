@@ -4,7 +4,7 @@
 //! Nothing else in the agent knows job files. It goes with the release after this one.
 
 use super::assignment::Assignment;
-use super::error::PrepareError;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::spec::JobSpec;
 use yard_core::launch::{Gang, GangNode, LaunchSpec, Sources, compile};
 
@@ -13,7 +13,7 @@ impl Assignment {
     ///
     /// # Errors
     /// If the job file is none that this version understands.
-    pub(crate) fn launch(&self) -> Result<LaunchSpec, PrepareError> {
+    pub fn launch(&self) -> Result<LaunchSpec, PrepareError> {
         if let Some(launch) = &self.launch {
             return Ok(launch.clone());
         }

@@ -5,16 +5,15 @@
 
 use super::cpus;
 use super::environment::Variables;
-use super::error::PrepareError;
 use super::mpi_kind::{self, Found, Place};
 use super::sandbox::Sandbox;
 use super::task::{Process, TaskContext, own_process};
-use crate::pmix::Space;
-use crate::sys::{CpuShare, Disguise, KEPT_FD};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_sys::{CpuShare, Disguise, KEPT_FD, Space};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{Mpi, MpiKind, Starts};
 

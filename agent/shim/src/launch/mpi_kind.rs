@@ -4,61 +4,19 @@
 //! What the job says comes first, then what its program is linked against, then whose `mpirun` its
 //! `PATH` has: that is what a Python with MPI was made for, as a rule.
 
-use super::command::paths;
-use super::elf;
 use super::open_mpi::{self, Served};
 use std::path::{Path, PathBuf};
-use thiserror::Error;
+use yard_agent_base::elf;
+use yard_agent_base::prepare_error::MpiError;
+use yard_agent_base::search_path::paths;
 use yard_core::launch::MpiKind;
 
 /// Words that are looked at.
 const WORDS_MAX: usize = 64;
 
-/// Why ranks are not started.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum MpiError {
-    /// The job, or whoever starts its ranks, has another one than its program.
-    #[error(
-        "{program} uses {built} ({library}), and its ranks are started for {started}: set \
-        launch_options.mpi: {word}"
-    )]
-    Other {
-        /// The program.
-        program: PathBuf,
-        /// What it is linked against.
-        library: String,
-        /// Its family, as people know it.
-        built: &'static str,
-        /// The same as job files have it.
-        word: &'static str,
-        /// The family of whoever starts it.
-        started: &'static str,
-    },
-    /// A rank has loaded another Open MPI than the one that was found, and finds nobody.
-    #[error(
-        "{program} uses the Open MPI of {library}, and its ranks are started for that of {known}: \
-        set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
-    )]
-    Elsewhere {
-        /// The program.
-        program: PathBuf,
-        /// The library that it has loaded.
-        library: PathBuf,
-        /// The one that was found before.
-        known: PathBuf,
-    },
-}
-
-impl MpiError {
-    /// A program with a library of one family was, or would be, started for another.
-    pub(crate) fn other(
-        program: PathBuf,
-        library: String,
-        (has, gets): (MpiKind, MpiKind),
-    ) -> MpiError {
-        let (built, word, started) = (name(has), word(has), name(gets));
-        MpiError::Other { program, library, built, word, started }
-    }
+/// The error for a program that has a library of one MPI family and is started for another.
+pub(crate) fn mismatch(program: PathBuf, library: String, has: MpiKind, gets: MpiKind) -> MpiError {
+    MpiError::Other { program, library, built: name(has), word: word(has), started: name(gets) }
 }
 
 /// What was found.
@@ -103,7 +61,7 @@ pub(super) fn find(
     });
     let (kind, program) = match (wanted, linked) {
         (Some(wanted), Some((program, library, kind))) if kind != wanted => {
-            return Err(MpiError::other(program, library, (kind, wanted)));
+            return Err(mismatch(program, library, kind, wanted));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
         // Without any `mpirun` there is an error that says so.

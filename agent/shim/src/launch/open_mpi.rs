@@ -5,12 +5,12 @@
 //! system, as distributions build it; it has two parts for it. Others are left to their `mpirun`:
 //! their ranks would take themselves for worlds of one, and train alone.
 
-use super::command::paths;
-use super::elf;
 use super::mpi_kind::Place;
-use crate::sys::is_known_pmix;
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
+use yard_agent_base::elf;
+use yard_agent_base::search_path::paths;
+use yard_agent_sys::is_known_pmix;
 
 const MPI: &str = "libmpi.so.40";
 const PMIX: &str = "libpmix.so.2";
@@ -125,12 +125,49 @@ mod tests {
         assert_eq!(found(root, "/volume/lib"), None, "who knows what is there");
     }
 
+    /// An ELF file with these dynamic entries, by tag and text, and no code.
+    fn elf_file(entries: &[(u64, &str)]) -> Vec<u8> {
+        // `PT_LOAD`, `PT_DYNAMIC`, `DT_NULL` and `DT_STRTAB`.
+        const LOAD: u64 = 1;
+        const DYNAMIC: u64 = 2;
+        const END: u64 = 0;
+        const STRINGS: u64 = 5;
+        const STRINGS_AT: u64 = 4_096;
+        let (mut table, mut strings) = (vec![STRINGS, STRINGS_AT], vec![0]);
+        for (tag, text) in entries {
+            table.extend([*tag, strings.len() as u64]);
+            strings.extend([text.as_bytes(), b"\0"].concat());
+        }
+        table.extend([END, 0]);
+        let mut file = vec![0; STRINGS_AT as usize];
+        let mut put = |at: usize, number: u64, bytes: usize| {
+            file[at..at + bytes].copy_from_slice(&number.to_le_bytes()[..bytes]);
+        };
+        put(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"), 8);
+        // Two segments behind the header: all of the file, and the table.
+        for (at, number, bytes) in [(32, 64, 8), (54, 56, 2), (56, 2, 2)] {
+            put(at, number, bytes);
+        }
+        let len = STRINGS_AT + strings.len() as u64;
+        for (at, kind, offset, len) in
+            [(64, LOAD, 0, len), (120, DYNAMIC, 1_024, 8 * table.len() as u64)]
+        {
+            put(at, kind, 4);
+            for (field, number) in [(8, offset), (16, offset), (32, len)] {
+                put(at + field, number, 8);
+            }
+        }
+        table.iter().enumerate().for_each(|(at, number)| put(1_024 + 8 * at, *number, 8));
+        file.extend(strings);
+        file
+    }
+
     #[test]
     fn a_program_knows_its_own_installation() {
         let place = tempfile::tempdir().unwrap();
         install(place.path(), &["own/libmpi.so.40", "bin/mpirun"]);
         let program = place.path().join("bin/solve");
-        fs::write(&program, elf::tests::program(&[(29, "/nowhere:$ORIGIN/../own")])).unwrap();
+        fs::write(&program, elf_file(&[(29, "/nowhere:$ORIGIN/../own")])).unwrap();
         let own = place.path().join("bin/../own");
         assert_eq!(elf::run_path(&program, &program), [Path::new("/nowhere"), &own]);
         let path = "/usr/bin";

@@ -1,11 +1,11 @@
 //! What a shim finds in its directory: which assignment it serves, and where.
 
 use super::assignment::Assignment;
-use super::error::PrepareError;
-use crate::cgroup::{GpuNodes, Support};
-use crate::packages;
 use minicbor::{Decode, Encode};
 use std::path::PathBuf;
+use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_data::packages;
 use yard_common::id::BootId;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
 

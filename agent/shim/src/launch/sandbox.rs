@@ -1,23 +1,24 @@
 //! The sandbox of an assignment: made step by step before its first task ([`crate::prepare`]), and
 //! then the place where all of its processes run.
 
-use super::account::{self, Account};
+use super::Offer;
 use super::checkpoint::CheckpointRequest;
 use super::container::Container;
 use super::environment::Variables;
-use super::error::PrepareError;
 use super::mpi::Pmix;
 use super::open_mpi::Served;
 use super::orders::Orders;
 use super::port::SparePort;
-use crate::cgroup::{Entrance, Group, Lack};
-use crate::paths::{Paths, tag};
-use crate::shim::gang::Offer;
-use crate::sys::{self, ProcessLimit};
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use yard_agent_base::account::{self, Account};
+use yard_agent_base::cgroup::{Group, Lack};
+use yard_agent_base::paths::{Paths, tag};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_sys as sys;
+use yard_agent_sys::{Entrance, ProcessLimit};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
 use yard_core::launch::{LaunchSpec, Program, Reader, Script, Starts};
@@ -73,7 +74,7 @@ pub(crate) struct Sandbox {
     /// Its image; none: it has none, or not yet.
     pub(crate) container: Option<Container>,
     /// The virtual environment of its packages; none: it has none, or not yet.
-    pub(crate) virtual_env: Option<super::Activation>,
+    pub(crate) virtual_env: Option<yard_agent_data::packages::Activation>,
     /// The secret values to mask in its logs; none: logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
     /// What all nodes of the gang offer, in their order; empty until they have met.
@@ -147,7 +148,7 @@ impl Sandbox {
 
     /// Whether a path lies on a volume of the job.
     pub(crate) fn is_on_volume(&self, path: &Path) -> bool {
-        let root = self.scratch.join(crate::mounts::ROOT);
+        let root = self.scratch.join(yard_agent_volumes::mounts::ROOT);
         let mut targets = self.launch.mounts.iter().map(|mount| root.join(&*mount.target));
         targets.any(|target| path.starts_with(target))
     }

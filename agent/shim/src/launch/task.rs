@@ -1,23 +1,23 @@
 //! The processes of a task on this node, as the launch spec wants them.
 
-use super::command::{self, words};
+use super::command::words;
 use super::environment::{self, Variables};
-use super::error::PrepareError;
-use super::files::{self, TaskFiles};
 use super::mpi::{self, Protocol};
 use super::mpi_kind::{self, Found};
 use super::orders::Orders;
-use super::port;
 use super::sandbox::{Named, Sandbox};
-use super::virtual_env;
+use super::{port, virtual_env};
 use crate::log_export::{LogExport, Target};
 use crate::pmix;
-use crate::sys::CpuShare;
 use std::ffi::CString;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::search_path;
+use yard_agent_base::task_files::{self, TaskFiles};
+use yard_agent_sys::CpuShare;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{RANK_OUTPUT, Starts};
 
@@ -115,7 +115,7 @@ impl Sandbox {
 
     /// The files of a task, with a note of where else they go.
     fn files(&self, task: TaskIndex, attempt: AttemptNumber) -> Result<TaskFiles, PrepareError> {
-        let files = files::make_task(self.log_directory(task, attempt), &self.account)?;
+        let files = task_files::make_task(self.log_directory(task, attempt), &self.account)?;
         if let Some(export) = self.export(task, attempt) {
             let path = || files.directory.clone();
             let noted = export.note(&files.directory);
@@ -238,7 +238,7 @@ impl Sandbox {
     /// Pipes for ranks that somebody else starts.
     fn output_pipes(&self, files: &TaskFiles) -> Result<Vec<OutputPipe>, PrepareError> {
         let directory = self.home.join(RANK_OUTPUT);
-        files::make_dir(&directory, 0o711)?;
+        task_files::make_dir(&directory, 0o711)?;
         let streams = self.ranks().flat_map(|rank| files.streams(&self.owner_of(rank)));
         let output_pipe = |stream: PathBuf| {
             Some(OutputPipe { name: directory.join(stream.file_name()?), stream })
@@ -392,7 +392,9 @@ impl TaskPlan {
     /// Appends a line to the findings of this task, see [`yard_core::launch::Finding`].
     pub(crate) fn log_finding(&self, line: &str) {
         // A full disk is no reason to fail the task.
-        let file = files::open_stream(&self.context.files.directory.join(crate::logs::FINDINGS));
+        let file = task_files::open_stream(
+            &self.context.files.directory.join(yard_agent_base::logs::FINDINGS),
+        );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
@@ -505,7 +507,7 @@ pub(super) fn process(
     let texts = |list: Vec<String>| list.iter().map(|one| text(one)).collect::<Result<_, _>>();
     Ok(Process {
         local_rank,
-        paths: texts(command::paths(program, path))?,
+        paths: texts(search_path::paths(program, path))?,
         words: texts(words.to_vec())?,
         variables: texts(
             variables.iter().map(|(name, value)| format!("{name}={value}")).collect(),

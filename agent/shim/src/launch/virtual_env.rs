@@ -4,42 +4,11 @@
 use super::environment::Variables;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use yard_agent_data::packages::Activation;
 use yard_core::launch::Variable;
 
 /// Variables that name such an environment, the one whose programs come first in front.
 const NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
-
-/// What the processes of a job need to use the environment that was prepared for it. The job's user
-/// wrote it, so it is trusted no more than the job's `env`.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Activation {
-    pub(crate) directory: PathBuf,
-    pub(crate) is_conda: bool,
-    /// Directories that precede the environment's own in `PATH`.
-    pub(crate) paths: Vec<String>,
-    pub(crate) variables: Vec<(String, String)>,
-    /// How the environment differs from what the job asked for.
-    pub(crate) warnings: Vec<String>,
-}
-
-impl Activation {
-    /// The line in which the installing program reports it.
-    pub(crate) fn line(&self) -> String {
-        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings]).to_string()
-    }
-
-    /// Reads the report for the environment in a directory.
-    pub(crate) fn read(directory: PathBuf, line: &str) -> Option<Activation> {
-        let (is_conda, paths, variables, warnings) = serde_json::from_str(line).ok()?;
-        Some(Activation { directory, is_conda, paths, variables, warnings })
-    }
-
-    /// The warnings for the standard error of the first rank, where `yard run` shows them.
-    pub(super) fn remark(&self) -> Option<String> {
-        let lines = self.warnings.iter().map(|line| format!("yard: warning: python: {line}\n"));
-        Some(lines.collect::<String>()).filter(|text| !text.is_empty())
-    }
-}
 
 /// Puts the programs of the environments in front of all others. A job that sets `PATH` has said it
 /// itself. What its processes find at a path lies where `outside` says, or where nobody else looks.

@@ -7,7 +7,7 @@ use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
 /// What the writing process is to do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum ToWriter {
+pub enum ToWriter {
     /// Make a file if there is none, and tell its size.
     #[n(0)]
     Open {
@@ -39,7 +39,7 @@ pub(crate) enum ToWriter {
 
 impl ToWriter {
     /// Of the file.
-    pub(crate) fn path(&self) -> &str {
+    pub fn path(&self) -> &str {
         match self {
             ToWriter::Open { path, .. } | ToWriter::Write { path, .. } | ToWriter::Close(path) => {
                 path
@@ -50,7 +50,7 @@ impl ToWriter {
 
 /// What came of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Answer {
+pub enum Answer {
     /// The size of the file before.
     #[n(0)]
     Size(#[n(0)] u64),
@@ -63,7 +63,7 @@ pub(crate) enum Answer {
 }
 
 /// A message as it is sent.
-pub(crate) fn write_frame<T: Encode<()>>(to: &mut impl Write, message: &T) -> io::Result<()> {
+pub fn write_frame<T: Encode<()>>(to: &mut impl Write, message: &T) -> io::Result<()> {
     let body = minicbor::to_vec(message).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     let mut frame = len.to_le_bytes().to_vec();
@@ -73,7 +73,7 @@ pub(crate) fn write_frame<T: Encode<()>>(to: &mut impl Write, message: &T) -> io
 }
 
 /// The next message; none: there will be no more.
-pub(crate) fn read_frame<T: for<'b> Decode<'b, ()>>(from: &mut impl Read) -> io::Result<Option<T>> {
+pub fn read_frame<T: for<'b> Decode<'b, ()>>(from: &mut impl Read) -> io::Result<Option<T>> {
     let mut head = [0; 4];
     match from.read_exact(&mut head) {
         Ok(()) => {}

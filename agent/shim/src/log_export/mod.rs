@@ -12,15 +12,14 @@ mod directory;
 mod message;
 mod program;
 
-pub(crate) use message::{Answer, ToWriter, read_frame, write_frame};
+pub use message::{Answer, ToWriter, read_frame, write_frame};
 pub use program::main;
 
-use crate::logs::{Kind, Writer};
-use crate::sys::Identity;
 use minicbor::{Decode, Encode};
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
+use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_sys::Identity;
 use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_NOTE_BYTES_MAX};
 use yard_runtime::files;
 
@@ -29,10 +28,10 @@ const NOTE: &str = "delivery";
 
 /// Where output goes, and as whom.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub(crate) struct Target {
+pub struct Target {
     /// An absolute directory.
     #[n(0)]
-    pub(crate) dir: String,
+    pub dir: String,
     /// User, group and all groups; none: the agent is that user itself.
     #[n(1)]
     pub(crate) who: Option<(u32, u32, Vec<u32>)>,
@@ -42,7 +41,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) fn new(dir: String, who: Option<&Identity>, umask: u32) -> Target {
+    /// The target directory, with the identity and umask that files are written with.
+    pub fn new(dir: String, who: Option<&Identity>, umask: u32) -> Target {
         let who = who.map(|who| (who.uid, who.gid, who.groups.clone()));
         Target { dir, who, umask }
     }
@@ -50,24 +50,24 @@ impl Target {
 
 /// The export of the output of one attempt on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct LogExport {
+pub struct LogExport {
     /// Where to.
     #[n(0)]
-    pub(crate) target: Target,
+    pub target: Target,
     /// The folder of the attempt below it.
     #[n(1)]
-    pub(crate) folder: String,
+    pub folder: String,
     /// The node's name.
     #[n(2)]
-    pub(crate) node: String,
+    pub node: String,
     /// What a rank may have on the node, once all is delivered.
     #[n(3)]
-    pub(crate) bytes_max: u64,
+    pub bytes_max: u64,
 }
 
 impl LogExport {
     /// Notes it beside the output, unless that has been done.
-    pub(crate) fn note(&self, attempt: &Path) -> io::Result<()> {
+    pub fn note(&self, attempt: &Path) -> io::Result<()> {
         let path = attempt.join(NOTE);
         if path.exists() {
             return Ok(());
@@ -76,13 +76,13 @@ impl LogExport {
     }
 
     /// What is noted beside the output of an attempt; none: nothing is to be delivered any more.
-    pub(crate) fn noted(attempt: &Path) -> Option<LogExport> {
+    pub fn noted(attempt: &Path) -> Option<LogExport> {
         let bytes = files::read(&attempt.join(NOTE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
     /// All is delivered.
-    pub(crate) fn over(attempt: &Path) -> io::Result<()> {
+    pub fn over(attempt: &Path) -> io::Result<()> {
         match fs::remove_file(attempt.join(NOTE)) {
             // All of the output went meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -92,7 +92,7 @@ impl LogExport {
 
     /// The path of a stream below the target. Ranks are counted over the whole gang; whatever else
     /// writes does so on each node.
-    pub(crate) fn path(&self, writer: Writer, kind: Kind) -> String {
+    pub fn path(&self, writer: Writer, kind: Kind) -> String {
         let LogExport { folder, node, .. } = self;
         let kind = match kind {
             Kind::Out => "out",

@@ -22,56 +22,10 @@ pub(crate) use ranks::{Act, Ranks};
 
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
+use yard_agent_sys::Space;
 
 /// Variables of a rank.
 pub(crate) type Variables = Vec<(String, String)>;
-
-/// Who there is.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Space {
-    /// What the ranks of all nodes have in common, and no others.
-    #[n(0)]
-    pub(crate) name: String,
-    /// Names of the nodes, and how many ranks each has, in their order.
-    #[n(1)]
-    pub(crate) nodes: Vec<(String, u32)>,
-    /// The position of this one.
-    #[n(2)]
-    pub(crate) here: u32,
-    /// For temporary files of the ranks and of their server. It is made for them, and goes with
-    /// them.
-    #[n(3)]
-    pub(crate) directory: String,
-}
-
-impl Space {
-    /// Those of this node.
-    pub(crate) fn ranks(&self) -> std::ops::Range<u32> {
-        let count = |(_, ranks): &(String, u32)| *ranks;
-        let before = self.nodes.iter().take(self.here as usize).map(count).sum();
-        before..before + self.nodes.get(self.here as usize).map_or(0, count)
-    }
-
-    /// Where the server keeps its files.
-    pub(crate) fn server_directory(&self) -> String {
-        format!("{}/server", self.directory)
-    }
-
-    /// Where ranks do. They remove it whenever a program has ended.
-    pub(crate) fn ranks_directory(&self) -> String {
-        format!("{}/ranks", self.directory)
-    }
-
-    /// The node of a rank.
-    pub(crate) fn node_of(&self, rank: u32) -> Option<u32> {
-        let mut end = 0;
-        let ends = self.nodes.iter().map(|(_, ranks)| {
-            end += ranks;
-            end
-        });
-        (0..).zip(ends).find(|(_, end)| rank < *end).map(|(node, _)| node)
-    }
-}
 
 /// From the shim to the server. Bytes that are not there are an error for whoever waits for them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -1,8 +1,6 @@
 //! The server of one node: `yard pmix-server LIBRARY`. Its standard input is a socket to the shim.
 
-use super::{FromServer, Space, ToServer};
-use crate::sys::{self, Answer, Event, PmixError, Server};
-use crate::wire;
+use super::{FromServer, ToServer};
 use minicbor::bytes::ByteVec;
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,6 +9,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use yard_agent_base::wire;
+use yard_agent_sys as sys;
+use yard_agent_sys::{Answer, Event, PmixError, Server, Space};
 use yard_common::limits::PMI_BYTES_MAX;
 
 /// Signals that stop ranks, or tell them something. They need their server to their end.

@@ -2,8 +2,8 @@
 //! to resume from.
 
 use super::{Step, StepProgram, scripts};
-use crate::launch::{PrepareError, Sandbox};
-use crate::mounts::MISTAKE;
+use crate::launch::Sandbox;
+use yard_agent_base::prepare_error::{MISTAKE, PrepareError};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_DIR_MS;
 use yard_core::launch::Checkpoint;

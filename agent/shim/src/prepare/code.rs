@@ -2,10 +2,11 @@
 //! job's user, of the stream that its stage has brought.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
-use crate::staging::STREAM;
+use crate::launch::Sandbox;
 use std::fs::File;
 use std::path::PathBuf;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::STREAM;
 use yard_common::cause::PrepareStep;
 
 /// How long it may take, in milliseconds.

@@ -1,7 +1,8 @@
 //! `prepare` of the job: its own command, once on each node.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
+use crate::launch::Sandbox;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
 pub(super) struct Command;

@@ -6,8 +6,9 @@
 //! called as `SCRIPT HOST WORD...`; the words are for a shell.
 
 use super::{Step, scripts};
-use crate::launch::{GangNode, PrepareError, Sandbox};
+use crate::launch::{GangNode, Sandbox};
 use std::fs;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_core::launch::Starts;
 
 pub(super) struct Gang;

@@ -2,17 +2,18 @@
 //! before have made at the same paths. From then on the job's own programs start there.
 
 use super::{Step, StepProgram, scratch, scripts};
-use crate::helper::PROGRAM;
-use crate::images::root::{Brought, Gpus, Order, Root, Unnamed, User};
-use crate::images::{BROUGHT, TOP};
-use crate::launch::{Container, PrepareError, Sandbox, text};
-use crate::paths::Paths;
-use crate::secret_files::Place;
+use crate::launch::{Container, Sandbox, text};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use yard_agent_base::helper::PROGRAM;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::secret_files::Place;
+use yard_agent_base::shim_dir::{BROUGHT, TOP};
+use yard_agent_images::root::{Brought, Gpus, Order, Root, Unnamed, User};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 

@@ -3,15 +3,19 @@
 
 use super::namespaces::MEMORY;
 use super::{Step, StepProgram, code};
-use crate::cache::{self, Kind, directory_of};
-use crate::disk;
-use crate::inputs::{ABSENT, Input, LACKS, Lies, Order, PRIVATE, PublicPlace, name_of};
-use crate::launch::{Account, PrepareError, Process, Sandbox};
-use crate::mounts::{BINDS, Binds, ROOT, Source};
-use crate::paths::Paths;
-use crate::staging::{JOB_INPUT_NOTES, JOB_INPUTS, job_input_path};
+use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use yard_agent_base::account::Account;
+use yard_agent_base::cache::{self, Kind, directory_of};
+use yard_agent_base::disk;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::{JOB_INPUT_NOTES, JOB_INPUTS};
+use yard_agent_data::inputs::{
+    ABSENT, Input, LACKS, Lies, Order, PRIVATE, PublicPlace, job_input_path, name_of,
+};
+use yard_agent_volumes::mounts::{BINDS, Binds, ROOT, Source};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CACHE_DISK_PERCENT;
 use yard_core::launch::{InputSpec, MountSpec};

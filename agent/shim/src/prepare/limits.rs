@@ -1,13 +1,14 @@
 //! Limits: the control group of all processes, and those of each, as far as this node allows them.
 
 use super::Step;
-use crate::cgroup::{CpuBound, Group, GroupLimits};
-use crate::launch::{Orders, PrepareError, Sandbox};
-use crate::paths::tag;
-use crate::shim::CPUS;
-use crate::sys::ProcessLimit;
+use crate::launch::{Orders, Sandbox};
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use yard_agent_base::cgroup::{CpuBound, Group, GroupLimits};
+use yard_agent_base::paths::tag;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::CPUS;
+use yard_agent_sys::ProcessLimit;
 use yard_common::limits::ASSIGNMENT_PIDS_MIN;
 use yard_core::launch::{self, Bound};
 

@@ -31,13 +31,14 @@ mod shared;
 mod workdir;
 mod wrappers;
 
-pub(crate) use namespaces::are_possible as namespaces_are_possible;
+pub use namespaces::are_possible as namespaces_are_possible;
 
-use crate::cache;
-use crate::launch::{Orders, PrepareError, Process, Sandbox};
-use crate::paths::Paths;
-use crate::shim::log;
+use crate::launch::{Orders, Process, Sandbox};
 use std::path::Path;
+use yard_agent_base::cache;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::log;
 use yard_common::cause::PrepareStep;
 use yard_core::locality::LocalityKey;
 
@@ -128,11 +129,13 @@ pub(crate) struct StepProgram {
 }
 
 /// An assignment of which no process is left.
-pub(crate) struct Left<'a> {
-    pub(crate) orders: &'a Orders,
-    pub(crate) paths: &'a Paths,
+pub struct Left<'a> {
+    /// The orders of the assignment.
+    pub orders: &'a Orders,
+    /// The agent's directory.
+    pub paths: &'a Paths,
     /// Removes a directory where nobody waits for it.
-    pub(crate) remove: &'a dyn Fn(&Path),
+    pub remove: &'a dyn Fn(&Path),
 }
 
 /// Notes by which name the leader knows something that stays on the node. Without it, the next jobs
@@ -146,6 +149,6 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
 }
 
 /// Takes away what all steps have made.
-pub(crate) fn undo(left: &Left<'_>) {
+pub fn undo(left: &Left<'_>) {
     STEPS.iter().rev().for_each(|step| step.undo(left));
 }

@@ -1,9 +1,10 @@
 //! Volumes and other directories, where the job wants them: in its own mount namespace.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
-use crate::mounts::{BINDS, ROOT};
+use crate::launch::Sandbox;
 use std::fs::File;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_volumes::mounts::{BINDS, ROOT};
 use yard_common::cause::PrepareStep;
 
 /// A directory of the node may lie on a share that does not answer.

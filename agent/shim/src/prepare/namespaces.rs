@@ -2,8 +2,7 @@
 //! it leaves there nobody else finds, and it goes with the attempt.
 
 use super::{Step, scratch};
-use crate::launch::{PrepareError, Sandbox};
-use crate::shim::log;
+use crate::launch::Sandbox;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -11,6 +10,8 @@ use nix::sys::stat::{Mode, fstat, stat};
 use nix::unistd::{chroot, fchdir, geteuid};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::log;
 
 /// Where programs expect a directory that they share with everybody. The first is the place for
 /// temporary files.
@@ -127,7 +128,7 @@ fn make(own: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
 
 /// Whether a job can get a mount namespace here that its shim is not in: what volumes need. Tried
 /// in a thread, which goes with all that it has made.
-pub(crate) fn are_possible() -> bool {
+pub fn are_possible() -> bool {
     let try_it = || {
         // Whoever shares its root with other threads enters none.
         unshare(CloneFlags::CLONE_FS)?;

@@ -2,9 +2,10 @@
 //! how fast they add up numbers.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
+use crate::launch::Sandbox;
 use crate::network_check::{Place, table};
 use std::fs;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
 /// Longer than the check ever takes.

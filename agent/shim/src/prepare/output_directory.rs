@@ -2,7 +2,8 @@
 //! where a file system that does not answer holds up nobody.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
+use crate::launch::Sandbox;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::LOG_EXPORT_DIR_MS;
 

@@ -2,8 +2,10 @@
 //! stored next to the attempt's logs. Those below the working directory are moved there at the end.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox, make_dir};
+use crate::launch::Sandbox;
 use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{OutputPlace, OutputSpec};
 

@@ -2,11 +2,12 @@
 //! or finds among those that were made before.
 
 use super::{Step, StepProgram, code};
-use crate::cache::{self, Kind, directory_of};
-use crate::launch::{Activation, PrepareError, Sandbox, text};
-use crate::packages::{ENVIRONMENT, Order};
-use crate::paths::Paths;
+use crate::launch::{Sandbox, text};
 use std::path::PathBuf;
+use yard_agent_base::cache::{self, Kind, directory_of};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_data::packages::{Activation, ENVIRONMENT, Order};
 use yard_common::cause::PrepareStep;
 
 pub(super) struct Packages;

@@ -4,11 +4,12 @@
 //! steps come after the image, which may choose the working directory.
 
 use super::{Step, code};
-use crate::launch::{PrepareError, Sandbox};
-use crate::outputs::{Base, PLAN, PathOutput, Place, Plan, Source};
+use crate::launch::Sandbox;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_data::outputs::{Base, PLAN, PathOutput, Place, Plan, Source};
 
 /// Sets `YARD_OUTPUT_<ID>` for each of them.
 pub(super) struct Variables;
@@ -38,7 +39,7 @@ impl Step for Collection {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if !crate::staging::collects(&sandbox.launch) {
+        if !yard_agent_data::outputs::collects(&sandbox.launch) {
             return Ok(());
         }
         let written = plan(sandbox)?.write(&sandbox.home);

@@ -2,12 +2,14 @@
 //! there: nobody else can put anything in the place of what is in it.
 
 use super::{Left, Step};
-use crate::launch::{Account, PrepareError, Sandbox, make_dir};
-use crate::outputs::{PARKED_SCRATCH, PLAN};
-use std::fs;
-use std::io;
+use crate::launch::Sandbox;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+use yard_agent_base::account::Account;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::task_files::make_dir;
+use yard_agent_data::outputs::{PARKED_SCRATCH, PLAN};
 
 /// How often a directory is made whose parent goes meanwhile.
 const NEW_TRIES: u32 = 100;

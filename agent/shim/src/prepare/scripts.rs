@@ -1,11 +1,14 @@
 //! Scripts of the job that are run from files.
 
 use super::Step;
-use crate::launch::{Account, PrepareError, Sandbox, make_dir};
+use crate::launch::Sandbox;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use yard_agent_base::account::Account;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::task_files::make_dir;
 
 pub(super) struct Scripts;
 

@@ -2,10 +2,12 @@
 //! the job's user alone can read, or the value of a variable.
 
 use super::{Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox, make_dir};
-use crate::secret_files::{LACKS, Place};
+use crate::launch::Sandbox;
 use std::io;
 use std::path::Path;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::secret_files::{LACKS, Place};
+use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
 

@@ -3,13 +3,17 @@
 //! programs that run as the job's user.
 
 use super::{Left, Step, StepProgram};
-use crate::launch::{PrepareError, Sandbox};
+use crate::launch::Sandbox;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::LOG_EXPORT_DIR_MS;
 use yard_core::launch::SHARED_TEMP;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::prepare::shared";
 
 /// Lies in the directory of the shim: the user and the directory.
 const NOTE: &str = "shared";
@@ -67,7 +71,7 @@ impl Step for Shared {
             command.uid(uid).gid(gid);
         }
         if let Err(error) = command.status() {
-            tracing::warn!(directory, %error, "a shared directory is not removed");
+            tracing::warn!(target: LOG_TARGET, directory, %error, "a shared directory is not removed");
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The directory that ranks start in.
 
 use super::{Step, code};
-use crate::launch::{PrepareError, Sandbox, text};
+use crate::launch::{Sandbox, text};
 use std::io::ErrorKind;
 use std::path::Path;
+use yard_agent_base::prepare_error::PrepareError;
 
 pub(super) struct Workdir;
 

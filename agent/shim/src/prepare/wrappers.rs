@@ -2,8 +2,9 @@
 //! [`yard_core::launch::Wrapper`].
 
 use super::{Step, scripts};
-use crate::launch::{PrepareError, Sandbox};
+use crate::launch::Sandbox;
 use std::path::Path;
+use yard_agent_base::prepare_error::PrepareError;
 
 pub(super) struct Wrappers;
 

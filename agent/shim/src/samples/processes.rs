@@ -1,7 +1,7 @@
 //! The processes of an assignment: which rank each belongs to, and what it has used.
 
-use crate::process;
 use std::collections::BTreeMap;
+use yard_agent_base::process;
 use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_core::stall::Activity;
 

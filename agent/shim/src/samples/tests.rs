@@ -10,7 +10,7 @@ fn known() -> Known {
     Known {
         job: JobId(1),
         tasks: (3..6).map(|task| (task, AttemptNumber(1))).collect(),
-        group: crate::cgroup::Support::none().find("x"),
+        group: yard_agent_base::cgroup::Support::none().find("x"),
         mark: String::new(),
         ranks: 8,
         gpus: vec!["a".into(), "b".into()],

@@ -4,8 +4,8 @@
 //! `tee` that still holds the last lines, the error itself among them. What goes on is asked to
 //! end, then killed, and that is said: whoever wrote `nohup train.py &` last takes it for running.
 
-use crate::process;
 use nix::libc;
+use yard_agent_base::process;
 
 /// How long it has to end by itself, in milliseconds.
 const ALONE_MS: u64 = 1_000;

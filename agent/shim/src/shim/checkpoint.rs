@@ -1,12 +1,13 @@
 //! Requests for checkpoints: because somebody wants one, the job wants one every so often, its time
 //! limit is near, or it is about to be stopped.
 
-use super::log;
 use super::run::Shim;
 use super::task::Running;
-use crate::launch::{Part, Sandbox, open_output};
-use crate::sys;
+use crate::launch::{Part, Sandbox};
 use std::io::Write;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::task_files::open_output;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 use yard_common::limits::CHECKPOINT_PAUSE_MS;

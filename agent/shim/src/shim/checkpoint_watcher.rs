@@ -2,17 +2,19 @@
 //! ([`crate::checkpoints`]). If it dies, the job keeps running: the next attempt scans the
 //! directory itself.
 
-use super::log;
 use super::run::Shim;
 use super::task::start_on;
 use crate::checkpoints::{FINISH_SIGNAL, NODES_DISAGREE};
-use crate::launch::{Process, Sandbox, open_output};
-use crate::mounts::MISTAKE;
-use crate::process;
-use crate::sys::{self, SessionKind, WaitStatus};
+use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::process;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::task_files::open_output;
+use yard_agent_sys as sys;
+use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 

@@ -8,12 +8,12 @@
 
 use super::run::Shim;
 use crate::launch::{Sandbox, TaskPlan};
-use crate::process;
-use crate::sys;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use yard_agent_base::process;
+use yard_agent_sys as sys;
 use yard_core::launch::{Finding, Starts};
 
 /// The shortest and the longest pause between two samples, in milliseconds. `TIME_WAIT` is longer.

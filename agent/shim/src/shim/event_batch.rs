@@ -6,7 +6,7 @@
 //! that was held back before it.
 
 use super::message::{End, FromShim};
-use crate::sys;
+use yard_agent_sys as sys;
 use yard_common::limits::SHIM_HOLD_MS;
 
 /// What is held back.

@@ -8,16 +8,17 @@
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
 use super::task::start_on;
-use crate::lease_file::LeaseFile;
-use crate::process;
-use crate::sys::{self, SessionKind, WaitStatus};
-use crate::wire::{Wire, is_trusted};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::process;
+use yard_agent_base::wire::{Wire, is_trusted};
+use yard_agent_sys as sys;
+use yard_agent_sys::{SessionKind, WaitStatus};
 use yard_common::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
 
 /// How long a program has to end after it was hung up.

@@ -4,8 +4,8 @@
 use super::ShimError;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
-use crate::lease_file::LeaseFile;
-use crate::sys;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 

@@ -10,7 +10,7 @@ use yard_core::agent::{CheckpointReport, Ending};
 
 /// From the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum ToShim {
+pub enum ToShim {
     /// Run so many tasks of the chain.
     #[n(0)]
     Start(#[n(0)] u32),
@@ -48,7 +48,7 @@ pub(crate) enum ToShim {
 
 /// From the shim.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum FromShim {
+pub enum FromShim {
     /// The whole state.
     #[n(0)]
     State(#[n(0)] State),
@@ -89,38 +89,48 @@ pub(crate) enum FromShim {
 
 /// The state of a shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct State {
+pub struct State {
+    /// Whether preparation has finished.
     #[n(0)]
-    pub(crate) prepared: bool,
+    pub prepared: bool,
+    /// Why the assignment failed, if it did.
     #[n(1)]
-    pub(crate) failed: Option<ExitCause>,
+    pub failed: Option<ExitCause>,
+    /// Whether the agent has ordered the start.
     #[n(2)]
-    pub(crate) start_given: bool,
+    pub start_given: bool,
+    /// The number of tasks that have started.
     #[n(3)]
-    pub(crate) started: u32,
+    pub started: u32,
+    /// The length of the chain of tasks.
     #[n(4)]
-    pub(crate) len: u32,
+    pub len: u32,
+    /// How the finished tasks ended.
     #[n(5)]
-    pub(crate) endings: Vec<End>,
+    pub endings: Vec<End>,
+    /// Whether no process of the assignment is left.
     #[n(6)]
-    pub(crate) reaped: bool,
+    pub reaped: bool,
     /// The release of the shim, for people.
     #[n(7)]
-    pub(crate) version: String,
+    pub version: String,
     /// The last checkpoint that the job has reported.
     #[n(8)]
-    pub(crate) checkpoint: Option<CheckpointReport>,
+    pub checkpoint: Option<CheckpointReport>,
 }
 
 /// How a task ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct End {
+pub struct End {
+    /// The exit cause.
     #[n(0)]
-    pub(crate) status: ExitCause,
+    pub status: ExitCause,
+    /// Whether the task had been told to stop.
     #[n(1)]
-    pub(crate) stopped: bool,
+    pub stopped: bool,
+    /// The rank that caused the end, if one did.
     #[n(2)]
-    pub(crate) rank: Option<u32>,
+    pub rank: Option<u32>,
 }
 
 impl From<Ending> for End {
@@ -135,48 +145,9 @@ impl From<End> for Ending {
     }
 }
 
-/// What a process of the job asks for: a program on a node of the gang, or to take a report.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct RshRequest {
-    /// The node; none: the one that is asked.
-    #[n(0)]
-    pub(crate) host: Option<String>,
-    /// The words.
-    #[n(1)]
-    pub(crate) words: Vec<String>,
-    /// In place of a program.
-    #[n(2)]
-    pub(crate) report: Option<JobReport>,
-}
-
-/// What a job reports of itself.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct JobReport {
-    /// Where a checkpoint is that is whole, and its step.
-    #[n(0)]
-    pub(crate) checkpoint: Option<(Box<str>, u64)>,
-    /// Whether it gets on with one that it writes.
-    #[n(1)]
-    pub(crate) progress: bool,
-    /// Whether the answer comes only once the checkpoint is published.
-    #[n(2)]
-    pub(crate) waits: bool,
-}
-
-/// How the program ended, or why there was none.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct RshReply {
-    /// Its exit code; 255 as with `ssh` when it did not run.
-    #[n(0)]
-    pub(crate) code: i32,
-    /// For people.
-    #[n(1)]
-    pub(crate) problem: Option<String>,
-}
-
 /// What the agent asks of a shim for people: `exec` and the like.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum ExecRequest {
+pub enum ExecRequest {
     /// Runs a program. Its standard input, output and error came before, as open files.
     #[n(0)]
     Run(#[n(0)] ExecProgram),
@@ -190,30 +161,30 @@ pub(crate) enum ExecRequest {
 
 /// A program to run beside a rank.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ExecProgram {
+pub struct ExecProgram {
     /// The task, which has to run.
     #[n(0)]
-    pub(crate) task: TaskIndex,
+    pub task: TaskIndex,
     /// Its attempt.
     #[n(1)]
-    pub(crate) attempt: AttemptNumber,
+    pub attempt: AttemptNumber,
     /// The rank on this node.
     #[n(2)]
-    pub(crate) local_rank: u32,
+    pub local_rank: u32,
     /// Program and arguments; none: the shell of the job's user.
     #[n(3)]
-    pub(crate) words: Vec<String>,
+    pub words: Vec<String>,
     /// Whether its files are a terminal.
     #[n(4)]
-    pub(crate) on_terminal: bool,
+    pub on_terminal: bool,
     /// `TERM`; none: as the rank has it.
     #[n(5)]
-    pub(crate) term: Option<String>,
+    pub term: Option<String>,
 }
 
 /// The answers to it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum ExecReply {
+pub enum ExecReply {
     /// The program runs.
     #[n(0)]
     Started,

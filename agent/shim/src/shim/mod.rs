@@ -24,10 +24,10 @@ mod connections;
 mod event_batch;
 mod exec_sessions;
 mod fence;
-pub(crate) mod gang;
+pub mod gang;
 mod journal;
 mod kill_timer;
-pub(crate) mod message;
+pub mod message;
 mod mpi_watch;
 mod output;
 mod pipes;
@@ -49,35 +49,19 @@ mod time_limit;
 mod write_order;
 
 pub use mpi_watch::main as mpi_watch_main;
-pub(crate) use reports::read_checkpoint;
-pub(crate) use standby::assign_standby;
+pub use reports::read_checkpoint;
+pub use standby::assign_standby;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use yard_agent_base::shim_dir::log;
 use yard_runtime::reserved_space::is_full;
 
-/// Names of files in a shim's directory.
-pub(crate) const DETAIL: &str = "detail";
-/// See [`DETAIL`].
-pub(crate) const RECORD: &str = "record";
-/// See [`DETAIL`].
-pub(crate) const SOCKET: &str = "sock";
-/// See [`DETAIL`].
-pub(crate) const EXEC_SOCKET: &str = "visit.sock";
-/// See [`DETAIL`]: where the agent connects the shim with others of its gang.
-pub(crate) const GANG: &str = "gang.sock";
-/// See [`DETAIL`].
-pub(crate) const LOCK: &str = "lock";
-/// See [`DETAIL`].
-pub(crate) const LOG: &str = "shim.log";
-/// See [`DETAIL`]: the CPUs that the agent has chosen, if the job has some for itself.
-pub(crate) const CPUS: &str = "cpus";
-/// See [`DETAIL`]: the last checkpoint that the job has reported.
+/// The file, in the directory of the shim, with the last checkpoint that the job has reported.
 const CHECKPOINT: &str = "checkpoint";
 /// The group of all shims, apart from those of their ranks.
-pub(crate) const GROUP: &str = "shims";
+pub const GROUP: &str = "shims";
 
 /// Stands by in these control groups until the agent, whose connection is the standard input, has
 /// an assignment; then runs its shim until the agent lets it go.
@@ -96,11 +80,6 @@ pub fn main(groups: impl Iterator<Item = OsString>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-/// Says something in the log of the shim. `eprintln!` would end it where the disk is full.
-pub(crate) fn log(text: std::fmt::Arguments<'_>) {
-    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// Why a shim gives up.

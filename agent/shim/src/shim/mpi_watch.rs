@@ -11,15 +11,17 @@
 use super::rank_server::RankServer;
 use super::run::Shim;
 use super::task::start_one;
-use crate::launch::{MpiError, TaskPlan, mpi_kind};
-use crate::lease_file::LeaseFile;
-use crate::process;
-use crate::sys::{self, WaitStatus};
+use crate::launch::{TaskPlan, mpi_kind};
 use nix::libc;
 use nix::unistd::getppid;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::prepare_error::MpiError;
+use yard_agent_base::process;
+use yard_agent_sys as sys;
+use yard_agent_sys::WaitStatus;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::MpiKind;
@@ -110,7 +112,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     while begun.elapsed() < LOOKS_MAX && getppid() == shim {
         if let Some((program, library, kind)) = find_other(shim.as_raw(), wanted) {
             let name = library.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            eprintln!("{}", MpiError::other(program, name, (kind, wanted)));
+            eprintln!("{}", mpi_kind::mismatch(program, name, kind, wanted));
             return ExitCode::from(OTHER);
         }
         if let Some((program, library, known)) = find_elsewhere(shim.as_raw(), known.as_ref()) {

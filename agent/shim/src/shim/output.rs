@@ -1,9 +1,9 @@
 //! Size limits of output while no agent is there to keep them.
 
 use super::run::Shim;
-use crate::logs::{AttemptLogs, bound_all};
-use crate::paths::Paths;
-use crate::sys;
+use yard_agent_base::logs::{AttemptLogs, bound_all};
+use yard_agent_base::paths::Paths;
+use yard_agent_sys as sys;
 use yard_common::limits::LOG_EXPORT_LAG_BYTES_MAX;
 
 /// How often sizes are looked at.

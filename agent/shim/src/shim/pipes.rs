@@ -5,9 +5,7 @@
 
 use super::run::Shim;
 use super::write_order::OrderRecorder;
-use crate::launch::{OutputPipe, Sandbox, open_output};
-use crate::logs::{Kind, Parted, Writer, stream_of};
-use crate::sys;
+use crate::launch::{OutputPipe, Sandbox};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags};
@@ -20,6 +18,9 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::logs::{Kind, Parted, Writer, stream_of};
+use yard_agent_base::task_files::open_output;
+use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
 
 /// Bytes of one read: what a pipe holds.

@@ -4,12 +4,8 @@
 use super::rank_server::{Due, RankServer};
 use super::run::Shim;
 use super::task::start_one;
-use crate::launch::{PrepareError, Sandbox};
-use crate::lease_file::LeaseFile;
-use crate::pmix::{Act, FromServer, Ranks, Space, ToServer, Variables};
-use crate::process;
-use crate::sys::{self, StartError, StartStep, WaitStatus};
-use crate::wire::{Wire, WireError};
+use crate::launch::Sandbox;
+use crate::pmix::{Act, FromServer, Ranks, ToServer, Variables};
 use minicbor::bytes::ByteVec;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -17,6 +13,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::process;
+use yard_agent_base::wire::{Wire, WireError};
+use yard_agent_sys as sys;
+use yard_agent_sys::{Space, StartError, StartStep, WaitStatus};
 use yard_common::limits::PMI_BYTES_MAX;
 
 /// How long it may take to be ready: a library on a slow share.

@@ -3,18 +3,20 @@
 //! Their programs are in no record: if the shim dies, what there is of them is found by its group
 //! or its mark, as is what ranks leave behind.
 
+use super::ShimError;
 use super::message::FromShim;
 use super::record::Entry;
 use super::run::Shim;
 use super::task::{cause_of, cause_of_start, start_piped};
-use super::{ShimError, log};
-use crate::cgroup::{Lack, OutOfMemory};
-use crate::launch::{PrepareError, explain, open_output};
-use crate::lease_file::LeaseFile;
-use crate::mounts::MISTAKE;
 use crate::prepare::{STEPS, StepProgram};
-use crate::sys::{self, StartError, StartStep, WaitStatus, Waited};
 use std::io::Write;
+use yard_agent_base::cgroup::{Lack, OutOfMemory};
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::prepare_error::{MISTAKE, PrepareError};
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::task_files::{explain, open_output};
+use yard_agent_sys as sys;
+use yard_agent_sys::{StartError, StartStep, WaitStatus, Waited};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 

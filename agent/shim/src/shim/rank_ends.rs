@@ -4,7 +4,6 @@
 //! a rank that fails writes its own code into a pipe with a name: the shim of its node knows at
 //! once which it is, and ends the gang.
 
-use super::log;
 use super::pipes::make_pipe;
 use super::run::Shim;
 use crate::launch::{Sandbox, TaskPlan};
@@ -12,6 +11,7 @@ use nix::poll::{PollFd, PollFlags};
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
+use yard_agent_base::shim_dir::log;
 use yard_common::ExitCause;
 
 /// The pipes of a task's ranks, by their number on this node.

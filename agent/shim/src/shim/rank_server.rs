@@ -4,15 +4,18 @@
 //! of many ranks is thousands of short messages, and none of them is a reason to look at all
 //! children. The rest is [`Due`].
 
+use super::ShimError;
 use super::gang::FRAME_BYTES_MAX as SHARED_MAX;
 use super::pmi::PmiRanks;
 use super::pmix::PmixServer;
 use super::run::Shim;
-use super::{ShimError, log};
-use crate::launch::{PrepareError, Protocol, Sandbox, TaskPlan, open_output};
-use crate::sys;
+use crate::launch::{Protocol, Sandbox, TaskPlan};
 use nix::poll::PollFd;
 use std::io::Write;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::task_files::open_output;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
 /// How long others may go on without a rank that left in the middle of MPI.

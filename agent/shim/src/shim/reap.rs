@@ -1,15 +1,17 @@
 //! Reaping and killing of children, and when nothing is left.
 
+use super::ShimError;
 use super::background_processes::BackgroundProcesses;
 use super::message::FromShim;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
 use super::task::{Running, cause_of};
-use super::{ShimError, log};
 use crate::launch::Part;
-use crate::process;
-use crate::sys::{self, WaitStatus, Waited};
+use yard_agent_base::process;
+use yard_agent_base::shim_dir::log;
+use yard_agent_sys as sys;
+use yard_agent_sys::{WaitStatus, Waited};
 use yard_core::launch::Starts;
 
 impl Shim {

@@ -1,18 +1,18 @@
 //! The record of a shim: an append-only file that the agent reads when the shim is gone.
 //!
-//! Format 1: see [`crate::frames`]; magic `yardshim`; the kind of a frame is the number of its
+//! Format 1: see `yard_agent_base::frames`; magic `yardshim`; the kind of a frame is the number of its
 //! [`Entry`]. Numbers are never used again, new ones are skipped by older readers.
 //!
 //! Order: `Starting` before a fork, `Started` with the processes after it, `RankEnded` and `Ended`
 //! before anything is reaped.
 
-use crate::frames::{self, Chain as Link, End};
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use thiserror::Error;
+use yard_agent_base::frames::{self, Chain as Link, End};
 use yard_common::ExitCause;
 use yard_common::id::{BootId, JobId};
 use yard_common::limits::{SHIM_RECORD_FILE_BYTES_MAX, SHIM_STARTS_AHEAD};

@@ -7,17 +7,17 @@
 //! hand at a time, and leaves the others where they are.
 
 use super::ShimError;
-use super::message::{JobReport, RshReply, RshRequest};
 use super::run::Shim;
 use super::task::start_one;
 use crate::launch::Part;
-use crate::lease_file::LeaseFile;
-use crate::sys::WaitStatus;
-use crate::wire::{Wire, WireError, is_trusted};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use yard_agent_base::helper::message::{JobReport, RshReply, RshRequest};
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::wire::{Wire, WireError, is_trusted};
+use yard_agent_sys::WaitStatus;
 use yard_common::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_IN_HAND_MAX, HELPERS_MAX};
 
 /// The exit code of a program that did not run, as `ssh` has it.
@@ -345,8 +345,8 @@ impl Shim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frame;
     use std::io::Write;
+    use yard_agent_base::wire::frame;
 
     fn asks(remote_exec: &mut RemoteExec, stream: UnixStream) {
         let wire = Wire::bounded(stream, HELPER_BYTES_MAX).unwrap();

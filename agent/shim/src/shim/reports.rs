@@ -4,14 +4,17 @@
 //! and its last one is told before its end. The last one is also in a file, for an agent that comes
 //! after this shim has died.
 
+use super::CHECKPOINT;
 use super::checkpoint_watcher::CheckpointWatcher;
-use super::message::{FromShim, JobReport, RshReply};
+use super::message::FromShim;
 use super::run::Shim;
-use super::{CHECKPOINT, log};
-use crate::mounts::Uploads;
-use crate::wire::Wire;
-use crate::{process, sys};
 use std::path::{Component, Path};
+use yard_agent_base::helper::message::{JobReport, RshReply};
+use yard_agent_base::process;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::wire::Wire;
+use yard_agent_sys as sys;
+use yard_agent_volumes::mounts::Uploads;
 use yard_common::limits::{
     CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
 };
@@ -85,7 +88,7 @@ impl Reports {
 }
 
 /// The last checkpoint that the job of a shim has reported, by the file in its directory.
-pub(crate) fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
+pub fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
     let bytes = std::fs::read(home.join(CHECKPOINT)).ok()?;
     let (sum, body) = bytes.split_first_chunk::<4>()?;
     // It is not flushed: a loss of power may leave anything there.

@@ -15,18 +15,20 @@ use super::remote_exec::RemoteExec;
 use super::reports::Reports;
 use super::startup::Assigned;
 use super::task::Running;
-use super::{GROUP, RECORD, ShimError};
-use crate::cgroup::OutOfMemory;
-use crate::launch::{PrepareError, Sandbox};
-use crate::lease_file::LeaseFile;
-use crate::sys;
-use crate::wire::Wire;
+use super::{GROUP, ShimError};
+use crate::launch::Sandbox;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use yard_agent_base::cgroup::OutOfMemory;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::RECORD;
+use yard_agent_base::wire::Wire;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
 /// How often a start that waits for the lease looks at it.
@@ -312,7 +314,7 @@ impl Shim {
     /// is heard first, so that nothing of it arrives after the new one was told the state.
     pub(super) fn accept_agents(&mut self) -> Result<(), ShimError> {
         while let Ok((stream, _)) = self.listener.accept() {
-            if !crate::wire::is_trusted(&stream, None) {
+            if !yard_agent_base::wire::is_trusted(&stream, None) {
                 continue;
             }
             self.hear_agent()?;

@@ -7,9 +7,6 @@
 //! the message, then by the shim.
 
 use super::message::FromShim;
-use crate::cgroup::{self, CgroupError};
-use crate::sys;
-use crate::wire;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::ffi::OsString;
 use std::fs::File;
@@ -18,6 +15,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use yard_agent_base::cgroup::{self, CgroupError};
+use yard_agent_base::wire;
+use yard_agent_sys as sys;
 use yard_common::limits::SHIM_PATH_BYTES_MAX;
 
 /// A process that stands by.
@@ -72,12 +72,7 @@ impl Standby {
 }
 
 /// Names the assignment to a process that stands by, or is about to.
-pub(crate) fn assign_standby(
-    to: BorrowedFd<'_>,
-    at: &Path,
-    lock: &File,
-    log: &File,
-) -> io::Result<()> {
+pub fn assign_standby(to: BorrowedFd<'_>, at: &Path, lock: &File, log: &File) -> io::Result<()> {
     let path = at.as_os_str().as_bytes();
     if path.len() > SHIM_PATH_BYTES_MAX {
         return Err(io::Error::other(format!("a path of {} bytes", path.len())));

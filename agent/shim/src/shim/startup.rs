@@ -1,20 +1,15 @@
 //! The start of a shim: alone in its session, and then with its record, its sockets and an empty
 //! sandbox.
 
+use super::ShimError;
 use super::gang::Gang;
 use super::journal::Journal;
 use super::message::FromShim;
 use super::record::{Entry, History, Writer};
 use super::run::Shim;
 use super::standby::{Handover, Standby};
-use super::{DETAIL, EXEC_SOCKET, GANG, RECORD, SOCKET, ShimError};
-use crate::cgroup::CgroupError;
 use crate::gang::LocalGang;
-use crate::launch::{Orders, PrepareError, Sandbox, explain};
-use crate::lease_file::LeaseFile;
-use crate::paths::Paths;
-use crate::sys;
-use crate::wire::{self, Wire, short_path};
+use crate::launch::{Orders, Sandbox};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::fs::{File, Permissions};
@@ -22,6 +17,14 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use yard_agent_base::cgroup::CgroupError;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::paths::Paths;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::{DETAIL, EXEC_SOCKET, GANG, RECORD, SOCKET};
+use yard_agent_base::task_files::explain;
+use yard_agent_base::wire::{self, Wire, short_path};
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DETAIL_BYTES_MAX;

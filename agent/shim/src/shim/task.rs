@@ -1,5 +1,6 @@
 //! The running task of a chain: how it starts, and how its end is told.
 
+use super::ShimError;
 use super::background_processes::BackgroundProcesses;
 use super::checkpoint::Asked;
 use super::connections::ConnectionWatch;
@@ -11,20 +12,21 @@ use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
-use super::{ShimError, log};
-use crate::cgroup::OutOfMemory;
-use crate::launch::{
-    CheckpointRequest, Part, PrepareError, Process, Sandbox, TaskPlan, explain, open_output,
-};
-use crate::lease_file::LeaseFile;
-use crate::process;
-use crate::sys::{self, Program, SessionKind, StartError, StartStep, WaitStatus};
+use crate::launch::{CheckpointRequest, Part, Process, Sandbox, TaskPlan};
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
+use yard_agent_base::cgroup::OutOfMemory;
+use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::process;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::task_files::{explain, open_output};
+use yard_agent_sys as sys;
+use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep, start_words};
 use yard_common::id::AttemptNumber;

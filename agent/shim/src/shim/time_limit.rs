@@ -5,7 +5,7 @@
 
 use super::run::Shim;
 use super::task::Running;
-use crate::sys;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
 /// How long the coordinator, which hears of a start a moment later, gets to end a task itself.

@@ -1,8 +1,8 @@
 //! Records the order in which a shim writes to the streams of an attempt, for whoever reads them as
 //! one: a warning stands beside its epoch then.
 
-use crate::logs::{Kind, Turn, WriteOrder, Writer};
 use std::path::PathBuf;
+use yard_agent_base::logs::{Kind, Turn, WriteOrder, Writer};
 
 /// By how much the times of turns may be ahead of the clock, in milliseconds.
 const AHEAD_MS: u64 = 1_000;

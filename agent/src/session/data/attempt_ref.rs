@@ -2,17 +2,17 @@
 //! they have ended.
 
 use super::DataError;
-use crate::launch::{Assignment, Orders};
-use crate::logs::{AttemptLogs, LogError, Stream, Writer};
-use crate::paths::{Paths, tag};
 use crate::session::Shared;
-use crate::shim::DETAIL;
-use crate::tree::Root;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
+use yard_agent_base::logs::{AttemptLogs, LogError, Stream, Writer};
+use yard_agent_base::paths::{Paths, tag};
+use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_base::tree::Root;
+use yard_agent_shim::launch::{Assignment, Orders};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
 use yard_common::state::AssignmentState;

@@ -2,10 +2,10 @@
 
 use super::attempt_ref::AttemptRef;
 use super::{Answers, Cut, DataError, blocking};
-use crate::exec_client::{self, ExecClient, ExecError};
 use crate::session::Shared;
-use crate::shim::message::{ExecReply, ExecRequest};
 use std::sync::Arc;
+use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
+use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::SAMPLES_MAX;
 use yard_proto::convert;
 use yard_proto::internal::agent_data::What as Said;

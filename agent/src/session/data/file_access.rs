@@ -9,7 +9,6 @@
 use super::DataError;
 use super::files::{Reading, entries};
 use super::safe_open::{Maker, Root};
-use crate::sys::{Identity, become_user};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -23,6 +22,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use yard_agent_sys::{Identity, become_user};
 use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::agent_data::What as Said;
 use yard_proto::internal::{AgentData, FileData};
@@ -96,7 +96,7 @@ pub(super) enum Task {
 
 /// Runs it.
 #[must_use]
-pub fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(MASK));
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let order = read_frame(&mut input).and_then(|bytes| {

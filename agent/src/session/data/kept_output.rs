@@ -2,15 +2,14 @@
 //! wants no more of it.
 
 use super::attempt_ref::AttemptRef;
-use super::{Answers, Cut, DataError, Said, blocking};
-use crate::logs::Retention;
-use crate::outputs::listing;
+use super::{Answers, Cut, DataError, Said, blocking, output_listing};
 use crate::session::Shared;
-use crate::tree::remove;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_agent_base::logs::Retention;
+use yard_agent_base::tree::remove;
 use yard_common::id::JobId;
 use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 
@@ -61,8 +60,10 @@ pub(super) async fn sizes(
     let attempt = AttemptRef::new(shared, want.assignment)?;
     let paths = shared.paths.clone();
     let list = move || match want.warnings_only {
-        true => Ok(listing::of_job(&paths, attempt.job)),
-        false => Ok(listing::of_attempt(&paths, attempt.job, (attempt.task, attempt.attempt))),
+        true => Ok(output_listing::of_job(&paths, attempt.job)),
+        false => {
+            Ok(output_listing::of_attempt(&paths, attempt.job, (attempt.task, attempt.attempt)))
+        }
     };
     let sizes = blocking(list).await?;
     Ok(answers.send(Said::OutputSizes(sizes)).await?)

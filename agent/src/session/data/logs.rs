@@ -7,11 +7,11 @@
 use super::attempt_ref::{AttemptRef, Progress};
 use super::merged::{Next, Source, next};
 use super::{Answers, Cut, DataError, Said, blocking};
-use crate::logs::{AttemptLogs, Kind, LogError, Piece, Reader, Writer};
 use crate::session::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Reader, Writer};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
 use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
@@ -308,8 +308,8 @@ pub(super) fn told(error: LogError) -> DataError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::Times;
-    use crate::paths::Paths;
+    use yard_agent_base::logs::Times;
+    use yard_agent_base::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
     fn logs(files: &[(&str, &str)]) -> (tempfile::TempDir, AttemptLogs) {
@@ -352,7 +352,7 @@ mod tests {
     fn the_last_lines_are_behind_what_was_left_out() {
         let text: String = (0..400_000).map(|at| format!("line {at}\n")).collect();
         let (_directory, logs) = logs(&[("0.out", &text)]);
-        crate::logs::bound(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20).unwrap();
+        yard_agent_base::logs::bound(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20).unwrap();
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         let offset = tail_offset(&reader, 3).unwrap() as usize;
         assert_eq!(&text[offset..], "line 399997\nline 399998\nline 399999\n");

@@ -5,8 +5,8 @@
 
 use super::DataError;
 use super::logs::told;
-use crate::logs::{Kind, Piece, Reader, Times};
 use std::sync::Arc;
+use yard_agent_base::logs::{Kind, Piece, Reader, Times};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 
 /// How far the end of a line is looked for.
@@ -128,8 +128,8 @@ fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::{AttemptLogs, Writer};
-    use crate::paths::Paths;
+    use yard_agent_base::logs::{AttemptLogs, Writer};
+    use yard_agent_base::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
     struct Streams {

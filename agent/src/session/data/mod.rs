@@ -14,6 +14,7 @@ mod images;
 mod kept_output;
 mod logs;
 mod merged;
+mod output_listing;
 mod safe_open;
 mod samples;
 mod serve;
@@ -25,8 +26,8 @@ pub(super) use attempt_ref::{needs_note, note};
 pub use file_access::main as file_access_main;
 pub(crate) use volume_visits::Visits;
 
-use super::{Shared, link};
-use crate::exec_client::ExecError;
+use super::Shared;
+use crate::cluster::link;
 use std::sync::Arc;
 use std::time::Duration;
 use stream_limits::{Asker, Bounds, Full, StreamLimits, StreamPermit};
@@ -35,12 +36,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use yard_agent_shim::exec_client::ExecError;
 use yard_common::id::MemberId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
-use yard_proto::internal;
 use yard_proto::internal::agent_data::What as Said;
 use yard_proto::internal::member_data::What as Want;
-use yard_proto::internal::{AgentData, DataCall, DataEnd, DataErrorKind, MemberData};
+use yard_proto::internal::{self, AgentData, DataCall, DataEnd, DataErrorKind, MemberData};
 
 /// How long a member may take to say what it wants, and to take the end.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -207,8 +208,8 @@ async fn serve(
     (permit, full): (StreamPermit, Option<Full>),
     sessions: &StreamLimits,
 ) -> Result<(), String> {
-    let (member, through) = (MemberId(call.member_id), shared.relay_for(&call.address));
-    let client = link::client_by(through.as_deref(), member, &call.address, &shared.tls);
+    let (member, through) = (MemberId(call.member_id), shared.cluster.relay_for(&call.address));
+    let client = link::client_by(through.as_deref(), member, &call.address, &shared.cluster.tls);
     let mut client = client.map_err(|error| error.to_string())?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let answers = Answers(out);

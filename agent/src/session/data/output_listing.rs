@@ -1,19 +1,14 @@
 //! Lists the outputs and undeclared files that a node keeps, for `yard show` and `yard run`.
 
-use super::Record;
-use crate::logs::Retention;
-use crate::paths::Paths;
-use crate::tree::{Entry, Root, WalkEvent, look, walk};
-use rustix::fs::{FileType, StatxFlags};
-use rustix::io::Errno;
 use std::cmp::Reverse;
 use std::fs;
-use std::ops::ControlFlow;
 use std::path::Path;
+use yard_agent_base::logs::Retention;
+use yard_agent_base::output_record::Record;
+use yard_agent_base::output_size::{EntryKind, is_empty, size_of, visit_sizes};
+use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{
-    FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX, OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX,
-};
+use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX};
 use yard_proto::internal::{OutputSize, OutputSizes};
 use yard_proto::v1::{FileEntry, FileKind};
 
@@ -88,35 +83,15 @@ fn rows(
     sizes
 }
 
-/// Whether a directory is known to hold nothing but empty directories, or does not exist.
-pub(crate) fn is_empty(path: &Path) -> bool {
-    let open = match Root::of(path).and_then(|root| root.entry().enter()) {
-        Ok(open) => open,
-        Err(errno) => return errno == Errno::NOENT,
-    };
-    let walked = walk(open, FILES_DEPTH_MAX, &mut |_, event| match event {
-        WalkEvent::Directory | WalkEvent::Left => ControlFlow::Continue(()),
-        WalkEvent::Other | WalkEvent::Deep | WalkEvent::Closed(_) => ControlFlow::Break(()),
-    });
-    walked.is_continue()
-}
-
-/// The bytes below a directory, and the number of its files and links. The count stops after
-/// `FILE_ENTRIES_SCAN_MAX` entries.
-pub(crate) fn size_of(path: &Path) -> (u64, u32) {
-    let (mut bytes, mut files) = (0u64, 0u32);
-    visit_sizes(path, &mut |_, kind, size| {
-        bytes = bytes.saturating_add(size);
-        files += u32::from(kind != FileKind::Directory);
-    });
-    (bytes, files)
-}
-
 /// The largest top-level entries of a directory, each with the size of all files below it.
 fn largest(path: &Path) -> Vec<FileEntry> {
     let mut top: Vec<FileEntry> = Vec::new();
     visit_sizes(path, &mut |top_name, kind, size_bytes| match (top_name, top.last_mut()) {
         (Some(name), _) => {
+            let kind = match kind {
+                EntryKind::Directory => FileKind::Directory,
+                EntryKind::File => FileKind::File,
+            };
             top.push(FileEntry { name, kind: kind.into(), size_bytes, ..FileEntry::default() });
         }
         (None, Some(last)) => last.size_bytes = last.size_bytes.saturating_add(size_bytes),
@@ -125,36 +100,6 @@ fn largest(path: &Path) -> Vec<FileEntry> {
     top.sort_by(|a, b| (Reverse(a.size_bytes), &a.name).cmp(&(Reverse(b.size_bytes), &b.name)));
     top.truncate(UNDECLARED_NAMES_MAX);
     top
-}
-
-/// Visits each entry, depth first, with its name if it is at the top level, its kind and its size.
-fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, FileKind, u64)) {
-    let Ok(open) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
-    let (mut depth, mut count) = (0usize, 0);
-    let _ = walk(open, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
-        let top_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
-        match event {
-            WalkEvent::Directory => {
-                visit(top_name, FileKind::Directory, 0);
-                (depth, count) = (depth + 1, count + 1);
-            }
-            WalkEvent::Other => {
-                let found = look(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
-                let file = found.filter(|found| {
-                    FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
-                });
-                visit(top_name, FileKind::File, file.map_or(0, |file| file.stx_size));
-                count += 1;
-            }
-            WalkEvent::Closed(_) if name == c"." => {}
-            WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => depth -= 1,
-        }
-        if count < FILE_ENTRIES_SCAN_MAX {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    });
 }
 
 #[cfg(test)]

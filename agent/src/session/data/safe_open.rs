@@ -6,14 +6,14 @@
 //! owner, and is that user's own.
 
 use super::DataError;
-use crate::sys::Disguise;
-use crate::tree;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use yard_agent_base::tree;
+use yard_agent_sys::Disguise;
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 
 /// Who makes the entries of a directory.

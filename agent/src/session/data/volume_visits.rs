@@ -6,11 +6,7 @@
 
 use super::file_access::{Order, Place, Task, frame};
 use super::{Answers, Cut, DataError, Said, blocking};
-use crate::cgroup::Support;
-use crate::launch::{Account, AccountPolicy, account_of};
-use crate::mounts::{flush, kind_of, let_go, refusals};
 use crate::session::Shared;
-use crate::staging::{VolumeSource, volume_for};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::io;
@@ -23,6 +19,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
+use yard_agent_base::account::{Account, AccountPolicy, account_of};
+use yard_agent_base::cgroup::Support;
+use yard_agent_volumes::mounts::{flush, kind_of, let_go, refusals};
+use yard_agent_volumes::visits::{VolumeSource, volume_for};
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
 use yard_proto::internal::member_data::What as Want;

@@ -8,16 +8,16 @@ use super::Done;
 use super::export_worker::{ExportRound, ExportWorker, Item};
 use super::limits::Attempt;
 use super::progress::Progress;
-use crate::launch::open_stream;
-use crate::log_export::{LogExport, Target};
-use crate::logs::{AttemptLogs, Kind, Retention, Writer};
-use crate::paths::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use yard_agent_base::logs::{AttemptLogs, Kind, Retention, Writer};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::task_files::open_stream;
+use yard_agent_shim::log_export::{LogExport, Target};
 use yard_common::limits::{LOG_EXPORT_ENDING_MAX, LOG_EXPORT_STILL_MS};
 
 /// Pause of a worker after something went wrong.

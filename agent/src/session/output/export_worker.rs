@@ -7,9 +7,6 @@
 
 use super::limits::Attempt;
 use super::progress::{Progress, StreamId};
-use crate::log_export::{Answer, LogExport, Target, ToWriter, read_frame, write_frame};
-use crate::logs::{AttemptLogs, BOUNDED, ExportOffset, Piece, Stream, bound_all};
-use crate::paths::Paths;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +17,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
+use yard_agent_base::logs::{AttemptLogs, BOUNDED, ExportOffset, Piece, Stream, bound_all};
+use yard_agent_base::paths::Paths;
+use yard_agent_shim::log_export::{Answer, LogExport, Target, ToWriter, read_frame, write_frame};
 use yard_common::limits::{
     LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_EXPORT_PIECE_BYTES_MAX, LOG_READ_BYTES_MAX,
 };

@@ -2,15 +2,15 @@
 
 use super::progress::Progress;
 use crate::driver::{AssignmentStatus, Released};
-use crate::launch::Orders;
-use crate::log_export::LogExport;
-use crate::logs::{
-    AttemptLogs, Kind, Retention, Stream, Times, Writer, bound, bound_behind, share_of,
-};
-use crate::paths::Paths;
-use crate::shim::DETAIL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use yard_agent_base::logs::{
+    AttemptLogs, Kind, Retention, Stream, Times, Writer, bound, bound_behind, share_of,
+};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_shim::launch::Orders;
+use yard_agent_shim::log_export::LogExport;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_common::spec::storage::Logs;
@@ -381,7 +381,7 @@ mod tests {
         use std::os::unix::fs::MetadataExt;
         let mut node = node();
         let export = LogExport {
-            target: crate::log_export::Target::new("/share".into(), None, 0),
+            target: yard_agent_shim::log_export::Target::new("/share".into(), None, 0),
             folder: "8/attempt-1".into(),
             node: "n1".into(),
             bytes_max: MAX,

@@ -1,9 +1,9 @@
 //! How far streams have been exported: known to the exporter, and to whoever makes holes.
 
 use super::limits::Attempt;
-use crate::logs::{Kind, Writer};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use yard_agent_base::logs::{Kind, Writer};
 
 /// A stream of an attempt on this node.
 pub(super) type StreamId = (Attempt, Writer, Kind);

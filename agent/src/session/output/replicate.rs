@@ -5,14 +5,15 @@
 //! A stream that grows faster than its copies loses its middle, and never its end.
 
 use super::limits::Attempt;
-use crate::logs::{AttemptLogs, Kind, Piece, Reader, Writer};
-use crate::paths::Paths;
-use crate::session::{Shared, link};
+use crate::cluster::link;
+use crate::session::Shared;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
+use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Reader, Writer};
+use yard_agent_base::paths::Paths;
 use yard_common::id::MemberId;
 use yard_common::limits::{
     LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_ENDING_MAX, LOG_REPLICA_HEAD_BYTES,
@@ -93,7 +94,7 @@ impl LogReplicator {
             self.ending.keys().map(|attempt| (*attempt, holders(attempt, &shares))).collect();
         let mut work = JoinSet::new();
         for share in shares {
-            work.spawn(share.send(self.shared.paths.clone(), self.shared.tls.clone()));
+            work.spawn(share.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));
         }
         while let Some(done) = work.join_next().await {
             // A share that was cut off begins anew with the next round.
@@ -117,7 +118,7 @@ impl LogReplicator {
 
     /// Who is sent what. Each round begins with another attempt, so that none is always the last.
     fn shares(&mut self, attempts: &[Attempt]) -> Vec<Share> {
-        let roster = self.shared.rosters.watch().borrow().clone();
+        let roster = self.shared.cluster.rosters.watch().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
         self.replicas.retain(|member, _| members.contains(member));
         let mut wanted: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();

@@ -14,7 +14,7 @@ use thiserror::Error;
 const KNOWN: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u32::MAX);
 
 /// How something went.
-pub(super) type Status = c_int;
+pub(crate) type Status = c_int;
 pub(super) const SUCCESS: Status = 0;
 pub(super) const ERROR: Status = -1;
 pub(super) const NOT_SUPPORTED: Status = -47;
@@ -114,7 +114,7 @@ pub(super) type OnJobControl = extern "C" fn(
 
 /// Why there is no server.
 #[derive(Debug, Error)]
-pub(crate) enum PmixError {
+pub enum PmixError {
     /// There is no such library, or it lacks something.
     #[error("the PMIx library {0}")]
     Load(String),
@@ -200,7 +200,7 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
 }
 
 /// Whether a file is a library of a version that is known, by the text with which it says so.
-pub(crate) fn is_known_pmix(file: &Path) -> bool {
+pub fn is_known_pmix(file: &Path) -> bool {
     let bytes = std::fs::read(file).unwrap_or_default();
     let mut rest = bytes.as_slice();
     while rest.skip_until(b'O').is_ok_and(|skipped| skipped > 0) {

@@ -1,13 +1,14 @@
 //! A server of PMIx for the ranks of one node: the library of that name, loaded at run time.
 //!
 //! It is code of others, and the only code of a process that has nothing to lose: the job's user,
-//! in the job's control group (`crate::pmix`). It calls back on a thread of its own.
+//! in the job's control group (`yard_agent_shim::pmix`). It calls back on a thread of its own.
 
 mod library;
+mod space;
 
-pub(crate) use library::{PmixError, is_known_pmix};
+pub use library::{PmixError, is_known_pmix};
+pub use space::Space;
 
-use crate::pmix::Space;
 use library::{
     Attributes, DONE, ERROR, EVERY_RANK, FLAG, Library, MAP, Module, NOT_SUPPORTED, NUMBER,
     OnBytes, OnDone, Process, SUCCESS, Status, TEXT,
@@ -20,7 +21,7 @@ use std::ptr;
 use std::sync::OnceLock;
 
 /// What ranks want of their server.
-pub(crate) enum Event {
+pub enum Event {
     /// One has begun with MPI. It may do so several times, one program after the other.
     Came(u32),
     /// It has done with it.
@@ -36,7 +37,7 @@ pub(crate) enum Event {
 }
 
 /// The way back to whoever waits for bytes.
-pub(crate) struct Answer {
+pub struct Answer {
     to: OnBytes,
     of: *mut c_void,
 }
@@ -46,7 +47,7 @@ unsafe impl Send for Answer {}
 
 impl Answer {
     /// Gives them; none: there are none, and never will be.
-    pub(crate) fn give(self, bytes: Option<Vec<u8>>) {
+    pub fn give(self, bytes: Option<Vec<u8>>) {
         extern "C" fn drop_bytes(bytes: *mut c_void) {
             // SAFETY: it is what is handed over below, and comes back once.
             drop(unsafe { Box::from_raw(bytes.cast::<Vec<u8>>()) });
@@ -81,7 +82,7 @@ fn tell(event: Event) {
 }
 
 /// The one of this process.
-pub(crate) struct Server {
+pub struct Server {
     library: Library,
     space: CString,
 }
@@ -91,7 +92,7 @@ impl Server {
     ///
     /// # Errors
     /// If the library does not do it. What it leaves ends with the process.
-    pub(crate) fn start(
+    pub fn start(
         path: &Path,
         space: &Space,
         hear: impl Fn(Event) + Send + Sync + 'static,
@@ -173,7 +174,7 @@ impl Server {
     ///
     /// # Errors
     /// If the library has none.
-    pub(crate) fn variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
+    pub fn variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
         let mut texts = ptr::null_mut();
         // SAFETY: the list is made anew, and ends with a null.
         check("PMIx_server_setup_fork", unsafe {
@@ -192,7 +193,7 @@ impl Server {
     }
 
     /// Asks what a rank of this node has told, or waits until it does. [`Event::Found`] has it.
-    pub(crate) fn find(&self, rank: u32, number: u64) {
+    pub fn find(&self, rank: u32, number: u64) {
         extern "C" fn found(status: Status, first: *const c_char, len: usize, of: *mut c_void) {
             // SAFETY: the library has so many bytes there until this returns.
             let bytes = (status == SUCCESS).then(|| unsafe { bytes(first, len) });
@@ -207,7 +208,7 @@ impl Server {
     }
 
     /// Takes away what ranks have left in memory that they share, if they could not do so.
-    pub(crate) fn clean(&self) {
+    pub fn clean(&self) {
         // SAFETY: the name is read before the call returns, since nobody is called back.
         unsafe { (self.library.deregister)(self.space.as_ptr(), None, ptr::null_mut()) }
     }

@@ -3,9 +3,9 @@
 //! **Invariant:** nothing here allocates, locks or panics, and nothing is changed but the child's
 //! own state and its word to the parent: the memory is the parent's, which stands still.
 
-use super::boot_ms;
-use super::cpu_share::choose;
-use super::start::{KEPT_FD, Layout, ProcessLimit, SessionKind, StartStep};
+use super::{KEPT_FD, Layout, ProcessLimit, SessionKind, StartStep};
+use crate::boot_ms;
+use crate::cpu_share::choose;
 use nix::libc;
 use std::os::fd::RawFd;
 use std::ptr;
@@ -174,7 +174,7 @@ unsafe fn reset_priority() {
 /// # Safety
 /// Only in the child, or in a process that has one thread.
 // SAFETY: for callers, see above.
-pub(super) unsafe fn become_user(
+pub(crate) unsafe fn become_user(
     identity: Option<(u32, u32, &[libc::gid_t])>,
     is_privileged: bool,
 ) -> bool {

@@ -4,41 +4,42 @@
 //! child runs the program or has ended. With memory of its own the child would cost a fifth of what
 //! starting a small program costs.
 
-use super::child::{Failure, child};
-use super::cpu_share::{CpuShare, cpu_set};
-use super::spawn::{self, Stack};
-use crate::cgroup::Entrance;
+pub(crate) mod child;
+
+use crate::cpu_share::{CpuShare, cpu_set};
+use crate::spawn::{self, Stack};
+use child::{Failure, child};
 use nix::errno::Errno;
 use nix::libc;
 use std::cell::Cell;
 use std::ffi::{CStr, CString};
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::OnceLock;
 
 /// A limit of a process: `soft` and `hard` if the system allows them, else as near as it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ProcessLimit {
+pub struct ProcessLimit {
     /// `RLIMIT_*`.
-    pub(crate) resource: libc::__rlimit_resource_t,
+    pub resource: libc::__rlimit_resource_t,
     /// The wanted value of both limits; `RLIM_INFINITY` for none.
-    pub(crate) value: u64,
+    pub value: u64,
 }
 
 /// Whom a process becomes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub struct Identity {
     /// User.
-    pub(crate) uid: u32,
+    pub uid: u32,
     /// Main group.
-    pub(crate) gid: u32,
+    pub gid: u32,
     /// All groups.
-    pub(crate) groups: Vec<u32>,
+    pub groups: Vec<u32>,
 }
 
 /// Where a process stands among those that a terminal's keys reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SessionKind {
+pub enum SessionKind {
     /// In a group of its own.
     Group,
     /// In a session of its own.
@@ -49,48 +50,48 @@ pub(crate) enum SessionKind {
 
 /// Where a program finds the file that it keeps. Scripts use numbers up to 9, shells those from 10
 /// on and from 63 down, and examples of `flock` 99 and 200.
-pub(crate) const KEPT_FD: RawFd = 43;
+pub const KEPT_FD: RawFd = 43;
 
 /// A process to start.
 #[derive(Debug)]
-pub(crate) struct Program<'a> {
+pub struct Program<'a> {
     /// Paths to try, in order.
-    pub(crate) paths: &'a [CString],
+    pub paths: &'a [CString],
     /// Words, the name first.
-    pub(crate) words: &'a [CString],
+    pub words: &'a [CString],
     /// `NAME=value` each.
-    pub(crate) variables: &'a [CString],
+    pub variables: &'a [CString],
     /// Working directory.
-    pub(crate) directory: &'a CStr,
+    pub directory: &'a CStr,
     /// Standard input, output and error.
-    pub(crate) stdio: [BorrowedFd<'a>; 3],
+    pub stdio: [BorrowedFd<'a>; 3],
     /// One more open file, which it finds at [`KEPT_FD`]; none: it has no other.
-    pub(crate) keeps: Option<BorrowedFd<'a>>,
+    pub keeps: Option<BorrowedFd<'a>>,
     /// Those of the CPUs that it gets; none: all that it may use.
-    pub(crate) cpus: Option<&'a CpuShare>,
+    pub cpus: Option<&'a CpuShare>,
     /// Its group, session and terminal.
-    pub(crate) session_kind: SessionKind,
+    pub session_kind: SessionKind,
     /// The cgroup to start in.
-    pub(crate) cgroup: Option<&'a Entrance>,
+    pub cgroup: Option<&'a Entrance>,
     /// The mount namespace that it enters, before it becomes somebody else; none: it stays in ours.
-    pub(crate) mounts: Option<BorrowedFd<'a>>,
+    pub mounts: Option<BorrowedFd<'a>>,
     /// The user namespace that it enters, in which it is the only user; none: it stays in ours.
-    pub(crate) users: Option<BorrowedFd<'a>>,
+    pub users: Option<BorrowedFd<'a>>,
     /// Limits.
-    pub(crate) limits: &'a [ProcessLimit],
+    pub limits: &'a [ProcessLimit],
     /// Mode bits that new files do not get.
-    pub(crate) umask: u32,
+    pub umask: u32,
     /// Whom it becomes; none: nobody else.
-    pub(crate) identity: Option<&'a Identity>,
+    pub identity: Option<&'a Identity>,
     /// It keeps what root may do. Everybody else has no capability, and gets none.
-    pub(crate) is_privileged: bool,
+    pub is_privileged: bool,
     /// It does not run from this time of the boot clock on.
-    pub(crate) not_after_ms: u64,
+    pub not_after_ms: u64,
 }
 
 /// Where a start failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StartStep {
+pub enum StartStep {
     /// Before there was a process.
     Fork,
     /// The shim died, or a signal mask could not be set.
@@ -111,46 +112,46 @@ pub(crate) enum StartStep {
 
 /// Why a process did not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StartError {
+pub struct StartError {
     /// Where.
-    pub(crate) step: StartStep,
+    pub step: StartStep,
     /// The system's error number.
-    pub(crate) errno: i32,
+    pub errno: i32,
 }
 
 /// Everything that the child touches, as raw pointers and numbers.
-pub(super) struct Layout {
-    pub(super) paths: Vec<*const libc::c_char>,
-    pub(super) words: Vec<*const libc::c_char>,
-    pub(super) variables: Vec<*const libc::c_char>,
-    pub(super) directory: *const libc::c_char,
-    pub(super) stdio: [RawFd; 3],
-    pub(super) keeps: Option<RawFd>,
-    pub(super) cpus: Option<(u32, u32)>,
+pub(crate) struct Layout {
+    pub(crate) paths: Vec<*const libc::c_char>,
+    pub(crate) words: Vec<*const libc::c_char>,
+    pub(crate) variables: Vec<*const libc::c_char>,
+    pub(crate) directory: *const libc::c_char,
+    pub(crate) stdio: [RawFd; 3],
+    pub(crate) keeps: Option<RawFd>,
+    pub(crate) cpus: Option<(u32, u32)>,
     /// See [`CpuShare`].
-    pub(super) cpu_groups: Vec<libc::cpu_set_t>,
-    pub(super) session_kind: SessionKind,
+    pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
+    pub(crate) session_kind: SessionKind,
     /// To be entered by itself, where the kernel did not start it in its cgroup.
-    pub(super) procs: Option<RawFd>,
-    pub(super) mounts: Option<RawFd>,
-    pub(super) users: Option<RawFd>,
-    pub(super) limits: Vec<ProcessLimit>,
-    pub(super) umask: libc::mode_t,
-    pub(super) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
-    pub(super) is_privileged: bool,
-    pub(super) not_after_ms: u64,
-    pub(super) parent: libc::pid_t,
+    pub(crate) procs: Option<RawFd>,
+    pub(crate) mounts: Option<RawFd>,
+    pub(crate) users: Option<RawFd>,
+    pub(crate) limits: Vec<ProcessLimit>,
+    pub(crate) umask: libc::mode_t,
+    pub(crate) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
+    pub(crate) is_privileged: bool,
+    pub(crate) not_after_ms: u64,
+    pub(crate) parent: libc::pid_t,
     /// Signals that this process ignores, and the program shall not.
-    pub(super) ignored: &'static [libc::c_int],
+    pub(crate) ignored: &'static [libc::c_int],
     /// Why it is not the program; written by the child.
-    pub(super) failure: Cell<Option<Failure>>,
+    failure: Cell<Option<Failure>>,
 }
 
 /// Starts a process, and waits until it is the program. The caller has one thread.
 ///
 /// # Errors
 /// If it is not: where that failed. Nothing is left of it then.
-pub(crate) fn start(program: &Program<'_>) -> Result<i32, StartError> {
+pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let list = |texts: &[CString]| {
         let pointers = texts.iter().map(|text| text.as_ptr());
         pointers.chain(std::iter::once(ptr::null())).collect::<Vec<_>>()
@@ -228,4 +229,13 @@ fn ignored() -> &'static [libc::c_int] {
         };
         (1..=64).filter(is_ignored).collect()
     })
+}
+
+/// Open files through which a new process enters a cgroup of version 2.
+#[derive(Debug)]
+pub struct Entrance {
+    /// Its directory, for kernels that start a process in it; none: they must not.
+    pub directory: Option<OwnedFd>,
+    /// Where a process writes `0` to enter it, for others.
+    pub procs: OwnedFd,
 }

@@ -6,7 +6,6 @@
 //! never by its path. No link leads to the place where something appears.
 
 use super::table;
-use crate::sys::{Disguise, JobMounts};
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
@@ -17,49 +16,52 @@ use nix::unistd::{Gid, setgroups};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Component, Path};
 use std::process::ExitCode;
+use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_sys::{Disguise, JobMounts};
 
 /// Where root makes directories that are not there, for something to appear in.
 const PLACES: [&str; 2] = ["/mnt", "/data"];
-/// How it ends if the job names what is not there, or not for its user: no other node would do.
-pub(crate) const MISTAKE: u8 = 65;
 /// Another directory, and never a link to one.
 const DIRECTORY: OFlag =
     OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// All that a job has mounted.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub(crate) struct Binds {
+pub struct Binds {
     /// User and group of the job.
     #[n(0)]
-    pub(crate) owner: (u32, u32),
+    pub owner: (u32, u32),
     /// All groups of the user.
     #[n(1)]
-    pub(crate) groups: Vec<u32>,
+    pub groups: Vec<u32>,
     /// The directory below which relative places are.
     #[n(2)]
-    pub(crate) scratch: String,
+    pub scratch: String,
     /// A directory before what lies below it.
     #[n(3)]
-    pub(crate) all: Vec<Bind>,
+    pub all: Vec<Bind>,
 }
 
 /// One directory that a job finds at another place.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub(crate) struct Bind {
+pub struct Bind {
+    /// What is mounted.
     #[n(0)]
-    pub(crate) source: Source,
+    pub source: Source,
     /// A directory below the source.
     #[n(1)]
-    pub(crate) sub: Option<String>,
+    pub sub: Option<String>,
     /// Where it appears; relative: below the scratch directory.
     #[n(2)]
-    pub(crate) target: String,
+    pub target: String,
+    /// Whether the job may only read it.
     #[n(3)]
-    pub(crate) read_only: bool,
+    pub read_only: bool,
 }
 
+/// The source of a bind mount.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub(crate) enum Source {
+pub enum Source {
     /// A volume, by its directory on this node.
     #[n(0)]
     Volume(#[n(0)] String),
@@ -73,11 +75,12 @@ pub(crate) enum Source {
 
 /// Why something is not mounted, or not shown.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    pub(crate) why: String,
+pub struct Failure {
+    /// The message for the user.
+    pub why: String,
     /// Whether the job or its volume is to blame, and not the node or a server: no other node would
     /// do.
-    pub(crate) is_of_job: bool,
+    pub is_of_job: bool,
 }
 
 impl From<String> for Failure {

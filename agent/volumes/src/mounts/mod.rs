@@ -12,7 +12,6 @@
 //! - `kind` knows the programs that mount each kind of volume, and their words.
 //! - `volume` mounts and unmounts: the program `yard mount-volume`.
 //! - `force` takes away what waits for a server that does not answer.
-//! - `watch` looks whether their servers answer, `server` judges by it, and `told` tells of it.
 //! - `bind` shows volumes and other directories to a job: the program `yard bind-volumes`.
 //!
 //! **Invariants:** whoever touches a mount may wait for its server for ever, so the agent never
@@ -22,24 +21,15 @@
 mod bind;
 mod force;
 mod kind;
-mod server;
-mod table;
-mod told;
+pub mod table;
 mod uploads;
 mod volume;
-mod watch;
 
-pub use bind::main as bind_main;
-pub(crate) use bind::{Bind, Binds, Failure, MISTAKE, Source};
-pub(crate) use kind::{KINDS, kind_of};
-pub(crate) use told::{Watched, away, with_away};
-pub(crate) use uploads::Uploads;
-pub use volume::main as volume_main;
-pub(crate) use volume::{Order, Task, Wanted};
-pub(crate) use watch::{Volumes, Watcher};
+pub use bind::{Bind, Binds, Failure, Source, main as bind_main};
+pub use kind::{KINDS, kind_of};
+pub use uploads::Uploads;
+pub use volume::{Order, Room, Task, WHAT, Wanted, main as volume_main};
 
-use crate::paths::{Paths, from_tag};
-use crate::process;
 use std::path::Path;
 use std::pin::pin;
 use std::process::Stdio;
@@ -47,20 +37,27 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
-use volume::Room;
+use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::process;
+use yard_core::launch::MountSpec;
+use yard_runtime::digest::Sha256;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::mounts";
 
 /// What a job's volumes are, in the directory of its shim.
-pub(crate) const BINDS: &str = "volumes";
+pub const BINDS: &str = "volumes";
 /// Where volumes appear that have no place of their own, below the job's scratch directory.
-pub(crate) const ROOT: &str = "mounts";
+pub const ROOT: &str = "mounts";
 
 /// No assignment is called so.
 const NOBODY: &str = "nobody";
 
 /// How long a server may take to answer.
-const MOUNT_MAX: Duration = Duration::from_secs(60);
+pub const MOUNT_MAX: Duration = Duration::from_secs(60);
 /// How long one that is mounted may take to answer. One that does not is not waited for again.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+pub const LOOK_MAX: Duration = Duration::from_secs(10);
 /// How long an unmount may take, before it is done without the server.
 const UNMOUNT_MAX: Duration = Duration::from_secs(30);
 /// What `rclone` says of a file that a server has refused three times. It goes on trying.
@@ -74,7 +71,7 @@ const SLACK: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// For people: what its client said, and what to do.
-async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>> {
+pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>> {
     touch(program, order, MOUNT_MAX).await.map(|outcome| outcome.map(drop))
 }
 
@@ -83,7 +80,7 @@ async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>> {
 ///
 /// # Errors
 /// For people: why it may not have all of it.
-pub(crate) async fn flush(program: &Path, directory: &str) -> Result<(), String> {
+pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
     let order = |task| Order { directory: directory.into(), user: String::new(), task };
     let looked = touch(program, &order(Task::Look), LOOK_MAX).await;
     let looked = looked.unwrap_or_else(|| Err("its server does not answer".to_string().into()));
@@ -94,7 +91,7 @@ pub(crate) async fn flush(program: &Path, directory: &str) -> Result<(), String>
 }
 
 /// What the client of a volume has said of files that its server refuses, the latest last.
-pub(crate) fn refusals(directory: &str) -> Vec<String> {
+pub fn refusals(directory: &str) -> Vec<String> {
     let said = std::fs::read(Path::new(directory).join("said")).unwrap_or_default();
     let said = String::from_utf8_lossy(&said);
     said.lines().filter(|line| line.contains(REFUSED)).map(volume::last_words).collect()
@@ -102,7 +99,7 @@ pub(crate) fn refusals(directory: &str) -> Vec<String> {
 
 /// Lets go of a volume, and unmounts it if nobody else uses it. `is_silent`: its server does not
 /// answer, and is not asked.
-pub(crate) async fn let_go(program: &Path, directory: &str, user: &str, is_silent: bool) {
+pub async fn let_go(program: &Path, directory: &str, user: &str, is_silent: bool) {
     let order = |is_forced| Order {
         directory: directory.into(),
         user: user.into(),
@@ -119,9 +116,9 @@ pub(crate) async fn let_go(program: &Path, directory: &str, user: &str, is_silen
     match outcome {
         Some(Ok(_)) => {}
         Some(Err(Failure { why, .. })) => {
-            tracing::warn!(directory, why, "a volume is not unmounted");
+            tracing::warn!(target: LOG_TARGET, directory, why, "a volume is not unmounted");
         }
-        None => tracing::warn!(directory, "a volume hangs, and stays mounted"),
+        None => tracing::warn!(target: LOG_TARGET, directory, "a volume hangs, and stays mounted"),
     }
 }
 
@@ -143,7 +140,7 @@ fn uses(paths: &Paths) -> Vec<(String, String)> {
 
 /// Lets go of what assignments use that this agent does not know: its directory was lost, or put
 /// back to an earlier time.
-pub(crate) async fn sweep(paths: &Paths, program: &Path) {
+pub async fn sweep(paths: &Paths, program: &Path) {
     for (volume, user) in uses(paths) {
         if from_tag(&user).is_none_or(|id| !paths.shim(id).exists()) {
             let_go(program, &volume, &user, false).await;
@@ -155,17 +152,17 @@ pub(crate) async fn sweep(paths: &Paths, program: &Path) {
 }
 
 /// Unmounts all volumes of an agent's directory, of which nothing runs any more.
-pub(crate) fn end_all(paths: &Paths) {
+pub fn end_all(paths: &Paths) {
     for (directory, user) in uses(paths) {
         let order = Order { directory, user, task: Task::LetGo { is_forced: true } };
         if let Err(Failure { why, .. }) = order.carry_out() {
-            tracing::warn!(volume = order.directory, why, "a volume is not unmounted");
+            tracing::warn!(target: LOG_TARGET, volume = order.directory, why, "a volume is not unmounted");
         }
     }
 }
 
 /// What a process said that touched a volume. None: it took too long, or was killed.
-type Touched = Option<Result<Option<Room>, Failure>>;
+pub type Touched = Option<Result<Option<Room>, Failure>>;
 
 /// Runs the process that touches a volume.
 async fn touch(program: &Path, order: &Order, time: Duration) -> Touched {
@@ -173,7 +170,7 @@ async fn touch(program: &Path, order: &Order, time: Duration) -> Touched {
 }
 
 /// The same. `is_end`: what was killed is waited for, since it may hear no kill.
-async fn touch_until(program: &Path, order: &Order, time: Duration, is_end: bool) -> Touched {
+pub async fn touch_until(program: &Path, order: &Order, time: Duration, is_end: bool) -> Touched {
     let mut command = Command::new(program);
     command.arg("mount-volume").arg((time + SLACK).as_secs().to_string());
     command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);
@@ -215,3 +212,21 @@ async fn touch_until(program: &Path, order: &Order, time: Duration, is_end: bool
 
 #[cfg(test)]
 mod tests;
+
+/// The control group that clients live in, which outlive the agent's unit.
+pub const GROUP: &str = "volumes";
+
+/// What is the same for all jobs that share a mount; `alone`: the account, or the assignment, that
+/// shares it with no other.
+pub fn key(
+    spec: &MountSpec,
+    credentials: Option<&str>,
+    alone: (Option<(u32, u32)>, Option<String>),
+) -> String {
+    let MountSpec { kind, source, options, secret, read_only, .. } = spec;
+    let alike = (kind, source, options, secret, read_only);
+    let mut hash = Sha256::default();
+    hash.update(&minicbor::to_vec((alike, alone)).expect("writing to memory does not fail"));
+    hash.update(credentials.unwrap_or_default().as_bytes());
+    hash.finish()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// A mount, as `/proc/self/mountinfo` tells of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mounted {
+pub struct Mounted {
     /// Its id: each mount has another one.
     pub(super) id: u32,
     /// The minor number of its device: for FUSE, that of its connection.
@@ -16,7 +16,7 @@ pub(super) struct Mounted {
     /// Such as `nosuid`.
     pub(super) options: Vec<String>,
     /// The type of its file system.
-    pub(super) kind: String,
+    pub kind: String,
 }
 
 impl Mounted {
@@ -30,7 +30,7 @@ impl Mounted {
 
 /// What is mounted there, the uppermost of it. The path has nothing that the kernel would write in
 /// another way.
-pub(super) fn find(at: &Path) -> io::Result<Option<Mounted>> {
+pub fn find(at: &Path) -> io::Result<Option<Mounted>> {
     // This thread may be in a job's mount namespace while the process is not.
     let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     Ok(table.lines().filter_map(|line| read(line, at)).next_back())
@@ -44,7 +44,7 @@ pub(super) fn mount_of(directory: &OwnedFd) -> io::Result<Option<u32>> {
 }
 
 /// Whether somebody else of this node has the same file system: the kernel shares it among mounts.
-pub(super) fn is_shared(found: &Mounted, at: &Path) -> io::Result<bool> {
+pub fn is_shared(found: &Mounted, at: &Path) -> io::Result<bool> {
     Ok(is_elsewhere(&fs::read_to_string("/proc/self/mountinfo")?, found, at))
 }
 

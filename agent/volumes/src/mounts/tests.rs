@@ -1,7 +1,6 @@
 //! Volumes of servers that the tests start. Only root mounts.
 
-use super::volume::{Order, Task, Wanted};
-use super::{force, table};
+use super::{Order, Task, Wanted, force, table};
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -51,8 +50,8 @@ impl Sshd {
     /// Neither it nor what serves a connection does anything from now on.
     fn freeze(&self) {
         let own = i32::try_from(self.process.id()).unwrap();
-        for pid in crate::process::descendants(own) {
-            crate::process::send(pid, nix::libc::SIGSTOP);
+        for pid in yard_agent_base::process::descendants(own) {
+            yard_agent_base::process::send(pid, nix::libc::SIGSTOP);
         }
     }
 
@@ -64,7 +63,7 @@ impl Sshd {
 impl Drop for Sshd {
     fn drop(&mut self) {
         let own = i32::try_from(self.process.id()).unwrap();
-        crate::process::kill_all(&crate::process::descendants(own));
+        yard_agent_base::process::kill_all(&yard_agent_base::process::descendants(own));
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 /// The uploads that a checkpoint waits for.
 #[derive(Debug, Default)]
-pub(crate) struct Uploads {
+pub struct Uploads {
     /// rclone's state file for each, and the modification time that it had.
     pending: Vec<(PathBuf, Value)>,
     /// A file of the checkpoint that the job has not closed. Its upload starts only after that.
-    pub(crate) still_open: Option<PathBuf>,
+    pub still_open: Option<PathBuf>,
 }
 
 impl Uploads {
@@ -23,7 +23,7 @@ impl Uploads {
     ///
     /// A small reported file may refer to others, so files outside the checkpoint count too, unless
     /// the job keeps them open, as it does with logs.
-    pub(crate) fn find(
+    pub fn find(
         home: &Path,
         checkpoint: Option<&Path>,
         pids: impl FnOnce() -> Vec<i32>,
@@ -68,7 +68,7 @@ impl Uploads {
 
     /// Whether all are uploaded. A file that the job has deleted or rewritten since is not waited
     /// for: one that changes every second is never uploaded.
-    pub(crate) fn are_done(&mut self) -> bool {
+    pub fn are_done(&mut self) -> bool {
         while let Some((state, modified)) = self.pending.last() {
             let is_same = |now: Value| now.is_null() || modified.is_null() || now == *modified;
             if modified_if_dirty(state).is_some_and(is_same) {

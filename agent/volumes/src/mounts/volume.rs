@@ -5,12 +5,10 @@
 //! written down before, so that nobody takes the directory away meanwhile. Whoever asks the server
 //! holds none: it may hang.
 
-use super::bind::{Failure, MISTAKE};
+use super::bind::Failure;
 use super::force;
 use super::kind::{self, Call};
 use super::table::{self, Mounted};
-use crate::cgroup;
-use crate::process;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -20,12 +18,14 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::{cgroup, process};
 use yard_core::launch::MountSpec;
 
 /// Mounts that may lie above each other, after clients that died.
 const LAYERS_MAX: usize = 8;
 /// The file that says what a volume is.
-pub(super) const WHAT: &str = "what";
+pub const WHAT: &str = "what";
 /// What is told of a client's words.
 const SAID_MAX: usize = 300;
 /// What is kept of them.
@@ -37,19 +37,21 @@ const LOCK_MAX: Duration = Duration::from_secs(1);
 
 /// What is to be done.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct Order {
+pub struct Order {
     /// The directory of the volume.
     #[n(0)]
-    pub(crate) directory: String,
+    pub directory: String,
     /// The assignment that uses it.
     #[n(1)]
-    pub(crate) user: String,
+    pub user: String,
+    /// What to do with the volume.
     #[n(2)]
-    pub(crate) task: Task,
+    pub task: Task,
 }
 
+/// An operation on a volume.
 #[derive(Clone, Encode, Decode)]
-pub(crate) enum Task {
+pub enum Task {
     /// It is used, and mounted if it is not yet.
     #[n(0)]
     Mount(#[n(0)] Box<Wanted>),
@@ -71,14 +73,16 @@ pub(crate) enum Task {
 
 /// Bytes of a volume, and how many of them are free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Room {
-    pub(crate) bytes: u64,
-    pub(crate) free: u64,
+pub struct Room {
+    /// The total size in bytes.
+    pub bytes: u64,
+    /// The free space in bytes.
+    pub free: u64,
 }
 
 impl Room {
     /// What a look wrote.
-    pub(super) fn read(text: &str) -> Option<Room> {
+    pub fn read(text: &str) -> Option<Room> {
         let (bytes, free) = text.trim().split_once(' ')?;
         Some(Room { bytes: bytes.parse().ok()?, free: free.parse().ok()? })
     }
@@ -86,25 +90,26 @@ impl Room {
 
 /// What is mounted, and for whom.
 #[derive(Clone, Encode, Decode)]
-pub(crate) struct Wanted {
+pub struct Wanted {
+    /// The volume as the job specifies it.
     #[n(0)]
-    pub(crate) spec: MountSpec,
+    pub spec: MountSpec,
     /// User and group of the job.
     #[n(1)]
-    pub(crate) owner: (u32, u32),
+    pub owner: (u32, u32),
     /// What its secret holds.
     #[n(2)]
-    pub(crate) credentials: Option<String>,
+    pub credentials: Option<String>,
     /// Control groups that clients live in: outside of the agent's unit, which they outlive.
     #[n(3)]
-    pub(crate) groups: Vec<String>,
+    pub groups: Vec<String>,
     /// Where a client may keep what its server does not have yet: on the disk of the agent.
     #[n(4)]
     #[cbor(default)]
-    pub(crate) cache: String,
+    pub cache: String,
     /// The program of a custom volume.
     #[n(5)]
-    pub(crate) program: Option<String>,
+    pub program: Option<String>,
 }
 
 /// Runs it. The argument is how many seconds it may take: whoever waits for it may be killed.

@@ -2,14 +2,15 @@
 //! and knows what the others offer. So a gang whose nodes do not reach each other fails before it
 //! starts.
 
-use super::{Gang, GangEvent, Offer};
-use crate::launch::PrepareError;
+use super::{Gang, GangEvent};
+use crate::launch::Offer;
 use crate::shim::ShimError;
 use crate::shim::message::FromShim;
 use crate::shim::pmix::OF_RANKS;
 use crate::shim::preparation::LONG_MS;
 use crate::shim::run::Shim;
-use crate::sys;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_sys as sys;
 use yard_core::launch::Starts;
 
 /// For how long the agent of another node may be away before the gang is given up.

@@ -16,7 +16,7 @@ const CONFIRM_BYTES: u64 = 64 * 1024;
 
 /// What goes over a connection between two shims of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Message {
+pub enum Message {
     /// From the agent of this node, before anything else: the node at the other end, which has
     /// proved who it is.
     #[n(0)]

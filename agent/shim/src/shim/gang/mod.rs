@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The agent of a node connects it to its parent in the tree, and takes in its children; it carries
-//! bytes, and knows nothing of them ([`crate::peers`]). So agents may come and go while a gang
+//! bytes, and knows nothing of them (`yard_agent::peers`). So agents may come and go while a gang
 //! starts. Where all nodes are on one machine, shims connect by themselves ([`crate::gang`]).
 //!
 //! **Invariant:** who is at the other end of a connection is said by the agent of this node, which
@@ -17,21 +17,20 @@ mod protocol;
 mod tree;
 
 pub(super) use barrier::Barrier;
-pub(crate) use channel::Message;
+pub use channel::Message;
 pub(super) use protocol::FRAME_BYTES_MAX;
-pub(crate) use tree::parent;
 
-use super::log;
 use crate::gang::LocalGang;
-use crate::sys;
-use crate::wire::{Wire, is_trusted};
-use minicbor::{Decode, Encode};
+use crate::gang_tree::parent;
+use crate::launch::Offer;
 use nix::poll::{PollFd, PollFlags};
 use protocol::Protocol;
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use yard_core::launch::MpiKind;
+use yard_agent_base::shim_dir::log;
+use yard_agent_base::wire::{Wire, is_trusted};
+use yard_agent_sys as sys;
 
 /// Bytes of one message: one piece of a channel, and what is around it.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
@@ -42,41 +41,37 @@ const DIAL_MS: (u64, u64) = (10, 1_000);
 
 /// What has come from the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum GangEvent {
+pub enum GangEvent {
     /// All nodes have handed in their part of a round: here they are, in the order of nodes.
-    Shared { round: u32, parts: Vec<Vec<u8>> },
+    Shared {
+        /// The number of the round.
+        round: u32,
+        /// What each node contributed.
+        parts: Vec<Vec<u8>>,
+    },
     /// A node asks something. It waits for [`Gang::answer`] with its number.
-    Asked { node: u32, number: u64, body: Vec<u8> },
+    Asked {
+        /// The node that asks.
+        node: u32,
+        /// Identifies the request.
+        number: u64,
+        /// The request.
+        body: Vec<u8>,
+    },
     /// The answer to [`Gang::ask`] of this number, or why there is none.
-    Answered { number: u64, body: Result<Vec<u8>, String> },
+    Answered {
+        /// Identifies the request.
+        number: u64,
+        /// The reply, or why there is none.
+        body: Result<Vec<u8>, String>,
+    },
     /// The parts of a round have so many bytes together, which is too much: nobody gets them.
     TooLong(usize),
 }
 
-/// What a node hands in for round 0, before its first task. Later rounds are the launcher's.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Offer {
-    /// Ports that were free on it.
-    #[n(0)]
-    pub(crate) ports: Vec<u16>,
-    /// The MPI that its ranks use; all go by that of the first node.
-    #[n(1)]
-    #[cbor(default)]
-    pub(crate) mpi: Option<MpiKind>,
-    /// A number of its own if it can serve ranks of Open MPI: they are started without `mpirun` if
-    /// all nodes can. That of the first node names what they have in common.
-    #[n(2)]
-    #[cbor(default)]
-    pub(crate) pmix: Option<u64>,
-    /// Whether it can take part in an all-reduce before the start.
-    #[n(3)]
-    #[cbor(default)]
-    pub(crate) all_reduce: bool,
-}
-
 /// The gang as one of its shims sees it.
 #[derive(Debug)]
-pub(crate) struct Gang {
+pub struct Gang {
     own: u32,
     protocol: Protocol,
     /// Where connections arrive; none: there is nobody else.
@@ -95,7 +90,7 @@ pub(crate) struct Gang {
 
 impl Gang {
     /// Node `own` of `len`, whose connections arrive at a listener.
-    pub(crate) fn new(
+    pub fn new(
         (own, len): (u32, u32),
         listener: Option<UnixListener>,
         local: Option<LocalGang>,
@@ -115,25 +110,25 @@ impl Gang {
 
     /// Hands in this node's part of a round, counted from 0. Said again for the same round, it
     /// changes nothing.
-    pub(crate) fn share(&mut self, round: u32, part: Vec<u8>) {
+    pub fn share(&mut self, round: u32, part: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.share(round, part));
         self.say();
     }
 
     /// Asks another node, once; the answer comes with this number, which is of this question alone.
-    pub(crate) fn ask(&mut self, node: u32, number: u64, body: Vec<u8>) {
+    pub fn ask(&mut self, node: u32, number: u64, body: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.ask(node, number, body));
         self.say();
     }
 
     /// Answers what a node has asked.
-    pub(crate) fn answer(&mut self, node: u32, number: u64, body: Vec<u8>) {
+    pub fn answer(&mut self, node: u32, number: u64, body: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.answer(node, number, body));
         self.say();
     }
 
     /// What has come since this was asked last.
-    pub(crate) fn take(&mut self) -> Vec<GangEvent> {
+    pub fn take(&mut self) -> Vec<GangEvent> {
         self.protocol.take()
     }
 
@@ -160,12 +155,12 @@ impl Gang {
     }
 
     /// When it is to be looked at by itself.
-    pub(crate) fn due_ms(&self) -> Option<u64> {
+    pub fn due_ms(&self) -> Option<u64> {
         self.must_dial().map(|_| self.dial_at_ms)
     }
 
     /// Takes in what has come, and says what can be said.
-    pub(crate) fn hear(&mut self) {
+    pub fn hear(&mut self) {
         self.dial();
         self.accept();
         self.hear_arriving();
@@ -291,6 +286,7 @@ mod tests {
     use super::*;
     use std::time::{Duration, Instant};
     use yard_common::id::AllocationId;
+    use yard_core::launch::MpiKind;
 
     fn shims(directory: &std::path::Path, len: u32) -> Vec<Gang> {
         let local = LocalGang::new(directory.into(), AllocationId(7));

@@ -81,8 +81,8 @@ impl Protocol {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tree::parent;
     use super::*;
+    use crate::gang_tree::parent;
     use std::collections::VecDeque;
 
     const ROUNDS: u32 = 3;

@@ -9,16 +9,9 @@
 //! I/O.
 
 use super::GangEvent;
+use crate::gang_tree::{FAN_OUT, parent};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
-
-/// Children of a node.
-const FAN_OUT: u32 = 32;
-
-/// The node that another one reaches the first by; none: it is the first.
-pub(crate) fn parent(node: u32) -> Option<u32> {
-    Some(node.checked_sub(1)? / FAN_OUT)
-}
 
 /// The children of a node in a gang of so many.
 fn children(node: u32, len: u32) -> std::ops::Range<u32> {

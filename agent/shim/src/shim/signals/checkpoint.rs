@@ -4,10 +4,10 @@
 
 use super::targets::{self, Target};
 use super::tree::{self, signal_name};
-use crate::process;
-use crate::sys;
 use nix::libc;
 use std::collections::{BTreeMap, BTreeSet};
+use yard_agent_base::process;
+use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::launch::{Finding, Program};
 

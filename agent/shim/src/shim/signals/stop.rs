@@ -3,9 +3,9 @@
 use super::targets::{self, Launcher, StopPlan, Target};
 use super::tree;
 use crate::launch::{Part, Sandbox};
-use crate::process;
-use crate::sys;
 use nix::libc;
+use yard_agent_base::process;
+use yard_agent_sys as sys;
 
 /// How often the signalled processes are checked, in milliseconds. Most are not our children.
 const POLL_MS: u64 = 50;

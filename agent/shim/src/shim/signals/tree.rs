@@ -1,11 +1,11 @@
 //! The process tree of a rank: what kind of program each process runs, and whether it handles a
 //! signal.
 
-use crate::process::{self, ProcessStat};
-use crate::sys;
 use nix::libc;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
+use yard_agent_base::process::{self, ProcessStat};
+use yard_agent_sys as sys;
 use yard_common::spec::interpreter::Interpreter;
 use yard_core::launch::{Program, Word};
 

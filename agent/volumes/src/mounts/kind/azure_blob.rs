@@ -2,8 +2,9 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, cache, mistake, of_owner, one_line, option, rclone};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "azure-blob",

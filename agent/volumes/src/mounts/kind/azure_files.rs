@@ -1,8 +1,9 @@
 //! Shares of Azure Files: SMB, with the name of the account as user, and its key as password.
 
 use super::{Client, Kind, Start, mistake, of_owner, one_line, option, smb, words};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "azure-files",

@@ -5,13 +5,17 @@
 //! a crash, over what others have written since.
 
 use super::Failure;
-use crate::mounts::volume::{Volume, Wanted};
-use crate::paths::Paths;
+use crate::mounts::Wanted;
+use crate::mounts::volume::Volume;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use yard_agent_base::paths::Paths;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::mounts::kind::cache";
 
 /// The link.
 const LINK: &str = "cache";
@@ -69,7 +73,7 @@ pub(in crate::mounts) fn sweep(paths: &Paths) {
             continue;
         }
         if let Err(error) = fs::remove_dir_all(entry.path()) {
-            tracing::warn!(path = %entry.path().display(), %error, "files of a volume stay");
+            tracing::warn!(target: LOG_TARGET, path = %entry.path().display(), %error, "files of a volume stay");
         }
     }
 }

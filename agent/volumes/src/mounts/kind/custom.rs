@@ -3,8 +3,9 @@
 //! What it finds, and what it has to do, is a promise: docs/volumes.md.
 
 use super::{Client, Kind, Start};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "custom",

@@ -27,20 +27,22 @@ mod tests;
 
 pub(super) use cache::{flush, remove as remove_cache, sweep, upload_states};
 
+use super::Wanted;
 use super::bind::Failure;
-use super::volume::{Volume, Wanted, last_words};
-use crate::launch::paths;
+use super::volume::{Volume, last_words};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use yard_agent_base::search_path::paths;
 
 /// Where clients are looked for, whatever the agent's own `PATH` is.
 pub(super) const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A kind of volumes.
-pub(crate) struct Kind {
-    pub(crate) name: &'static str,
+pub struct Kind {
+    /// The name of the kind in job files.
+    pub name: &'static str,
     /// Whether all files look like those of one user: then each account has a mount of its own.
-    pub(crate) is_of_user: bool,
+    pub is_of_user: bool,
     /// Who mounts it, the best first; nobody: the kernel, for each job by itself.
     clients: &'static [Client],
 }
@@ -93,7 +95,7 @@ pub(super) struct Call {
 }
 
 /// Sorted by name.
-pub(crate) static KINDS: &[&Kind] = &[
+pub static KINDS: &[&Kind] = &[
     &azure_blob::KIND,
     &azure_files::KIND,
     &beegfs::KIND,
@@ -112,12 +114,12 @@ pub(crate) static KINDS: &[&Kind] = &[
 
 impl Kind {
     /// Whether it is mounted on the node, for all that use it.
-    pub(crate) fn is_of_node(&self) -> bool {
+    pub fn is_of_node(&self) -> bool {
         !self.clients.is_empty()
     }
 
     /// Where its client is, or what to install. Empty: it needs none.
-    pub(crate) fn find(&self) -> Result<String, String> {
+    pub fn find(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
@@ -130,7 +132,7 @@ impl Kind {
 
     /// Whether files reach the server only after they were closed. Then a job that writes has a
     /// mount of its own: nobody can tell its files from those that others have open.
-    pub(crate) fn uploads_late(&self, read_only: bool) -> bool {
+    pub fn uploads_late(&self, read_only: bool) -> bool {
         !read_only && self.client(read_only).is_some_and(|client| client.program == rclone::PROGRAM)
     }
 
@@ -156,7 +158,7 @@ impl Client {
 }
 
 /// The kind that is called so. Behind a point, a custom one names its program.
-pub(crate) fn kind_of(name: &str) -> Result<&'static Kind, String> {
+pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
     let plain = name.split_once('.').map_or(name, |(kind, _)| kind);
     let kind = KINDS.iter().copied().find(|kind| kind.name == plain);
     kind.ok_or_else(|| format!("this agent mounts no {name}; upgrade it"))

@@ -2,8 +2,9 @@
 
 use super::Whose::Node;
 use super::{Client, Kind, Start, option, words};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "nfs",

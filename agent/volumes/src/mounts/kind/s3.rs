@@ -3,8 +3,9 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, cache, of_owner, option, pair, rclone, words};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "s3",

@@ -2,8 +2,9 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, mistake, of_owner, option, words};
+use crate::mounts::Wanted;
 use crate::mounts::bind::Failure;
-use crate::mounts::volume::{Volume, Wanted};
+use crate::mounts::volume::Volume;
 
 pub(super) static KIND: Kind = Kind {
     name: "ssh",

@@ -1,0 +1,39 @@
+//! What all parts of the agent share: its directory, cgroups, processes, logs and caches.
+//!
+//! - Layout on disk: `paths`, `shim_dir`, `task_files`.
+//! - Durable state: `store` (assignments), `node_files` (the node's own files), `lease_file` (the
+//!   deadlines that all shims read), `secret_files` (in memory only).
+//! - Encodings: `frames` for records in files, `wire` for messages over sockets.
+//! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`), `account`,
+//!   `search_path`, `elf`.
+//! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`.
+//! - Disk use: `tree` walks and removes directories of users (docs/adr/0033), `disk` measures them,
+//!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.
+//! - `helper`: how a job calls its shim, also from inside an image.
+//! - `prepare_error`: why an assignment cannot be prepared.
+#![forbid(unsafe_code)]
+
+pub mod account;
+pub mod cache;
+pub mod cgroup;
+pub mod disk;
+pub mod download;
+pub mod elf;
+pub mod frames;
+pub mod helper;
+pub mod lease_file;
+pub mod listening_ports;
+pub mod logs;
+pub mod node_files;
+pub mod output_record;
+pub mod output_size;
+pub mod paths;
+pub mod prepare_error;
+pub mod process;
+pub mod search_path;
+pub mod secret_files;
+pub mod shim_dir;
+pub mod store;
+pub mod task_files;
+pub mod tree;
+pub mod wire;

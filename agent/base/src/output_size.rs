@@ -1,0 +1,71 @@
+//! Measures the directories that hold a job's outputs.
+
+use crate::tree::{Entry, Root, WalkEvent, look, walk};
+use rustix::fs::{FileType, StatxFlags};
+use rustix::io::Errno;
+use std::ops::ControlFlow;
+use std::path::Path;
+use yard_common::limits::{FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX};
+
+/// What an entry of a directory is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EntryKind {
+    /// A directory.
+    Directory,
+    /// Anything else. Only regular files have a size.
+    File,
+}
+
+/// Whether a directory is known to hold nothing but empty directories, or does not exist.
+pub fn is_empty(path: &Path) -> bool {
+    let open = match Root::of(path).and_then(|root| root.entry().enter()) {
+        Ok(open) => open,
+        Err(errno) => return errno == Errno::NOENT,
+    };
+    let walked = walk(open, FILES_DEPTH_MAX, &mut |_, event| match event {
+        WalkEvent::Directory | WalkEvent::Left => ControlFlow::Continue(()),
+        WalkEvent::Other | WalkEvent::Deep | WalkEvent::Closed(_) => ControlFlow::Break(()),
+    });
+    walked.is_continue()
+}
+
+/// The bytes below a directory, and the number of its files and links. The count stops after
+/// `FILE_ENTRIES_SCAN_MAX` entries.
+pub fn size_of(path: &Path) -> (u64, u32) {
+    let (mut bytes, mut files) = (0u64, 0u32);
+    visit_sizes(path, &mut |_, kind, size| {
+        bytes = bytes.saturating_add(size);
+        files += u32::from(kind != EntryKind::Directory);
+    });
+    (bytes, files)
+}
+
+/// Visits each entry, depth first, with its name if it is at the top level, its kind and its size.
+pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
+    let Ok(open) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
+    let (mut depth, mut count) = (0usize, 0);
+    let _ = walk(open, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
+        let top_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
+        match event {
+            WalkEvent::Directory => {
+                visit(top_name, EntryKind::Directory, 0);
+                (depth, count) = (depth + 1, count + 1);
+            }
+            WalkEvent::Other => {
+                let found = look(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
+                let file = found.filter(|found| {
+                    FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
+                });
+                visit(top_name, EntryKind::File, file.map_or(0, |file| file.stx_size));
+                count += 1;
+            }
+            WalkEvent::Closed(_) if name == c"." => {}
+            WalkEvent::Left | WalkEvent::Deep | WalkEvent::Closed(_) => depth -= 1,
+        }
+        if count < FILE_ENTRIES_SCAN_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+}

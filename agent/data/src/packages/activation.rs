@@ -1,0 +1,38 @@
+//! How the processes of a job enter the Python environment that was prepared for it.
+
+use std::path::PathBuf;
+
+/// What the processes of a job need to use the environment that was prepared for it. The job's user
+/// wrote it, so it is trusted no more than the job's `env`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Activation {
+    /// The directory of the environment.
+    pub directory: PathBuf,
+    /// Whether it is a conda environment.
+    pub is_conda: bool,
+    /// Directories that precede the environment's own in `PATH`.
+    pub paths: Vec<String>,
+    /// Variables to set, as names and values.
+    pub variables: Vec<(String, String)>,
+    /// How the environment differs from what the job asked for.
+    pub warnings: Vec<String>,
+}
+
+impl Activation {
+    /// The line in which the installing program reports it.
+    pub(crate) fn line(&self) -> String {
+        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings]).to_string()
+    }
+
+    /// Reads the report for the environment in a directory.
+    pub fn read(directory: PathBuf, line: &str) -> Option<Activation> {
+        let (is_conda, paths, variables, warnings) = serde_json::from_str(line).ok()?;
+        Some(Activation { directory, is_conda, paths, variables, warnings })
+    }
+
+    /// The warnings for the standard error of the first rank, where `yard run` shows them.
+    pub fn remark(&self) -> Option<String> {
+        let lines = self.warnings.iter().map(|line| format!("yard: warning: python: {line}\n"));
+        Some(lines.collect::<String>()).filter(|text| !text.is_empty())
+    }
+}

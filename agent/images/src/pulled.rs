@@ -1,0 +1,35 @@
+//! The description of an image whose layers are all on the node.
+
+use crate::manifest::Config;
+use minicbor::{Decode, Encode};
+use yard_common::image::Digest;
+
+/// An image that is on the node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Pulled {
+    /// The digest that identifies the image.
+    #[n(0)]
+    pub digest: Digest,
+    /// The entries of its layers, the lowest first.
+    #[n(1)]
+    pub(crate) layers: Vec<String>,
+    /// Those of its documents.
+    #[n(2)]
+    pub(crate) documents: Vec<String>,
+    /// How its programs are run.
+    #[n(3)]
+    pub config: Config,
+    /// Whether it is a squashfs, whose files are those of the job's user.
+    #[n(4)]
+    pub(crate) is_squashed: bool,
+    /// The entry that has most of its bytes.
+    #[n(5)]
+    pub largest: String,
+}
+
+impl Pulled {
+    /// All of its entries.
+    pub fn keys(&self) -> Vec<String> {
+        [&self.documents[..], &self.layers].concat()
+    }
+}

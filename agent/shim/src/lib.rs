@@ -1,0 +1,26 @@
+//! The shim, which runs one assignment and outlives the agent, and how it launches ranks.
+//!
+//! - `shim` prepares, starts, watches and kills ranks, and records each step before it takes it.
+//! - `prepare` sets up an assignment step by step, and undoes that; `launch` turns its launch spec
+//!   into processes.
+//! - `gang` connects the shims of a gang on one machine, in the shape of `gang_tree`;
+//!   `network_check` tests whether their nodes reach each other.
+//! - `pmi` serves ranks of MPICH and Intel MPI, and `pmix` those of Open MPI.
+//! - `checkpoints` selects the checkpoint to resume from, and reports new ones (docs/adr/0054).
+//! - `log_export` writes logs to a directory of the user, as that user (docs/adr/0022).
+//! - For the agent: `exec_client` connects `yard exec` to a shim, and `samples` measures the
+//!   resources that assignments use.
+#![forbid(unsafe_code)]
+
+pub mod checkpoints;
+pub mod exec_client;
+mod gang;
+pub mod gang_tree;
+pub mod launch;
+pub mod log_export;
+pub mod network_check;
+mod pmi;
+pub mod pmix;
+pub mod prepare;
+pub mod samples;
+pub mod shim;

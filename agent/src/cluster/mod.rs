@@ -1,0 +1,38 @@
+//! How this node reaches the coordinators: their addresses, connections to them, and the calls that
+//! any of them can answer.
+
+pub(crate) mod link;
+pub(crate) mod maintenance;
+pub(crate) mod roster;
+
+use roster::Rosters;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::watch;
+use yard_runtime::tls::ClientTls;
+
+/// The coordinators as this node sees them.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    /// The name of this node.
+    pub(crate) node: String,
+    pub(crate) tls: Arc<ClientTls>,
+    pub(crate) rosters: Rosters,
+    /// The connection of the control stream, while that is open.
+    pub(crate) control: watch::Sender<Option<link::Client>>,
+    /// The addresses of coordinators that do not answer lease renewals.
+    pub(crate) unreached: watch::Receiver<BTreeSet<String>>,
+}
+
+impl Cluster {
+    /// Where the member is that carries connections to the one at this address; none: that one is
+    /// reached directly, or nobody is.
+    pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
+        let (unreached, roster) = (self.unreached.borrow(), self.rosters.watch());
+        // Not the addresses of the settings: they may be that very member by another name.
+        let roster = roster.borrow();
+        let mut others = roster.members.iter().map(|(_, at)| at);
+        let is_reached = |at: &&String| *at != address && !unreached.contains(*at);
+        unreached.contains(address).then(|| others.find(is_reached).cloned()).flatten()
+    }
+}

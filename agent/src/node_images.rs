@@ -1,0 +1,98 @@
+//! Connects the image store to the cluster: registry logins, preloading, and blobs of other nodes.
+
+use crate::cluster::{Cluster, link};
+use crate::peers;
+use futures_util::StreamExt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+use yard_agent_images as images;
+use yard_agent_images::{BlobPiece, BlobStream, Failure, Images, Login, Parent};
+use yard_common::image::{Digest, Reference};
+use yard_core::agent::AssignmentId;
+use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
+use yard_runtime::backoff::Backoff;
+use yard_runtime::shutdown::CancellationToken;
+use yard_runtime::tls::ClientTls;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::images::operator";
+/// How often the tags of preloaded images are resolved again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Keeps the images of the pool on the node, until it is stopped.
+pub(crate) async fn preload(images: Arc<Images>, cluster: Arc<Cluster>, stop: CancellationToken) {
+    let mut wanted = images.watch_wanted();
+    let mut pause = Backoff::new(5_000, REFRESH_INTERVAL.as_secs() * 1_000);
+    loop {
+        let references = wanted.borrow_and_update().clone().unwrap_or_default();
+        let round = async {
+            let mut all_pulled = true;
+            for image in &references {
+                if let Err(Failure { why, .. }) =
+                    pull_for_all(&images, &cluster, image, |_, _| {}).await
+                {
+                    tracing::warn!(target: LOG_TARGET, image, why, "an image of the pool is not preloaded");
+                    all_pulled = false;
+                }
+            }
+            if all_pulled {
+                pause.reset();
+            }
+            sleep(if all_pulled { REFRESH_INTERVAL } else { pause.next(rand::random()) }).await;
+        };
+        tokio::select! {
+            () = stop.cancelled() => return,
+            _ = wanted.changed() => {}
+            () = round => {}
+        }
+    }
+}
+
+/// Pulls an image for all jobs. `report` receives the bytes done and the total.
+pub(crate) async fn pull_for_all(
+    images: &Arc<Images>,
+    cluster: &Cluster,
+    reference: &str,
+    report: impl Fn(u64, u64),
+) -> Result<Digest, Failure> {
+    let Ok(Reference::Registry(remote)) = reference.parse() else {
+        return Err(Failure::of_job("it is no image of a registry"));
+    };
+    let login = cluster_login(cluster, &remote.host).await?;
+    images::pull_for_all(images, remote, login, report).await
+}
+
+/// The login that operators have set for a registry; none: there is none.
+pub(crate) async fn cluster_login(cluster: &Cluster, host: &str) -> Result<Option<Login>, Failure> {
+    let request = RegistryLoginRequest { host: host.into() };
+    let ask = |mut client: link::Client| {
+        let request = request.clone();
+        async move { client.registry_login(request).await }
+    };
+    let answer = link::ask_any(cluster, ask).await.map_err(Failure::of_node)?;
+    let login = answer.login.map(|login| Login::read(&login.data, host)).transpose();
+    login.map_err(|why| Failure::of_node(format!("the cluster's login for {host} {why}")))
+}
+
+/// Reads blobs from the node at `source`, which pulls the same image for `assignment`.
+pub(crate) fn parent(tls: Arc<ClientTls>, source: TreeSource, assignment: AssignmentId) -> Parent {
+    let (allocation_id, group) = (assignment.allocation.0, u32::from(assignment.group));
+    Box::new(move |key, offset| {
+        let request = FetchBlobRequest { allocation_id, group, key, offset };
+        Box::pin(open_blob(tls.clone(), source.clone(), request))
+    })
+}
+
+async fn open_blob(
+    tls: Arc<ClientTls>,
+    source: TreeSource,
+    request: FetchBlobRequest,
+) -> Result<BlobStream, String> {
+    let pieces = peers::fetch_blob(&tls, &source, request).await;
+    let pieces = pieces.map_err(|error| error.to_string())?.map(|piece| match piece {
+        Ok(piece) => Ok(BlobPiece { data: piece.data, size_bytes: piece.size_bytes }),
+        Err(status) => Err(status.message().to_string()),
+    });
+    Ok(Box::pin(pieces))
+}

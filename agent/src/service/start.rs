@@ -1,0 +1,503 @@
+//! Starts the parts of an agent and connects them.
+
+use super::{Handle, Options, Service, ServiceError, health, leaving, load_identity, samples};
+use crate::cluster::Cluster;
+use crate::cluster::link::LeaderRelay;
+use crate::cluster::roster::Rosters;
+use crate::driver::{self, Check, Driver, StageOrder};
+use crate::fatal::Fatal;
+use crate::file_server::{self, FileServer};
+use crate::health::command::Command;
+use crate::health::xids::Xids;
+use crate::node_images;
+use crate::peers::{Arbiter, Links, Listener};
+use crate::session::certificate::Renewer;
+use crate::session::health::{Findings, Observer, conditions_of, judged, with_setup};
+use crate::session::lease::{LeaseRenewer, NewLease, times_of};
+use crate::session::node_facts::{self, MachineInfo};
+use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
+use crate::setup::{self, Heard, SetupFile, SetupStatus};
+use crate::staging;
+use crate::trees::Trees;
+use crate::volume_health::{self, Volumes, Watched, Watcher};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use yard_agent_base::cgroup::Support;
+use yard_agent_base::lease_file::not_held;
+use yard_agent_base::node_files::{NodeFile, NodeFiles};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::{cache, process};
+use yard_agent_data::path_checks::PathChecker;
+use yard_agent_shim::samples::Samples;
+use yard_common::limits::NODE_ASSIGNMENTS_MAX;
+use yard_core::agent::{AssignmentId, Lease};
+use yard_core::command::PathResult;
+use yard_core::health::ConditionTracker;
+use yard_core::lease::LeaseHolder;
+use yard_proto::v1;
+use yard_runtime::files::FolderLock;
+use yard_runtime::shutdown::{CancellationToken, Tasks};
+use yard_runtime::tls::ClientTls;
+
+/// The name by which log filters select this module.
+const LOG_TARGET: &str = "yard_agent::service";
+/// Fatal errors that may be queued; the first one stops the agent.
+const FATALS_MAX: usize = 8;
+/// Queued stage orders: each assignment may have one to fetch and one to release.
+const STAGE_ORDERS_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
+/// New assignments that wait to be linked to their gang.
+const LINKED_MAX: usize = 64;
+
+impl Service {
+    /// Starts the agent.
+    ///
+    /// # Errors
+    /// If the machine has not joined, another agent runs, or the agent's files cannot be read.
+    #[expect(clippy::too_many_lines, reason = "it wires all parts together, in order")]
+    pub async fn start(options: Options) -> Result<Handle, ServiceError> {
+        let node_files = NodeFiles::new(&options.directory);
+        let node = node_files.node()?.ok_or(ServiceError::NotJoined(options.directory.clone()))?;
+        let lock = FolderLock::take(node_files.folder()).map_err(ServiceError::InUse)?;
+        let identity = load_identity(&node_files, &node)?;
+        let seeds = [options.coordinators.clone(), node.addresses.clone()].concat();
+        let rosters = Rosters::load(node_files.clone(), seeds)?;
+        let cgroups = options.cgroups(&node);
+        let (checks, check_requests) = health::checks(&options.health, options.gpus_fake.is_some());
+        let (stages, stage_orders) = mpsc::channel(STAGE_ORDERS_MAX);
+        let driver = Driver::start(options.driver(&node, &cgroups, checks, stages)).await?;
+        let (fatal, fatal_errors) = mpsc::channel(FATALS_MAX);
+        let mut startup = Startup {
+            tls: ClientTls::new(&identity)?,
+            tasks: Tasks::new(CancellationToken::new()),
+            certificates: watch::Sender::new(0),
+            fatal,
+            node,
+            node_files,
+            cgroups,
+            driver: Arc::new(driver),
+            lock,
+            listener: options.listen_for_peers(&identity).await,
+        };
+
+        // Before anything else: ranks may be in the last seconds of their lease.
+        let leader_relay = watch::Sender::new(None);
+        let lease = startup.spawn_lease_renewal(&rosters, leader_relay.subscribe())?;
+
+        let self_check = watch::Sender::new(startup.node_files.asked()?);
+        let setup_file = SetupFile::load(&startup.node_files)?;
+        let status = StatusChannels::default();
+        let Inspection { observer, setup_status } = startup
+            .inspect_machine(&options, &setup_file, &status, check_requests, self_check.subscribe())
+            .await?;
+        let paths = Paths::new(&options.directory);
+        let trees = Arc::new(Trees::new(&paths));
+        let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
+        let shared = Arc::new(Shared {
+            name: startup.node.name.clone(),
+            cluster: Arc::new(Cluster {
+                node: startup.node.name.clone(),
+                tls: startup.tls.clone(),
+                rosters,
+                control: watch::Sender::new(None),
+                unreached: lease.unreached,
+            }),
+            driver: startup.driver.clone(),
+            paths,
+            program: options.program.clone(),
+            samples: Samples::default(),
+            cache: Arc::new(options.cache()),
+            images: options.images(&startup.cgroups),
+            visits: options.visits(&startup.node, &startup.cgroups),
+            node_files: startup.node_files.clone(),
+            inventory: observer.inventory.subscribe(),
+            facts: observer.facts.subscribe(),
+            findings: observer.findings.clone(),
+            held: lease.held,
+            new_leases: lease.new_leases,
+            arbiter: lease.arbiter,
+            certificate: startup.certificates.subscribe(),
+            leader_relay,
+            fence: watch::Sender::new(startup.driver.found_fence()),
+            setup: watch::Sender::new(Heard {
+                wanted: setup_file.wanted.clone(),
+                is_confirmed: false,
+            }),
+            delays: status.delays,
+            late: status.late_output,
+            asked: self_check,
+            looks: watch::Sender::new(None),
+            volumes: Arc::new(Volumes::new(status.volumes)),
+            file_server: Arc::new(FileServer {
+                wanted: watch::Sender::new(None),
+                told: status.served.subscribe(),
+            }),
+            cloud: options.cloud.clone(),
+            linked,
+        });
+
+        startup.spawn_file_server(&shared, status.served);
+        startup.spawn_path_checks(&shared, &options, status.paths);
+        startup.spawn_setup(&shared, &options, setup_file, setup_status);
+        startup.spawn_peers(&shared, trees.clone(), new_gang_members);
+        startup.spawn_staging(&shared, trees, stage_orders);
+        startup.spawn_volume_watcher(&shared);
+        let stop = startup.tasks.token();
+        startup.spawn_fallible("control stream", control::run(shared.clone(), stop.clone()));
+        startup.spawn_fallible("health", observer.run(stop.clone()));
+        startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
+        startup.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
+        startup.spawn_cache_tasks(&shared);
+        startup.tasks.spawn("samples", samples::run(shared.clone(), stop.clone()));
+        let generation = startup.certificates.clone();
+        let renewer = Renewer { shared: shared.clone(), identity, generation };
+        startup.spawn_fallible("certificate", renewer.run(stop));
+
+        let mut maintenance = Tasks::default();
+        let task = leaving::manage_maintenance(shared.clone(), maintenance.token());
+        maintenance.spawn("return", report_fatal(startup.fatal.clone(), task));
+
+        Ok(Handle {
+            node: startup.node,
+            shared,
+            driver: startup.driver,
+            tasks: startup.tasks,
+            maintenance,
+            fatal: fatal_errors,
+            certificates: startup.certificates,
+            maintenance_ms: options.maintenance_ms,
+            _lock: startup.lock,
+        })
+    }
+}
+
+/// The channels on which parts of the agent publish their status to the health [`Observer`].
+#[derive(Default)]
+struct StatusChannels {
+    delays: watch::Sender<Delays>,
+    late_output: watch::Sender<Vec<v1::LateOutput>>,
+    paths: watch::Sender<Vec<PathResult>>,
+    volumes: watch::Sender<Vec<Watched>>,
+    served: watch::Sender<Vec<v1::ServedDirectory>>,
+}
+
+/// The health observer, and the channel on which it expects the status of the pool's setup.
+struct Inspection {
+    observer: Observer,
+    setup_status: watch::Sender<SetupStatus>,
+}
+
+/// How other tasks reach the one that renews the lease.
+struct LeaseHandles {
+    held: watch::Receiver<Lease>,
+    new_leases: mpsc::Sender<NewLease>,
+    /// The addresses of coordinators that do not answer renewals.
+    unreached: watch::Receiver<BTreeSet<String>>,
+    arbiter: Arbiter,
+}
+
+/// What exists of an agent while it starts.
+struct Startup {
+    node: NodeFile,
+    node_files: NodeFiles,
+    cgroups: Support,
+    tls: Arc<ClientTls>,
+    driver: Arc<driver::Handle>,
+    tasks: Tasks,
+    certificates: watch::Sender<u64>,
+    fatal: mpsc::Sender<Fatal>,
+    lock: FolderLock,
+    /// The listener for other agents, or why there is none; `None`: no port is needed.
+    listener: Option<Result<Listener, String>>,
+}
+
+impl Startup {
+    /// Spawns a task whose error stops the agent.
+    fn spawn_fallible(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = Result<(), Fatal>> + Send + 'static,
+    ) {
+        self.tasks.spawn(name, report_fatal(self.fatal.clone(), task));
+    }
+
+    /// Renews the lease, and forwards its deadlines to the driver.
+    fn spawn_lease_renewal(
+        &mut self,
+        rosters: &Rosters,
+        leader_relay: watch::Receiver<Option<LeaderRelay>>,
+    ) -> Result<LeaseHandles, ServiceError> {
+        let fence = self.driver.found_fence();
+        let stored = self.node_files.lease()?.map(|file| file.lease_at(fence));
+        let lease = stored.unwrap_or(self.node.lease);
+        let (held_sender, held) = watch::channel(not_held(lease));
+        let (unreached_sender, unreached) = watch::channel(BTreeSet::new());
+        let arbiter = Arbiter::load(self.node_files.clone(), held.clone())?;
+        let (new_leases, queue) = mpsc::channel(1);
+        let renewer = LeaseRenewer {
+            holder: LeaseHolder::new(self.node.node, lease, times_of(self.node.lease_ms)),
+            tls: self.tls.clone(),
+            terms: arbiter.watch(),
+            roster: rosters.watch(),
+            seeds: rosters.seeds().to_vec(),
+            certificate: self.certificates.subscribe(),
+            leader_relay,
+            new_leases: queue,
+            held: held_sender,
+            unreached: unreached_sender,
+        };
+        let stop = self.tasks.token();
+        self.tasks.spawn("renewals", renewer.run(stop.clone()));
+        let forwarding = forward_deadlines(self.driver.clone(), held.clone(), stop);
+        self.spawn_fallible("deadlines", forwarding);
+        Ok(LeaseHandles { held, new_leases, unreached, arbiter })
+    }
+
+    /// The port for other agents, or why there is none; 0: no port is needed.
+    fn peer_port(&self) -> Result<u16, String> {
+        match &self.listener {
+            None => Ok(0),
+            Some(Ok(listener)) => Ok(listener.port()),
+            Some(Err(why)) => Err(why.clone()),
+        }
+    }
+
+    /// Takes the first inventory of the machine, which may be slow.
+    #[expect(clippy::too_many_lines, reason = "it wires the observer to all of its inputs")]
+    async fn inspect_machine(
+        &self,
+        options: &Options,
+        setup_file: &SetupFile,
+        status: &StatusChannels,
+        check_requests: mpsc::Receiver<Check>,
+        self_check: watch::Receiver<u32>,
+    ) -> Result<Inspection, ServiceError> {
+        let boot = self.node_files.boot(process::boot_id().map_err(ServiceError::Boot)?)?;
+        let settings = options.inventory(&self.node, boot, self.peer_port());
+        let probe = inventory_report::probe(&settings, &options.health, options.ours(&self.node));
+        let probe = probe.map_err(ServiceError::Threads)?;
+        let round = probe.watch().fresh().await;
+        let gpu_nodes = round.found.numa_nodes();
+        let scan = inventory_report::look(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
+        let (node, gpus) = (&self.node.name, round.finding.to_string());
+        tracing::info!(
+            target: LOG_TARGET,
+            node,
+            kernel = scan.kernel,
+            cgroups = scan.cgroups,
+            gpus,
+            "the machine"
+        );
+        let machine = MachineInfo {
+            hostname: scan.hostname,
+            kernel: scan.kernel,
+            cgroups: scan.cgroups,
+            hardware: scan.hardware,
+            memory_reserved: scan.memory_reserved,
+        };
+        let mut base = scan.inventory;
+        let previous = self.node_files.inventory()?;
+        base.checked = previous.as_ref().map_or(0, |previous| previous.checked);
+        // Results of path checks from this boot hold until the paths are checked again.
+        let same_boot = previous.as_ref().filter(|previous| previous.boot == base.boot);
+        base.looked = same_boot.and_then(|previous| previous.looked.clone());
+        status.paths.send_replace(base.looked.clone().unwrap_or_default());
+        let previous = previous.unwrap_or_else(|| base.clone());
+        let conditions = conditions_of(&previous, base.boot);
+        let mut judge = ConditionTracker::new(options.health.rules.clone(), conditions);
+        let findings = Findings::new();
+        let setup_status = watch::Sender::new(setup_file.told(base.boot));
+        with_setup(&mut base, &mut findings.clone(), &setup_status.borrow());
+        let inventory = judged(&mut judge, &previous, base.clone(), &round, &findings);
+        // The previous file is good enough for now: a full disk must not keep the agent from
+        // managing the jobs that run here.
+        if let Err(error) = self.node_files.save_inventory(&inventory) {
+            tracing::warn!(target: LOG_TARGET, %error, "the inventory is not written down");
+        }
+        let xids = match options.gpus_fake {
+            Some(_) => Xids::none(),
+            None => {
+                Xids::start(&options.health, probe.release(), (self.node_files.clone(), base.boot))
+                    .map_err(ServiceError::Threads)?
+            }
+        };
+        let observer = Observer {
+            options: settings,
+            cgroups: self.cgroups.clone(),
+            node_files: self.node_files.clone(),
+            driver: self.driver.clone(),
+            probe,
+            xids,
+            judge,
+            wanted: check_requests,
+            before_jobs: options.health.before_jobs,
+            command: Arc::new(Command::new(options.health.command.clone())),
+            findings: watch::Sender::new(findings),
+            delays: status.delays.subscribe(),
+            late: status.late_output.subscribe(),
+            setup: setup_status.subscribe(),
+            looked: status.paths.subscribe(),
+            volumes: status.volumes.subscribe(),
+            served: status.served.subscribe(),
+            asked: self_check,
+            base,
+            inventory: watch::Sender::new(inventory),
+            facts: watch::Sender::new(node_facts::facts(&machine, &round)),
+            machine,
+            checks: JoinSet::new(),
+        };
+        Ok(Inspection { observer, setup_status })
+    }
+
+    /// Serves directories of this node to other nodes.
+    fn spawn_file_server(
+        &mut self,
+        shared: &Shared,
+        status: watch::Sender<Vec<v1::ServedDirectory>>,
+    ) {
+        let (cgroups, port) = (self.cgroups.clone(), self.peer_port());
+        let wanted = shared.file_server.wanted.subscribe();
+        let keeper = file_server::Keeper::new(&shared.paths, cgroups, &port, wanted, status);
+        self.tasks.spawn("file server", keeper.run(self.tasks.token()));
+    }
+
+    /// Checks the paths that the pool and its jobs require.
+    fn spawn_path_checks(
+        &mut self,
+        shared: &Shared,
+        options: &Options,
+        results: watch::Sender<Vec<PathResult>>,
+    ) {
+        let checker = PathChecker {
+            program: options.program.clone(),
+            directories: options.job_path.clone(),
+            heard: shared.looks.subscribe(),
+            told: results,
+        };
+        self.tasks.spawn("looks", checker.run(self.tasks.token()));
+    }
+
+    /// Runs the pool's setup.
+    fn spawn_setup(
+        &mut self,
+        shared: &Shared,
+        options: &Options,
+        file: SetupFile,
+        status: watch::Sender<SetupStatus>,
+    ) {
+        let context = setup::SetupContext {
+            options: options.setup.clone(),
+            node: self.node.name.clone(),
+            paths: shared.paths.clone(),
+            cgroups: self.cgroups.clone(),
+            boot: shared.inventory.borrow().boot,
+        };
+        let runner = setup::Runner {
+            context,
+            node_files: self.node_files.clone(),
+            file,
+            heard: shared.setup.subscribe(),
+            asked: shared.asked.subscribe(),
+            told: status,
+        };
+        self.spawn_fallible("setup", runner.run(self.tasks.token()));
+    }
+
+    /// Accepts connections of other agents, and links gangs to their shims on other nodes.
+    fn spawn_peers(
+        &mut self,
+        shared: &Shared,
+        trees: Arc<Trees>,
+        new_gang_members: mpsc::Receiver<AssignmentId>,
+    ) {
+        let stop = self.tasks.token();
+        if let Some(Ok(listener)) = self.listener.take() {
+            let serving = listener.run(
+                shared.paths.clone(),
+                (trees, shared.images.clone()),
+                shared.arbiter.clone(),
+                (self.node_files.folder().to_path_buf(), self.certificates.subscribe()),
+                stop.clone(),
+            );
+            self.tasks.spawn("peers", serving);
+        }
+        let links = Links {
+            node: shared.name.clone(),
+            paths: shared.paths.clone(),
+            tls: self.tls.clone(),
+            members: shared.cluster.rosters.watch(),
+        };
+        self.tasks.spawn("links", links.run(new_gang_members, stop));
+    }
+
+    fn spawn_staging(
+        &mut self,
+        shared: &Shared,
+        trees: Arc<Trees>,
+        orders: mpsc::Receiver<StageOrder>,
+    ) {
+        let context = Arc::new(staging::Context {
+            name: shared.name.clone(),
+            paths: shared.paths.clone(),
+            program: shared.program.clone(),
+            cluster: shared.cluster.clone(),
+            driver: shared.driver.clone(),
+            trees,
+            images: shared.images.clone(),
+            volumes: shared.volumes.clone(),
+            file_server: shared.file_server.clone(),
+        });
+        self.tasks.spawn("stages", staging::run(context, orders, self.tasks.token()));
+    }
+
+    fn spawn_volume_watcher(&mut self, shared: &Shared) {
+        let watcher = Watcher::new(volume_health::Context {
+            name: shared.name.clone(),
+            paths: shared.paths.clone(),
+            program: shared.program.clone(),
+            driver: shared.driver.clone(),
+            volumes: shared.volumes.clone(),
+        });
+        self.tasks.spawn("volumes", watcher.run(self.tasks.token()));
+    }
+
+    /// Evicts old cache entries, and preloads the pool's images.
+    fn spawn_cache_tasks(&mut self, shared: &Shared) {
+        let stop = self.tasks.token();
+        let images = shared.images.clone();
+        let eviction = cache::tend(shared.cache.clone(), move || images.spared(), stop.clone());
+        self.tasks.spawn("cache", eviction);
+        let preload = node_images::preload(shared.images.clone(), shared.cluster.clone(), stop);
+        self.tasks.spawn("images", preload);
+    }
+}
+
+/// Forwards the newest deadlines to the driver, and fails when the driver has stopped.
+async fn forward_deadlines(
+    driver: Arc<driver::Handle>,
+    mut held: watch::Receiver<Lease>,
+    stop: CancellationToken,
+) -> Result<(), Fatal> {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            changed = held.changed() => {
+                if changed.is_err() {
+                    return Ok(());
+                }
+                let lease = *held.borrow_and_update();
+                driver.lease(lease).await.map_err(|_| Fatal::Driver)?;
+            }
+            () = driver.gone() => return Err(Fatal::Driver),
+        }
+    }
+}
+
+/// Runs a task, and sends its error to the owner of the agent.
+async fn report_fatal(fatal: mpsc::Sender<Fatal>, task: impl Future<Output = Result<(), Fatal>>) {
+    if let Err(error) = task.await {
+        // Without a receiver, the agent is already stopping.
+        let _ = fatal.send(error).await;
+    }
+}

@@ -1,0 +1,46 @@
+//! The hidden sub-programs: what the agent, its shims and MPI launchers run the `yard` executable
+//! as. Running shims and stored orders refer to them by name, so the names must not change.
+
+use crate::session;
+use std::ffi::{OsStr, OsString};
+use std::process::ExitCode;
+use yard_agent_base::{helper, secret_files, tree};
+use yard_agent_data::{code, inputs, outputs, packages, path_checks};
+use yard_agent_images as images;
+use yard_agent_shim::{checkpoints, log_export, network_check, pmix, shim};
+use yard_agent_volumes::mounts;
+
+/// Runs the sub-program with this name and returns its exit code, or `None` if there is none.
+///
+/// Call it before any thread is started: a shim must be single-threaded.
+pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+    // Its arguments are paths, which need not be UTF-8.
+    if name == "shim" {
+        return Some(shim::main(args));
+    }
+    let args = args.map(|arg| arg.to_string_lossy().into_owned());
+    Some(match name.to_str()? {
+        "bind-volumes" => mounts::bind_main(),
+        "checkpoint-files" => checkpoints::main(args),
+        "collect-outputs" => outputs::collect_main(args),
+        "copy-inputs" => inputs::copy_main(),
+        "copy-public-inputs" => inputs::copy_public_main(),
+        "deliver" => log_export::main(args),
+        "file-access" => session::file_access_main(),
+        "find-inputs" => inputs::find_main(),
+        "image-reader" => images::reader_main(args),
+        "image-root" => images::root_main(args),
+        "look" => path_checks::main(args),
+        "mount-volume" => mounts::volume_main(args),
+        "mpi-watch" => shim::mpi_watch_main(args),
+        "network-check" => network_check::main(args),
+        "pack" => code::pack_main(args),
+        "pmix-server" => pmix::main(args),
+        "python-packages" => packages::main(),
+        "secret-files" => secret_files::main(args),
+        "shim-dial" => helper::call::dial(args),
+        "sweep" => tree::main(args),
+        "unpack" => code::unpack_main(args),
+        _ => return None,
+    })
+}

@@ -1,0 +1,11 @@
+//! Whether the servers of mounted volumes answer.
+//!
+//! `watcher` probes each volume, `server` judges a server by the results, and `report` turns that
+//! into facts, conditions and capabilities of the node.
+
+mod report;
+mod server;
+mod watcher;
+
+pub(crate) use report::{Watched, away, with_away};
+pub(crate) use watcher::{Context, Volumes, Watcher};

@@ -1,0 +1,8 @@
+//! Tests of the agent with real processes.
+// Clippy allows `unwrap` in test functions only, not in their helpers.
+#![allow(clippy::unwrap_used)]
+
+#[path = "support/leftovers.rs"]
+mod leftovers;
+mod machine;
+mod session;
