@@ -225,7 +225,7 @@ async fn request(node_files: &NodeFiles, options: &Options) -> Result<Request, J
         inventory_report::probe(&look, &options.health, ours).map_err(JoinError::Threads)?;
     let found = probe.watch().fresh().await.found.clone();
     let gpu_nodes = found.numa_nodes();
-    let facts = inventory_report::look(&look, &Support::none(), found.devices, gpu_nodes).await?;
+    let facts = inventory_report::scan(&look, &Support::none(), found.devices, gpu_nodes).await?;
     let request = RequestId::from_u128(rand::random());
     let (name, inventory) = (options.name.clone(), facts.inventory);
     let file = JoinFile { token, request, name, inventory };
@@ -293,7 +293,9 @@ async fn ask(options: &Options, request: &Request, address: &str) -> Result<Answ
             | Code::Aborted
             | Code::ResourceExhausted
             | Code::Unknown
-            | Code::Internal => Err(Failure::Again(format!("{address}: {}", link::told(&status)))),
+            | Code::Internal => {
+                Err(Failure::Again(format!("{address}: {}", link::describe_status(&status))))
+            }
             _ => Err(Failure::Final(JoinError::Refused(Box::new(Refused::read(&status))))),
         },
     }

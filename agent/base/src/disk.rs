@@ -2,7 +2,7 @@
 //!
 //! What is measured belongs to a job: it is walked over as `crate::tree` does.
 
-use crate::tree::{Entry, Root, WalkEvent, look, walk};
+use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -72,7 +72,8 @@ pub fn usage(at: &Path, bytes_max: u64) -> u64 {
     let mut count = |Entry { above, name }: Entry<'_>, met| {
         match met {
             WalkEvent::Directory | WalkEvent::Other => {
-                let bytes = look(above, name, StatxFlags::BLOCKS).map_or(0, |found| taken(&found));
+                let bytes =
+                    stat_at(above, name, StatxFlags::BLOCKS).map_or(0, |found| taken(&found));
                 sum = sum.saturating_add(bytes);
             }
             WalkEvent::Deep => sum = u64::MAX,

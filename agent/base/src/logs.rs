@@ -20,7 +20,7 @@ mod write_order;
 
 pub use export_offset::ExportOffset;
 pub use hole_support::makes_holes;
-pub use parts::Parted;
+pub use parts::SegmentWriter;
 pub use retention::{Freed, Retention};
 pub use size_limit::{bound, bound_all, bound_behind, share_of};
 pub use times::Times;

@@ -1,6 +1,6 @@
 //! Measures the directories that hold a job's outputs.
 
-use crate::tree::{Entry, Root, WalkEvent, look, walk};
+use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{FileType, StatxFlags};
 use rustix::io::Errno;
 use std::ops::ControlFlow;
@@ -52,7 +52,7 @@ pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind,
                 (depth, count) = (depth + 1, count + 1);
             }
             WalkEvent::Other => {
-                let found = look(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
+                let found = stat_at(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
                 let file = found.filter(|found| {
                     FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
                 });

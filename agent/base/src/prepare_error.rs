@@ -241,4 +241,4 @@ pub enum MpiError {
 
 /// The exit code of a preparation program if the job names something that is missing or that its
 /// user may not access. Another node would fail in the same way.
-pub const MISTAKE: u8 = 65;
+pub const EXIT_JOB_ERROR: u8 = 65;

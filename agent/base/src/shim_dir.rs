@@ -30,7 +30,7 @@ pub const CPUS: &str = "cpus";
 pub const STREAM: &str = "code";
 
 /// What a stage has brought of an image, in the directory of the shim.
-pub const BROUGHT: &str = "image";
+pub const STAGED_IMAGE: &str = "image";
 
 /// What ranks write over their image, in the directory of the shim.
 pub const TOP: &str = "top";

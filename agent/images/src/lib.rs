@@ -54,7 +54,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use store::Store;
 use tokio::sync::watch;
-use wanted::Wanted;
+use wanted::PreloadList;
 use yard_agent_base::cgroup::Support;
 use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
@@ -75,7 +75,7 @@ pub struct Images {
     tallies: Mutex<BTreeMap<AssignmentId, Weak<Tally>>>,
     /// The entries that pulls of no assignment use.
     held: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
-    wanted: Wanted,
+    wanted: PreloadList,
 }
 
 impl Images {
@@ -98,13 +98,13 @@ impl Images {
             slots: Slots::default(),
             tallies: Mutex::default(),
             held: Mutex::default(),
-            wanted: Wanted::new(paths),
+            wanted: PreloadList::new(paths),
         })
     }
 
     /// The pool wants the node to have these, and no others.
-    pub fn want(&self, references: Vec<String>) {
-        self.wanted.hear(references);
+    pub fn set_preloaded(&self, references: Vec<String>) {
+        self.wanted.set(references);
     }
 
     /// Follows the references that the pool wants preloaded; none: it has not said yet.

@@ -12,7 +12,7 @@ const LOG_TARGET: &str = "yard_agent::images::wanted";
 
 /// Their references.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct PreloadList {
     file: PathBuf,
     /// What the agent before this one has heard.
     before: Vec<String>,
@@ -20,16 +20,16 @@ pub(crate) struct Wanted {
     heard: watch::Sender<Option<Vec<String>>>,
 }
 
-impl Wanted {
-    pub(crate) fn new(paths: &Paths) -> Wanted {
+impl PreloadList {
+    pub(crate) fn new(paths: &Paths) -> PreloadList {
         let file = paths.images().join("wanted");
         let text = fs::read_to_string(&file).unwrap_or_default();
         let before = text.lines().map(String::from).collect();
-        Wanted { file, before, heard: watch::Sender::default() }
+        PreloadList { file, before, heard: watch::Sender::default() }
     }
 
     /// These, and no others.
-    pub(crate) fn hear(&self, references: Vec<String>) {
+    pub(crate) fn set(&self, references: Vec<String>) {
         if self.now() != references {
             let made = self.file.parent().map_or(Ok(()), fs::create_dir_all);
             if let Err(error) = made.and_then(|()| fs::write(&self.file, references.join("\n"))) {

@@ -58,7 +58,7 @@ impl ExecClient {
     }
 
     /// What the shim says next.
-    pub async fn hear(&mut self) -> Result<ExecReply, ExecError> {
+    pub async fn receive(&mut self) -> Result<ExecReply, ExecError> {
         let len = self.0.read_u32_le().await? as usize;
         if len > SHIM_MESSAGE_BYTES_MAX {
             return Err(ExecError::Strange);

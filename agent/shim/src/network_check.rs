@@ -68,7 +68,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("network check: {path} is no table with a node {node_rank}");
         return ExitCode::FAILURE;
     };
-    match listen(places[own].port).map(Heard::new) {
+    match listen(places[own].port).map(PeerReports::new) {
         Ok(mut heard) => {
             let unreached = heard.look(&places, own);
             if unreached.is_empty() {
@@ -101,7 +101,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 
 /// What other nodes have said.
 #[derive(Debug)]
-struct Heard {
+struct PeerReports {
     calls: mpsc::Receiver<Call>,
     /// Those that reach this one.
     reach: BTreeSet<usize>,
@@ -119,9 +119,9 @@ enum Call {
     Rate(usize, u64),
 }
 
-impl Heard {
+impl PeerReports {
     /// Listens until the process ends.
-    fn new(listener: TcpListener) -> Heard {
+    fn new(listener: TcpListener) -> PeerReports {
         let (callers, calls) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
@@ -129,11 +129,11 @@ impl Heard {
                 std::thread::spawn(move || hear(stream).map(|call| callers.send(call)));
             }
         });
-        Heard { calls, reach: BTreeSet::new(), has_data: false, rates: BTreeMap::new() }
+        PeerReports { calls, reach: BTreeSet::new(), has_data: false, rates: BTreeMap::new() }
     }
 
     /// Hears others until there is no more to wait for.
-    fn wait(&mut self, until: Instant, is_done: impl Fn(&Heard) -> bool) {
+    fn wait(&mut self, until: Instant, is_done: impl Fn(&PeerReports) -> bool) {
         while !is_done(self) {
             let left = until.saturating_duration_since(Instant::now());
             match self.calls.recv_timeout(left) {
@@ -294,7 +294,7 @@ mod tests {
         let (places, listeners) = places(5);
         let began = Instant::now();
         let check = |own: usize, listener: TcpListener| {
-            let mut heard = Heard::new(listener);
+            let mut heard = PeerReports::new(listener);
             (heard.look(&places, own), heard.measure(&places, own))
         };
         let all: Vec<(Vec<String>, Option<String>)> = std::thread::scope(|scope| {

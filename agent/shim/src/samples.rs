@@ -50,7 +50,7 @@ pub struct Samples(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    kept: Mutex<BTreeMap<AssignmentId, Kept>>,
+    kept: Mutex<BTreeMap<AssignmentId, SampleHistory>>,
     /// When somebody asked last, by the boot clock; 0: nobody did.
     asked_ms: AtomicU64,
 }
@@ -74,6 +74,7 @@ pub type Gpus = BTreeMap<String, Gpu>;
 pub struct Gpu {
     /// Its utilization.
     pub busy_percent: u32,
+    /// The GPU memory in use.
     pub used_bytes: u64,
     /// Whether it is a part of a GPU, of which the load is not told apart.
     pub is_part: bool,
@@ -81,7 +82,7 @@ pub struct Gpu {
 
 /// What came of a round of looks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct SampleRound {
     /// What the coordinator is to hear: of which task, and what.
     pub news: Vec<(AssignmentId, u32, StallReport)>,
     /// When to look again.
@@ -90,8 +91,8 @@ pub struct Taken {
 
 /// What is kept of one assignment.
 #[derive(Clone, Debug)]
-struct Kept {
-    known: Arc<Known>,
+struct SampleHistory {
+    known: Arc<AssignmentInfo>,
     processes: ProcessRanks,
     traffic: Traffic,
     now: Sample,
@@ -103,7 +104,7 @@ struct Kept {
 
 /// What does not change while an assignment lives.
 #[derive(Clone, Debug)]
-struct Known {
+struct AssignmentInfo {
     job: JobId,
     tasks: Vec<(TaskIndex, AttemptNumber)>,
     group: Group,
@@ -139,6 +140,7 @@ pub struct GpuUse {
     pub count: u32,
     /// On average; none: it is not told apart.
     pub busy_percent: Option<u32>,
+    /// The GPU memory in use.
     pub used_bytes: u64,
 }
 
@@ -180,12 +182,12 @@ pub struct Rates {
 
 impl Samples {
     /// Looks at these assignments, each at the task of its chain that runs; forgets all others.
-    pub fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> Taken {
+    pub fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> SampleRound {
         let mut before = take(&mut *self.lock());
         let mut after = BTreeMap::new();
         let is_asked = self.is_asked(boot_ms());
         let mut machine = Machine { gpus, connections: None };
-        let mut taken = Taken { news: Vec::new(), next: Duration::from_millis(EVERY_MS) };
+        let mut taken = SampleRound { news: Vec::new(), next: Duration::from_millis(EVERY_MS) };
         // Without the lock: whoever asks meanwhile hears of nothing, which is better than late.
         for one in running.iter().take(SAMPLED_MAX) {
             let old = before.remove(&one.id);
@@ -193,7 +195,8 @@ impl Samples {
             let Some(known) = known.or_else(|| known_of(paths, one.id).map(Arc::new)) else {
                 continue;
             };
-            let mut kept = Kept::look(paths, known, one.position, old, &mut machine, is_asked);
+            let mut kept =
+                SampleHistory::look(paths, known, one.position, old, &mut machine, is_asked);
             let (at_ms, silence_ms) = (kept.now.at_ms, kept.known.silence_ms);
             let news = kept.herald.news(&kept.pulse, at_ms, silence_ms, one.silent);
             taken.news.extend(news.map(|news| (one.id, one.position, news)));
@@ -218,7 +221,7 @@ impl Samples {
         asked_ms > 0 && now_ms.saturating_sub(asked_ms) < ASKED_MS
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, Kept>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
         // Nothing panics while it is held, and nothing is left half done.
         self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -243,20 +246,20 @@ impl Machine<'_> {
     }
 }
 
-impl Kept {
+impl SampleHistory {
     /// Looks once more; for the first time without an `old` one.
     fn look(
         paths: &Paths,
-        known: Arc<Known>,
+        known: Arc<AssignmentInfo>,
         position: u32,
-        mut old: Option<Kept>,
+        mut old: Option<SampleHistory>,
         machine: &mut Machine<'_>,
         is_asked: bool,
-    ) -> Kept {
+    ) -> SampleHistory {
         // A task that has just begun is compared with nothing that another one did.
         let same = old.as_ref().is_some_and(|old| old.now.position == position);
         let silent_ms = old.as_ref().filter(|_| same).map_or(0, |old| old.pulse.silent_ms());
-        let both = |old: &mut Kept| (take(&mut old.processes), take(&mut old.traffic));
+        let both = |old: &mut SampleHistory| (take(&mut old.processes), take(&mut old.traffic));
         let (mut processes, mut traffic) = old.as_mut().map(both).unwrap_or_default();
         let pids = match known.group.is_there() {
             true => known.group.members(),
@@ -284,15 +287,15 @@ impl Kept {
             signs.net_bytes = traffic.of(*rank);
         }
         add_output(paths, &known, &mut now);
-        Kept::of(known, (processes, traffic), now, old)
+        SampleHistory::of(known, (processes, traffic), now, old)
     }
 
     fn of(
-        known: Arc<Known>,
+        known: Arc<AssignmentInfo>,
         (processes, traffic): (ProcessRanks, Traffic),
         now: Sample,
-        old: Option<Kept>,
-    ) -> Kept {
+        old: Option<SampleHistory>,
+    ) -> SampleHistory {
         let herald = old.as_ref().map(|old| old.herald).unwrap_or_default();
         let old = old.filter(|old| old.now.position == now.position);
         let (before, pulse, mut pulses) = match old {
@@ -317,7 +320,7 @@ impl Kept {
             }
             ranks.insert(*rank, one);
         }
-        Kept { known, processes, traffic, now, before, pulse, ranks, herald }
+        SampleHistory { known, processes, traffic, now, before, pulse, ranks, herald }
     }
 
     fn told(&self, now_ms: u64) -> Option<UsageReport> {
@@ -354,11 +357,11 @@ fn rates(before: &Sample, now: &Sample) -> Option<Rates> {
     })
 }
 
-fn known_of(paths: &Paths, id: AssignmentId) -> Option<Known> {
+fn known_of(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     let bytes = files::read(&paths.shim(id).join(DETAIL), 2 * DETAIL_BYTES_MAX).ok()?;
     let orders = Orders::from_bytes(&bytes).ok()?;
     let assignment = &orders.assignment;
-    Some(Known {
+    Some(AssignmentInfo {
         job: assignment.job,
         tasks: orders.chain.tasks().collect(),
         group: orders.settings.cgroups().find(&tag(id)),
@@ -372,7 +375,7 @@ fn known_of(paths: &Paths, id: AssignmentId) -> Option<Known> {
 
 /// What an assignment uses of its GPUs, and whether one of them works. Whose work that is of a GPU
 /// that several share is not told, so that all of them count as busy.
-fn gpu_use(known: &Known, gpus: &Gpus) -> (Option<GpuUse>, bool) {
+fn gpu_use(known: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
     let own: Vec<&Gpu> = known.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
     let Ok(count @ 1..) = u32::try_from(own.len()) else { return (None, false) };
     let busy = own.iter().any(|gpu| gpu.busy_percent > 0);
@@ -387,7 +390,7 @@ fn gpu_use(known: &Known, gpus: &Gpus) -> (Option<GpuUse>, bool) {
 }
 
 /// Adds what was written to standard output and error.
-fn add_output(paths: &Paths, known: &Known, sample: &mut Sample) {
+fn add_output(paths: &Paths, known: &AssignmentInfo, sample: &mut Sample) {
     let Some((task, attempt)) = known.tasks.get(sample.position as usize) else { return };
     let streams = AttemptLogs::new(paths, known.job, *task, *attempt).streams();
     for stream in streams.iter().flatten() {

@@ -53,7 +53,7 @@ pub(crate) struct Node<'a> {
 
 /// What the provider said last.
 #[derive(Clone, Debug)]
-struct Heard {
+struct EventSnapshot {
     events: Vec<PlannedEvent>,
     /// When, by the boot clock.
     at_ms: u64,
@@ -97,7 +97,7 @@ pub(crate) async fn follow(node: Node<'_>, settings: &Settings, stop: Cancellati
 }
 
 /// Asks the provider again and again.
-async fn listen(settings: &Settings, told: watch::Sender<Option<Heard>>) {
+async fn listen(settings: &Settings, told: watch::Sender<Option<EventSnapshot>>) {
     let (mut plugin, service) = (Plugin::of(settings.provider), Metadata(settings.endpoint));
     let (cloud, endpoint) = (settings.provider, settings.endpoint);
     let mut answered = None;
@@ -109,7 +109,7 @@ async fn listen(settings: &Settings, told: watch::Sender<Option<Heard>>) {
                 if is_news {
                     tracing::info!(%cloud, %endpoint, "notices of the cloud are followed");
                 }
-                told.send_replace(Some(Heard { events, at_ms: boot_ms() }));
+                told.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
             }
             Err(error) if is_news => {
                 tracing::warn!(%cloud, %endpoint, %error, "notices of the cloud are not heard");

@@ -2,7 +2,7 @@
 //! the approval of what need not be waited for.
 
 use super::metadata::Metadata;
-use super::{Heard, Node, Settings, azure};
+use super::{EventSnapshot, Node, Settings, azure};
 use crate::cluster::maintenance::{self, Ask};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ const SPARE_MS: u64 = 30_000;
 
 /// What the cluster was told.
 #[derive(Debug)]
-struct Told {
+struct SentNotice {
     notice: Option<NoticePlan>,
     /// When, by the boot clock.
     at_ms: u64,
@@ -35,7 +35,7 @@ pub(super) struct Relay<'a> {
     node: Node<'a>,
     settings: &'a Settings,
     /// None: nothing, since the agent began.
-    told: Option<Told>,
+    told: Option<SentNotice>,
     /// Until when the lease is stretched, and until when the node is known to go down, by the boot
     /// clock.
     stretched_ms: u64,
@@ -49,9 +49,11 @@ impl<'a> Relay<'a> {
         Relay { node, settings, told: None, stretched_ms: 0, down_ms: 0, approved: Vec::new() }
     }
 
-    pub(super) async fn run(mut self, mut heard: watch::Receiver<Option<Heard>>) {
+    pub(super) async fn run(mut self, mut heard: watch::Receiver<Option<EventSnapshot>>) {
         while !matches!(timeout(LOOK_EVERY, heard.changed()).await, Ok(Err(_))) {
-            let Some(Heard { events, at_ms }) = heard.borrow_and_update().clone() else { continue };
+            let Some(EventSnapshot { events, at_ms }) = heard.borrow_and_update().clone() else {
+                continue;
+            };
             let now_ms = boot_ms();
             let Response { notice, freeze_ms, approvals } =
                 respond(&events, at_ms, self.settings.lead_ms, now_ms);
@@ -59,7 +61,7 @@ impl<'a> Relay<'a> {
                 self.stretch(freeze_ms).await;
             }
             let stops = notice.as_ref().is_some_and(NoticePlan::stops_now);
-            let ago_ms = |told: &Told| now_ms.saturating_sub(told.at_ms);
+            let ago_ms = |told: &SentNotice| now_ms.saturating_sub(told.at_ms);
             match &self.told {
                 Some(told) if !is_news(told.notice.as_ref(), ago_ms(told), notice.as_ref()) => {
                     match told.is_taken {
@@ -69,18 +71,20 @@ impl<'a> Relay<'a> {
                         false => {}
                     }
                 }
-                Some(_) | None => self.tell(notice, now_ms).await,
+                Some(_) | None => self.send_notice(notice, now_ms).await,
             }
         }
     }
 
-    async fn tell(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
+    async fn send_notice(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
         let asked =
             maintenance::ask(self.node.cluster, Ask::Notice(notice.as_ref()), PATIENCE).await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
         self.told = match asked {
-            Ok(()) => Some(Told { notice, at_ms, is_taken: true }),
-            Err(error) if error.is_unknown_call() => Some(Told { notice, at_ms, is_taken: false }),
+            Ok(()) => Some(SentNotice { notice, at_ms, is_taken: true }),
+            Err(error) if error.is_unknown_call() => {
+                Some(SentNotice { notice, at_ms, is_taken: false })
+            }
             Err(error) => {
                 tracing::warn!(%error, notice = name, "the cluster does not hear of a notice");
                 // It may have been committed all the same.

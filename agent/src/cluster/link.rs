@@ -98,7 +98,8 @@ pub(crate) fn client_through(
                 request.metadata_mut().insert(RELAY_TO, to.into());
             }
             let opened = carrier.relay(request).await;
-            let inbound = opened.map_err(|status| io::Error::other(told(&status)))?.into_inner();
+            let inbound =
+                opened.map_err(|status| io::Error::other(describe_status(&status)))?.into_inner();
             Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out))
         }
     };
@@ -136,7 +137,7 @@ where
                     {
                         return Err(status.message().into());
                     }
-                    Ok(Err(status)) => told(&status),
+                    Ok(Err(status)) => describe_status(&status),
                     Err(_) => "it does not answer".into(),
                 },
                 Err(error) => error.to_string(),
@@ -188,7 +189,7 @@ pub(crate) fn bounded(channel: Channel) -> Client {
 }
 
 /// The status of a call with what is behind it, for people.
-pub(crate) fn told(status: &tonic::Status) -> String {
+pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut text = format!("{}: {}", status.code(), status.message());
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

@@ -15,7 +15,7 @@ use yard_agent_base::cgroup::Group;
 use yard_agent_base::paths::tag;
 use yard_agent_base::shim_dir::{DETAIL, RECORD};
 use yard_agent_shim::launch::{Assignment, Orders};
-use yard_agent_shim::prepare::{Left, undo};
+use yard_agent_shim::prepare::{Finished, undo};
 use yard_agent_shim::shim::message::{FromShim, State};
 use yard_agent_shim::shim::read_checkpoint;
 use yard_agent_shim::shim::record::History;
@@ -163,7 +163,7 @@ impl EventLoop {
         self.leaving.push((child, self.group(id, orders.as_ref())));
         if let Some(orders) = &orders {
             let remove = |path: &Path| self.cleaner.remove(path);
-            undo(&Left { orders, paths: &self.paths, remove: &remove });
+            undo(&Finished { orders, paths: &self.paths, remove: &remove });
             self.note_released(orders);
         }
         // Last: while it is there, the next agent does all of this again.

@@ -5,7 +5,7 @@ use super::adopt;
 use super::clean::Cleaner;
 use super::cpus::Cpus;
 use super::disk_quota::QuotaMonitor;
-use super::handle::{AssignmentStatus, DriverError, Found, Options, Released, Request};
+use super::handle::{AssignmentStatus, DriverError, Options, Recovered, Released, Request};
 use super::orphans::Orphans;
 use super::shims::Shim;
 use super::stages::Staged;
@@ -165,9 +165,9 @@ impl EventLoop {
     }
 
     /// What an earlier agent left.
-    pub(super) fn found(&self) -> Found {
+    pub(super) fn found(&self) -> Recovered {
         let maintenance_ms = self.lease_file.read().map_or(0, |lease| lease.maintenance_ms);
-        Found { fence: self.fence(), maintenance_ms }
+        Recovered { fence: self.fence(), maintenance_ms }
     }
 
     /// What is kept.

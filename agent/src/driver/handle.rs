@@ -182,13 +182,13 @@ pub struct Handle {
     wake: UnixStream,
     thread: Option<JoinHandle<()>>,
     ended: Option<oneshot::Receiver<Result<(), DriverError>>>,
-    found: Found,
+    found: Recovered,
     litter: watch::Receiver<Option<Litter>>,
 }
 
 /// What an earlier agent left.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
+pub(super) struct Recovered {
     /// The last set that was obeyed.
     pub(super) fence: Fence,
     /// Until when ranks may count on maintenance, by the boot clock; 0: they do not.

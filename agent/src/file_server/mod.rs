@@ -196,7 +196,7 @@ impl Running {
 }
 
 /// What is known of an export.
-enum Found {
+enum ExportState {
     Served(Room),
     /// Its directory is there, and the server is to serve it.
     Due(Absence),
@@ -325,13 +325,13 @@ impl Keeper {
     }
 
     /// What is served stays, whatever becomes of its directory: only what begins is looked at.
-    async fn look(&mut self, export: &Export, is_running: bool) -> Found {
+    async fn look(&mut self, export: &Export, is_running: bool) -> ExportState {
         if let Some(why) = &self.lacks {
-            return Found::Unfit(why.clone());
+            return ExportState::Unfit(why.clone());
         }
         let absence = match is_running {
             true => match self.client.ask(&export.name).await {
-                Ok(room) => return Found::Served(room),
+                Ok(room) => return ExportState::Served(room),
                 Err(absence) => absence,
             },
             false => Absence::Silent,
@@ -339,9 +339,9 @@ impl Keeper {
         let directory = Path::new(&*export.directory);
         match directory::check_soon(directory, &self.own).await {
             // All nodes are on this machine.
-            Ok(room) if self.port == 0 => Found::Served(room),
-            Ok(_) => Found::Due(absence),
-            Err(why) => Found::Unfit(why),
+            Ok(room) if self.port == 0 => ExportState::Served(room),
+            Ok(_) => ExportState::Due(absence),
+            Err(why) => ExportState::Unfit(why),
         }
     }
 
@@ -349,7 +349,7 @@ impl Keeper {
     async fn serve(
         &mut self,
         wanted: &Wanted,
-        found: &[Found],
+        found: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
         let before = self.server.settings();
@@ -361,14 +361,14 @@ impl Keeper {
         // While it runs, it loses nothing by a look: clients would lose what they have open.
         let stays = |export: &Export| pid.is_some() && before.contains(&config::name(&export.name));
         let fit = wanted.exports.iter().zip(found);
-        let fit = fit.filter(|(one, found)| !matches!(found, Found::Unfit(_)) || stays(one));
+        let fit = fit.filter(|(one, found)| !matches!(found, ExportState::Unfit(_)) || stays(one));
         let fit: Vec<&Export> = fit.map(|(export, _)| export).collect();
         let settings = config::settings(&fit, &wanted.clients, self.server.home(), self.port);
         let is_new = self.server.set(&settings)?;
         self.server.shorten_log();
         let now = Instant::now();
         // What it did not take may be another file system by now.
-        let is_missed = found.iter().any(|one| matches!(one, Found::Due(Absence::Unknown)));
+        let is_missed = found.iter().any(|one| matches!(one, ExportState::Due(Absence::Unknown)));
         let is_due = is_missed && self.reloaded + RELOAD_EVERY < now;
         match pid {
             Some(pid) if is_new || is_due => {
@@ -386,17 +386,19 @@ impl Keeper {
         Ok(())
     }
 
-    fn describe(&self, export: &Export, found: &Found) -> v1::ServedDirectory {
-        let starts = matches!(found, Found::Due(_))
+    fn describe(&self, export: &Export, found: &ExportState) -> v1::ServedDirectory {
+        let starts = matches!(found, ExportState::Due(_))
             && self.ended.is_none()
             && self.since.elapsed() < START_MAX;
         let (problem, room) = match found {
-            Found::Served(room) if room.bytes > 0 && room.free < ROOM_MIN && !export.read_only => {
+            ExportState::Served(room)
+                if room.bytes > 0 && room.free < ROOM_MIN && !export.read_only =>
+            {
                 ("its disk is full".to_string(), *room)
             }
-            Found::Served(room) => (String::new(), *room),
-            Found::Unfit(why) => (why.clone(), Room::default()),
-            Found::Due(absence) => {
+            ExportState::Served(room) => (String::new(), *room),
+            ExportState::Unfit(why) => (why.clone(), Room::default()),
+            ExportState::Due(absence) => {
                 let why = match (&self.ended, absence) {
                     (Some(why), _) => why.clone(),
                     _ if starts => "it begins to serve it".into(),

@@ -31,7 +31,7 @@ const DRIVER_WANTED: &str = "450";
 
 /// What one look found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct GpuScan {
     /// In the order of NVML; in place of a GPU that is split, its MIG instances.
     pub(crate) devices: Vec<GpuDevice>,
     /// What jobs are not placed by; one for each device, in the same order.
@@ -43,7 +43,7 @@ pub(crate) struct Found {
     pub(crate) versions: Versions,
 }
 
-impl Found {
+impl GpuScan {
     /// NUMA nodes that are the memory of GPUs.
     pub(crate) fn numa_nodes(&self) -> Vec<u32> {
         let mut nodes: Vec<u32> = self.details.iter().filter_map(|gpu| gpu.numa_node).collect();
@@ -103,14 +103,14 @@ pub(crate) struct Peer {
 
 /// What is remembered from one look to the next.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct GpuHistory {
     /// UUIDs by index, from looks at which they answered.
     names: BTreeMap<u32, String>,
     /// The ways between GPUs, which change with the library alone.
     peers: BTreeMap<String, Vec<Peer>>,
 }
 
-impl Known {
+impl GpuHistory {
     /// The library is loaded anew.
     pub(super) fn forget_peers(&mut self) {
         self.peers.clear();
@@ -121,11 +121,11 @@ impl Known {
 pub(super) fn look(
     nvml: &Nvml,
     ours: &OwnProcesses,
-    known: &mut Known,
+    known: &mut GpuHistory,
     progress: &Progress,
-) -> Result<Found, NvmlError> {
+) -> Result<GpuScan, NvmlError> {
     let names = &mut known.names;
-    let mut found = Found { versions: versions(nvml), ..Found::default() };
+    let mut found = GpuScan { versions: versions(nvml), ..GpuScan::default() };
     let mut gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
         progress.at(names.get(&index));
@@ -190,7 +190,7 @@ fn versions(nvml: &Nvml) -> Versions {
 }
 
 /// One GPU, or its MIG instances. An error means that nothing of it is to be used.
-fn one(device: &Device<'_>, ours: &OwnProcesses, found: &mut Found) -> Result<(), NvmlError> {
+fn one(device: &Device<'_>, ours: &OwnProcesses, found: &mut GpuScan) -> Result<(), NvmlError> {
     let (name, uuid) = (device.name()?, device.uuid()?);
     let split = device.mig_mode().is_ok_and(|mode| mode.current != 0);
     let detail = detail(device, uuid.clone(), &name);

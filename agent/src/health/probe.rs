@@ -1,6 +1,6 @@
 //! The thread that asks NVML, and its last answer.
 
-use super::nvml::{self, Found, Known};
+use super::nvml::{self, GpuHistory, GpuScan};
 use super::{Options, OwnProcesses, Release};
 use crate::inventory::gpu::{self, GpuFinding};
 use nvml_wrapper::Nvml;
@@ -27,7 +27,7 @@ pub(crate) struct ProbeResult {
     /// Rises with each round that ended; 0: none has.
     pub(crate) nth: u64,
     pub(crate) finding: GpuFinding,
-    pub(crate) found: Found,
+    pub(crate) found: GpuScan,
 }
 
 /// How far the round is that runs now.
@@ -74,7 +74,7 @@ impl Probe {
     /// Made-up GPUs, which are always well.
     pub(crate) fn fake(devices: Vec<GpuDevice>) -> Probe {
         let readings = devices.iter().map(|one| Reading::clean(&one.uuid, one.memory.0)).collect();
-        let found = Found { devices, readings, ..Found::default() };
+        let found = GpuScan { devices, readings, ..GpuScan::default() };
         let round = ProbeResult { nth: 1, finding: GpuFinding::Fake, found };
         let (_, rounds) = watch::channel(Arc::new(round));
         let (progress, stop) = (Arc::default(), Arc::default());
@@ -87,7 +87,7 @@ impl Probe {
     /// # Errors
     /// If there can be no thread.
     pub(crate) fn start(options: &Options, ours: OwnProcesses) -> std::io::Result<Probe> {
-        let none = ProbeResult { nth: 0, finding: GpuFinding::TimedOut, found: Found::default() };
+        let none = ProbeResult { nth: 0, finding: GpuFinding::TimedOut, found: GpuScan::default() };
         let (sender, rounds) = watch::channel(Arc::new(none));
         let (ask, asked) = mpsc::sync_channel(1);
         let progress = Arc::new(Progress::default());
@@ -225,7 +225,7 @@ fn run(
     (release, stop): (&Release, &AtomicBool),
 ) {
     let mut library: Option<(Nvml, u32)> = None;
-    let mut known = Known::default();
+    let mut known = GpuHistory::default();
     let mut nth = 0;
     while !stop.load(Ordering::Relaxed) {
         progress.at(None);
@@ -252,9 +252,9 @@ fn round(
     options: &Options,
     ours: &OwnProcesses,
     library: &mut Option<(Nvml, u32)>,
-    known: &mut Known,
+    known: &mut GpuHistory,
     progress: &Progress,
-) -> (GpuFinding, Found) {
+) -> (GpuFinding, GpuScan) {
     if library.as_ref().is_some_and(|(_, rounds)| *rounds >= ROUNDS_PER_LIBRARY) {
         *library = None;
     }
@@ -262,19 +262,19 @@ fn round(
         known.forget_peers();
         match gpu::load(options.library.as_deref()) {
             Ok(Some(nvml)) => *library = Some((nvml, 0)),
-            Ok(None) => return (GpuFinding::NoLibrary, Found::default()),
-            Err(error) => return (GpuFinding::of(&error), Found::default()),
+            Ok(None) => return (GpuFinding::NoLibrary, GpuScan::default()),
+            Err(error) => return (GpuFinding::of(&error), GpuScan::default()),
         }
     }
     let Some((nvml, rounds)) = library else {
-        return (GpuFinding::NoLibrary, Found::default());
+        return (GpuFinding::NoLibrary, GpuScan::default());
     };
     *rounds += 1;
     match nvml::look(nvml, ours, known, progress) {
         Ok(found) => (GpuFinding::Nvml, found),
         Err(error) => {
             *library = None;
-            (GpuFinding::Failed(error.to_string()), Found::default())
+            (GpuFinding::Failed(error.to_string()), GpuScan::default())
         }
     }
 }
@@ -285,7 +285,7 @@ mod tests {
 
     fn round_of(uuids: &[&str]) -> ProbeResult {
         let readings = uuids.iter().map(|uuid| Reading::clean(uuid, 1)).collect();
-        let found = Found { readings, ..Found::default() };
+        let found = GpuScan { readings, ..GpuScan::default() };
         ProbeResult { nth: 3, finding: GpuFinding::Nvml, found }
     }
 

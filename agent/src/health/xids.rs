@@ -96,7 +96,7 @@ struct Listener {
 }
 
 /// What the listener knows of GPUs and errors, whether or not the library is loaded.
-struct Heard {
+struct XidState {
     /// None: the messages of the kernel may not be read.
     kmsg: Option<Kmsg>,
     /// UUIDs by address on the PCI bus. A GPU that is lost does not tell its name any more.
@@ -108,7 +108,7 @@ impl Listener {
     fn run(&self) {
         // Opened first, so that nothing is missed while the library is tried.
         let kmsg = Kmsg::open(&self.options.kmsg, self.heard_before()).ok();
-        let mut heard = Heard { kmsg, gpus: BTreeMap::new(), echoes: Echoes::default() };
+        let mut heard = XidState { kmsg, gpus: BTreeMap::new(), echoes: Echoes::default() };
         self.remember(&heard);
         while !self.is_over() {
             if self.release.is_set() {
@@ -138,7 +138,7 @@ impl Listener {
         Some(if before.boot == *boot { before.at } else { 0 })
     }
 
-    fn remember(&self, heard: &Heard) {
+    fn remember(&self, heard: &XidState) {
         let Some(kmsg) = &heard.kmsg else { return };
         let (node_files, boot) = &self.node_files;
         let path = self.options.kmsg.to_string_lossy().into_owned();
@@ -153,7 +153,7 @@ impl Listener {
     }
 
     /// Listens for as long as the library is good.
-    fn listen(&self, nvml: &Nvml, heard: &mut Heard) -> Result<(), NvmlError> {
+    fn listen(&self, nvml: &Nvml, heard: &mut XidState) -> Result<(), NvmlError> {
         let end = Instant::now() + RELOAD;
         heard.gpus.extend(gpus_of(nvml)?);
         let Some(set) = register(nvml)? else {
@@ -175,7 +175,7 @@ impl Listener {
         }
     }
 
-    fn hear_event(&self, event: &EventData<'_>, heard: &mut Heard) {
+    fn hear_event(&self, event: &EventData<'_>, heard: &mut XidState) {
         let number = match event.event_data {
             Some(XidError::Value(number)) => u32::try_from(number).ok(),
             Some(XidError::Unknown) | None => None,
@@ -192,7 +192,7 @@ impl Listener {
     }
 
     /// Hears what the kernel has said since it was last asked.
-    fn hear_kernel(&self, heard: &mut Heard) {
+    fn hear_kernel(&self, heard: &mut XidState) {
         // A GPU without a name is not known yet, and what is taken does not come again.
         let Some(kmsg) = heard.kmsg.as_mut().filter(|_| !heard.gpus.is_empty()) else { return };
         let told = kmsg.take();
@@ -211,7 +211,7 @@ impl Listener {
     }
 
     /// Hears the kernel alone, unless the library is to be let go. Nobody waits for this thread.
-    fn listen_to_kernel(&self, heard: &mut Heard, end: Instant) {
+    fn listen_to_kernel(&self, heard: &mut XidState, end: Instant) {
         while !self.is_over() && !self.release.is_set() && Instant::now() < end {
             self.hear_kernel(heard);
             // A machine without GPUs has nothing to be woken for.
@@ -238,10 +238,10 @@ enum Teller {
 /// What was told of late. NVML and the kernel tell of the same errors, the kernel also of those
 /// that NVML had nobody to tell, and of some in several lines.
 #[derive(Debug, Default)]
-struct Echoes(Vec<Told>);
+struct Echoes(Vec<ReportedXid>);
 
 #[derive(Debug)]
-struct Told {
+struct ReportedXid {
     xid: Xid,
     at: Instant,
     /// Whether the kernel was first, and NVML is still to tell of it.
@@ -264,7 +264,7 @@ impl Echoes {
             },
         };
         if is_news {
-            self.0.push(Told { xid: xid.clone(), at: now, is_due: by == Teller::Kernel });
+            self.0.push(ReportedXid { xid: xid.clone(), at: now, is_due: by == Teller::Kernel });
         }
         is_news
     }

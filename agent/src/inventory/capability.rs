@@ -24,16 +24,16 @@ use yard_core::launch::LAUNCHERS;
 const SEARCH_MAX: Duration = Duration::from_secs(2);
 
 /// Where programs of launchers are, if they are anywhere.
-type Found = Vec<(&'static str, Option<String>)>;
+type ProgramPaths = Vec<(&'static str, Option<String>)>;
 
 /// Searches that were left behind, by their directories. There is no second one meanwhile.
-static HANGING: Mutex<BTreeMap<String, Receiver<Found>>> = Mutex::new(BTreeMap::new());
+static HANGING: Mutex<BTreeMap<String, Receiver<ProgramPaths>>> = Mutex::new(BTreeMap::new());
 
 /// Whether jobs can get mounts of their own. That stays as it is while the agent runs.
 static MOUNTS: LazyLock<bool> = LazyLock::new(namespaces_are_possible);
 
 /// Sorted by name, with `others`. `path`: directories in which jobs look for programs.
-pub(super) fn look(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
+pub(super) fn detect(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
     let own = [
         capability::LAUNCH,
         capability::FRAMEWORKS,
@@ -133,7 +133,7 @@ fn starters() -> impl Iterator<Item = (Launch, &'static str)> {
     alike.filter_map(|launchers| Some((launchers[0].launch, launchers[0].program?)))
 }
 
-fn search(path: &str) -> Found {
+fn search(path: &str) -> ProgramPaths {
     let fits = |at: &String| at.len() <= LABEL_BYTES_MAX && Path::new(at).is_file();
     let programs = starters().map(|(_, program)| program).chain(packages::PROGRAMS);
     programs.map(|program| (program, paths(program, path).into_iter().find(fits))).collect()
@@ -141,7 +141,7 @@ fn search(path: &str) -> Found {
 
 /// What a search finds, if it ends in time. Nobody waits for one that hangs: not the start of the
 /// agent, and not its looks at GPUs.
-fn within(time: Duration, path: &str, search: fn(&str) -> Found) -> Option<Found> {
+fn within(time: Duration, path: &str, search: fn(&str) -> ProgramPaths) -> Option<ProgramPaths> {
     // Nothing panics while it is held.
     let mut hanging = HANGING.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(answer) = hanging.remove(path) {
@@ -175,12 +175,12 @@ mod tests {
     fn programs_of_launchers_are_named_or_missed() {
         let tools = tempfile::tempdir().unwrap();
         let path = format!("/nowhere:{}", tools.path().display());
-        let before = look(&path, Vec::new());
+        let before = detect(&path, Vec::new());
         assert!(
             before.iter().any(|one| one.lacks.as_ref().is_some_and(|why| why.contains("mpirun")))
         );
         std::fs::write(tools.path().join("mpirun"), "").unwrap();
-        let after = look(&path, vec![gang(&Ok(7_101))]);
+        let after = detect(&path, vec![gang(&Ok(7_101))]);
         assert_eq!(check_capabilities(&after), Ok(()));
         let told: Vec<_> = after.iter().map(|one| (&*one.name, &*one.found)).collect();
         let mpirun = tools.path().join("mpirun").display().to_string();

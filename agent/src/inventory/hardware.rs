@@ -36,7 +36,7 @@ pub(crate) struct Disk {
 }
 
 /// Looks at this machine.
-pub(crate) fn look() -> Hardware {
+pub(crate) fn detect() -> Hardware {
     let sys = Path::new("/sys");
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     Hardware {

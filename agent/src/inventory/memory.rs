@@ -27,7 +27,7 @@ impl Memory {
 
 /// Looks at this machine; none if it does not say what it has. `gpu_nodes`: NUMA nodes that are the
 /// memory of GPUs.
-pub(super) fn look(reserve: Option<Bytes>, gpu_nodes: &[u32]) -> Option<Memory> {
+pub(super) fn detect(reserve: Option<Bytes>, gpu_nodes: &[u32]) -> Option<Memory> {
     let mut system = System::new().ok()?;
     system.refresh_memory();
     if system.total_memory() == 0 {

@@ -110,14 +110,14 @@ pub fn take(
     let hostname = nix::unistd::gethostname().map_err(InventoryError::Hostname)?;
     let hostname = short(&hostname.to_string_lossy());
     let cpus = std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
-    let memory = memory::look(options.memory_reserve, gpu_nodes).ok_or(InventoryError::Memory)?;
+    let memory = memory::detect(options.memory_reserve, gpu_nodes).ok_or(InventoryError::Memory)?;
     let amounts = Amounts {
         cpu_milli: (cpus * 1_000).min(NODE_CPU_MILLI_MAX),
         // What was granted before some was kept back stays granted until it is given back.
         memory_bytes: memory.for_jobs(cgroups.promised_memory()).min(NODE_BYTES_MAX),
         disk_bytes: disk_bytes(&options.root)?.min(NODE_BYTES_MAX),
     };
-    let mut others = network::look();
+    let mut others = network::detect();
     others.push(capability::gang(&options.peer_port));
     others.push(file_server::ability(&options.peer_port));
     others.extend(capability::mounts(&options.volume_programs));
@@ -135,7 +135,7 @@ pub fn take(
         checked: 0,
         setup: None,
         looked: None,
-        capabilities: Some(capability::look(&options.job_path, others)),
+        capabilities: Some(capability::detect(&options.job_path, others)),
     };
     let kernel = System::kernel_version().unwrap_or_default();
     Ok(Facts {
@@ -144,7 +144,7 @@ pub fn take(
         kernel,
         cgroups: cgroups.describe(),
         memory_reserved: memory.reserved,
-        hardware: hardware::look(),
+        hardware: hardware::detect(),
     })
 }
 

@@ -17,7 +17,7 @@ const WITHIN: [&str; 9] =
     ["docker", "br-", "veth", "virbr", "vnet", "cni", "podman", "lxc", "flannel"];
 
 /// What is reported of them, a subnet each.
-pub(super) fn look() -> Vec<Capability> {
+pub(super) fn detect() -> Vec<Capability> {
     let found = getifaddrs().into_iter().flatten().filter_map(|one| address(&one));
     let found: Vec<(String, IpAddr, u8)> = found.collect();
     let all: BTreeSet<IpAddr> = found.iter().map(|(_, address, _)| *address).collect();

@@ -2,7 +2,7 @@
 //! them from another one, and serves what it has itself, also while it still comes in.
 
 use super::link::at;
-use crate::cluster::link::told;
+use crate::cluster::link::describe_status;
 use bytes::Bytes;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -92,7 +92,7 @@ async fn ask<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>
         answered => answered,
     };
     let answer = answer.map_err(|_| FetchError::Refused("it does not answer".into()))?;
-    Ok(answer.map_err(|status| FetchError::Refused(told(&status)))?.into_inner())
+    Ok(answer.map_err(|status| FetchError::Refused(describe_status(&status)))?.into_inner())
 }
 
 /// A content on its way to another node.

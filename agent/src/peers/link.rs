@@ -1,7 +1,7 @@
 //! The link of one assignment to the agent of its parent in the gang.
 
 use super::{Links, connect_soon, orders, say};
-use crate::cluster::link::{client, told};
+use crate::cluster::link::{client, describe_status};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -126,7 +126,8 @@ fn answered(
     out: mpsc::Sender<Bytes>,
 ) -> Result<Pieces, Option<String>> {
     let answered = answered.map_err(|_| Some("it does not answer".to_string()))?;
-    let refused = |status: Status| (status.code() != Code::NotFound).then(|| told(&status));
+    let refused =
+        |status: Status| (status.code() != Code::NotFound).then(|| describe_status(&status));
     Ok((answered.map_err(refused)?.into_inner(), out))
 }
 

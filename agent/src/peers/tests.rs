@@ -218,7 +218,7 @@ async fn shims_of_several_machines_share_bytes_over_their_agents() {
     while shared.iter().any(Option::is_none) {
         assert!(Instant::now() < end, "only {shared:?}");
         for (node, shared) in nodes.iter_mut().zip(&mut shared) {
-            node.gang.hear();
+            node.gang.poll_peers();
             *shared = shared.take().or_else(|| node.gang.take().pop());
         }
         tokio::task::yield_now().await;

@@ -16,10 +16,10 @@ use crate::session::health::{Findings, Observer, conditions_of, judged, with_set
 use crate::session::lease::{LeaseRenewer, NewLease, times_of};
 use crate::session::node_facts::{self, MachineInfo};
 use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
-use crate::setup::{self, Heard, SetupFile, SetupStatus};
+use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
 use crate::staging;
 use crate::trees::Trees;
-use crate::volume_health::{self, Volumes, Watched, Watcher};
+use crate::volume_health::{self, VolumeStatus, Volumes, Watcher};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -120,14 +120,14 @@ impl Service {
             certificate: startup.certificates.subscribe(),
             leader_relay,
             fence: watch::Sender::new(startup.driver.found_fence()),
-            setup: watch::Sender::new(Heard {
+            setup: watch::Sender::new(SetupRequest {
                 wanted: setup_file.wanted.clone(),
                 is_confirmed: false,
             }),
             delays: status.delays,
-            late: status.late_output,
-            asked: self_check,
-            looks: watch::Sender::new(None),
+            late_output: status.late_output,
+            self_check,
+            path_checks: watch::Sender::new(None),
             volumes: Arc::new(Volumes::new(status.volumes)),
             file_server: Arc::new(FileServer {
                 wanted: watch::Sender::new(None),
@@ -178,7 +178,7 @@ struct StatusChannels {
     delays: watch::Sender<Delays>,
     late_output: watch::Sender<Vec<v1::LateOutput>>,
     paths: watch::Sender<Vec<PathResult>>,
-    volumes: watch::Sender<Vec<Watched>>,
+    volumes: watch::Sender<Vec<VolumeStatus>>,
     served: watch::Sender<Vec<v1::ServedDirectory>>,
 }
 
@@ -279,7 +279,7 @@ impl Startup {
         let probe = probe.map_err(ServiceError::Threads)?;
         let round = probe.watch().fresh().await;
         let gpu_nodes = round.found.numa_nodes();
-        let scan = inventory_report::look(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
+        let scan = inventory_report::scan(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
         let (node, gpus) = (&self.node.name, round.finding.to_string());
         tracing::info!(
             target: LOG_TARGET,
@@ -307,7 +307,7 @@ impl Startup {
         let conditions = conditions_of(&previous, base.boot);
         let mut judge = ConditionTracker::new(options.health.rules.clone(), conditions);
         let findings = Findings::new();
-        let setup_status = watch::Sender::new(setup_file.told(base.boot));
+        let setup_status = watch::Sender::new(setup_file.initial_status(base.boot));
         with_setup(&mut base, &mut findings.clone(), &setup_status.borrow());
         let inventory = judged(&mut judge, &previous, base.clone(), &round, &findings);
         // The previous file is good enough for now: a full disk must not keep the agent from
@@ -372,8 +372,8 @@ impl Startup {
         let checker = PathChecker {
             program: options.program.clone(),
             directories: options.job_path.clone(),
-            heard: shared.looks.subscribe(),
-            told: results,
+            requested: shared.path_checks.subscribe(),
+            results,
         };
         self.tasks.spawn("looks", checker.run(self.tasks.token()));
     }
@@ -398,7 +398,7 @@ impl Startup {
             node_files: self.node_files.clone(),
             file,
             heard: shared.setup.subscribe(),
-            asked: shared.asked.subscribe(),
+            asked: shared.self_check.subscribe(),
             told: status,
         };
         self.spawn_fallible("setup", runner.run(self.tasks.token()));
@@ -466,7 +466,8 @@ impl Startup {
     fn spawn_cache_tasks(&mut self, shared: &Shared) {
         let stop = self.tasks.token();
         let images = shared.images.clone();
-        let eviction = cache::tend(shared.cache.clone(), move || images.spared(), stop.clone());
+        let eviction =
+            cache::enforce_budget(shared.cache.clone(), move || images.spared(), stop.clone());
         self.tasks.spawn("cache", eviction);
         let preload = node_images::preload(shared.images.clone(), shared.cluster.clone(), stop);
         self.tasks.spawn("images", preload);

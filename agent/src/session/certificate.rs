@@ -39,7 +39,7 @@ pub(crate) enum CertificateError {
     #[error("the member does not answer")]
     Late,
     /// It is refused.
-    #[error("{}", link::told(.0))]
+    #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     /// What came is no certificate of this node.
     #[error("the certificate that came is refused: {0}")]

@@ -41,7 +41,7 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
         match tokio::task::spawn_blocking(look).await {
             Ok((why, at)) => {
                 cleared = at;
-                health::tell(&shared.findings, ConditionKind::DiskPressure, why);
+                health::set_finding(&shared.findings, ConditionKind::DiskPressure, why);
             }
             Err(error) => tracing::error!(%error, "the disk was not looked at"),
         }

@@ -5,7 +5,7 @@
 //! holds up the next error of a driver.
 
 use super::Delays;
-use super::inventory_report::{look, settled};
+use super::inventory_report::{scan, settled};
 use super::node_facts::{self, MachineInfo};
 use crate::driver::{self, Check, DriverError, PreflightFailure, PreflightRequest};
 use crate::fatal::Fatal;
@@ -16,7 +16,7 @@ use crate::health::probe::{Probe, ProbeResult};
 use crate::health::xids::{Xid, Xids};
 use crate::inventory::{self, GpuFinding};
 use crate::setup::SetupStatus;
-use crate::volume_health::{self, Watched};
+use crate::volume_health::{self, VolumeStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +71,7 @@ pub(crate) struct Observer {
     /// What it found of what it was to look for.
     pub(crate) looked: watch::Receiver<Vec<PathResult>>,
     /// Volumes of jobs, and whether they answer.
-    pub(crate) volumes: watch::Receiver<Vec<Watched>>,
+    pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
     /// What it serves to other nodes.
     pub(crate) served: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The last check of itself that the coordinator asked for.
@@ -176,7 +176,7 @@ impl Observer {
     /// Looks at the rest of the machine, and again at what failed.
     async fn look(&mut self) {
         let gpu_nodes = self.probe.now().found.numa_nodes();
-        match look(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
+        match scan(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
             Ok(facts) => {
                 let (checked, disk) = (self.base.checked, self.base.amounts.disk_bytes);
                 self.base = Inventory { checked, ..facts.inventory };
@@ -285,7 +285,7 @@ impl Observer {
         if !self.command.is_there() {
             return;
         }
-        tell(&self.findings, ConditionKind::CheckFailed, outcome.err().cloned());
+        set_finding(&self.findings, ConditionKind::CheckFailed, outcome.err().cloned());
     }
 
     /// The driver of a GPU reports an error.
@@ -386,7 +386,11 @@ pub(crate) fn with_setup(base: &mut Inventory, findings: &mut Findings, told: &S
 }
 
 /// Tells that something is wrong with the machine, and why, or is not any more.
-pub(crate) fn tell(findings: &watch::Sender<Findings>, kind: ConditionKind, why: Option<String>) {
+pub(crate) fn set_finding(
+    findings: &watch::Sender<Findings>,
+    kind: ConditionKind,
+    why: Option<String>,
+) {
     findings.send_if_modified(|all| match why {
         Some(why) => all.insert(kind, why).is_none(),
         None => all.remove(&kind).is_some(),

@@ -53,7 +53,7 @@ pub(crate) fn settled(
 ///
 /// # Errors
 /// If the machine cannot be described.
-pub(crate) async fn look(
+pub(crate) async fn scan(
     options: &inventory::Options,
     cgroups: &Support,
     devices: Vec<GpuDevice>,

@@ -87,7 +87,7 @@ enum RenewError {
     Address(#[from] yard_runtime::tls::ConnectError),
     #[error("it does not answer within {} ms", ANSWER.as_millis())]
     Late,
-    #[error("{}", link::told(.0))]
+    #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     #[error("its answer cannot be read: {0}")]
     Payload(#[from] PayloadError),

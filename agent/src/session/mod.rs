@@ -31,12 +31,12 @@ pub(crate) mod output;
 mod stream;
 
 pub(crate) use data::Visits;
-pub use data::file_access_main;
+pub(crate) use data::file_access_main;
 
 use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
-use crate::setup::Heard;
+use crate::setup::SetupRequest;
 use crate::volume_health::Volumes;
 use crate::{cloud, driver};
 use lease::NewLease;
@@ -100,13 +100,13 @@ pub(crate) struct Shared {
     /// What assignments wait for.
     pub(crate) delays: watch::Sender<Delays>,
     /// Output that does not arrive in the directory of its job.
-    pub(crate) late: watch::Sender<Vec<v1::LateOutput>>,
+    pub(crate) late_output: watch::Sender<Vec<v1::LateOutput>>,
     /// What the pool wants of the machine before it takes work.
-    pub(crate) setup: watch::Sender<Heard>,
+    pub(crate) setup: watch::Sender<SetupRequest>,
     /// The last check of itself that the node is asked for.
-    pub(crate) asked: watch::Sender<u32>,
+    pub(crate) self_check: watch::Sender<u32>,
     /// What it is to look for; none: nobody has said so yet.
-    pub(crate) looks: watch::Sender<Option<Vec<PathCheck>>>,
+    pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
     /// Volumes of jobs.
     pub(crate) volumes: Arc<Volumes>,
     /// What this node serves to others.

@@ -11,7 +11,7 @@ use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
 use crate::fatal::Fatal;
 use crate::file_server::Wanted;
-use crate::setup::Heard;
+use crate::setup::SetupRequest;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -65,7 +65,7 @@ pub(super) enum StreamError {
     #[error("the address is none: {0}")]
     Address(#[from] yard_runtime::tls::ConnectError),
     /// Nobody took it.
-    #[error("{}", link::told(.0))]
+    #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     /// The member says that it is over.
     #[error("{}", goodbye(.0))]
@@ -185,7 +185,7 @@ pub(super) async fn serve(
         ahead_bytes: 0,
     };
     // From before the first word on: whatever changes later is told, or ends the stream.
-    let mut news = News::of(shared);
+    let mut news = Subscriptions::of(shared);
     let error = match stream.open(queue).await {
         Ok(mut inbound) => match stream.work(&mut inbound, &mut news, welcomed).await {
             Ok(never) => match never {},
@@ -198,15 +198,15 @@ pub(super) async fn serve(
 }
 
 /// What may change while a stream is open.
-struct News {
+struct Subscriptions {
     inventory: watch::Receiver<Inventory>,
     certificate: watch::Receiver<u64>,
     facts: watch::Receiver<v1::NodeFacts>,
     kept: watch::Receiver<Vec<Kept>>,
 }
 
-impl News {
-    fn of(shared: &Shared) -> News {
+impl Subscriptions {
+    fn of(shared: &Shared) -> Subscriptions {
         let (mut inventory, mut certificate) =
             (shared.inventory.clone(), shared.certificate.clone());
         inventory.mark_unchanged();
@@ -216,7 +216,7 @@ impl News {
         facts.mark_changed();
         let mut kept = shared.cache.kept();
         kept.mark_changed();
-        News { inventory, certificate, facts, kept }
+        Subscriptions { inventory, certificate, facts, kept }
     }
 }
 
@@ -252,7 +252,7 @@ impl Stream<'_> {
     async fn work(
         &mut self,
         inbound: &mut Streaming<CoordinatorMessage>,
-        news: &mut News,
+        news: &mut Subscriptions,
         welcomed: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
         let (mut pings, mut heard) = (pings(), Instant::now());
@@ -360,7 +360,7 @@ impl Stream<'_> {
             In::Setup(setup) => self.hear_setup(setup)?,
             In::Preload(mut images) => {
                 images.references.truncate(IMAGES_PRELOADED_MAX);
-                self.shared.images.want(images.references);
+                self.shared.images.set_preloaded(images.references);
             }
             In::Terms(terms) => {
                 let terms = Terms::from_payload(&terms.payload)?;
@@ -424,7 +424,7 @@ impl Stream<'_> {
         let off_ms = wall_ms().abs_diff(member_wall_ms);
         let is_off = member_wall_ms > 0 && off_ms > CLOCK_OFF_MS;
         let why = format!("{} s from the clock of the coordinator", off_ms / 1_000);
-        health::tell(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
+        health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
     }
 
     /// Hands on what the pool wants. The text is with it if the agent has not got it.
@@ -434,7 +434,7 @@ impl Stream<'_> {
             true => Vec::new(),
             false => Vec::<PathCheck>::from_payload(&told.looks)?,
         };
-        self.shared.looks.send_if_modified(|known| {
+        self.shared.path_checks.send_if_modified(|known| {
             let is_new = known.as_ref() != Some(&looks);
             *known = Some(looks);
             is_new
@@ -445,7 +445,7 @@ impl Stream<'_> {
         let after = before.after(self.life, id, setup, pool);
         match after.map_err(StreamError::Protocol)? {
             Some(wanted) => {
-                self.shared.setup.send_replace(Heard { wanted, is_confirmed: true });
+                self.shared.setup.send_replace(SetupRequest { wanted, is_confirmed: true });
             }
             None => tracing::debug!(%id, "an old setup is not heard"),
         }
@@ -581,7 +581,7 @@ async fn obey(
     let noted = details.iter().filter(|(_, assignment)| data::needs_note(assignment));
     let notes: Vec<_> =
         noted.map(|(id, assignment)| (*id, assignment.job, assignment.first_rank())).collect();
-    if newer && check > *shared.asked.borrow() {
+    if newer && check > *shared.self_check.borrow() {
         // First: the set is not told again to an agent that has obeyed it.
         let node_files = shared.node_files.clone();
         let saved = tokio::task::spawn_blocking(move || node_files.save_asked(check)).await;
@@ -602,7 +602,7 @@ async fn obey(
         return Ok(());
     }
     shared.fence.send_replace(fence);
-    shared.asked.send_if_modified(|asked| {
+    shared.self_check.send_if_modified(|asked| {
         let more = check > *asked;
         *asked = check.max(*asked);
         more

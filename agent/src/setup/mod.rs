@@ -91,7 +91,7 @@ impl DesiredSetup {
 
 /// What was heard, and whether it was heard since the agent began.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct SetupRequest {
     pub(crate) wanted: DesiredSetup,
     pub(crate) is_confirmed: bool,
 }
@@ -143,7 +143,7 @@ impl SetupFile {
     }
 
     /// What is told before anything is heard.
-    pub(crate) fn told(&self, boot: BootId) -> SetupStatus {
+    pub(crate) fn initial_status(&self, boot: BootId) -> SetupStatus {
         let done = self.done.filter(|done| done.boot == boot);
         let report = done.map(|done| SetupReport {
             id: done.id,
@@ -170,7 +170,7 @@ pub(crate) struct Runner {
     pub(crate) context: SetupContext,
     pub(crate) node_files: NodeFiles,
     pub(crate) file: SetupFile,
-    pub(crate) heard: watch::Receiver<Heard>,
+    pub(crate) heard: watch::Receiver<SetupRequest>,
     /// The last check of itself that the node was asked for.
     pub(crate) asked: watch::Receiver<u32>,
     pub(crate) told: watch::Sender<SetupStatus>,
@@ -261,10 +261,10 @@ impl Runner {
         if !self.file.wanted.id.is_some() {
             self.told.send_replace(SetupStatus::default());
         } else if self.is_done() {
-            self.told.send_replace(self.file.told(self.context.boot));
+            self.told.send_replace(self.file.initial_status(self.context.boot));
         } else if !self.context.options.allowed {
             let why = "the configuration of the machine does not allow it".to_string();
-            self.tell(SetupStage::Refused, Some(why));
+            self.publish(SetupStage::Refused, Some(why));
         }
         Ok(is_new)
     }
@@ -289,7 +289,7 @@ impl Runner {
         self.save().await?;
         // While it is tried again, what is told is how it failed.
         if !self.has_failed(id) {
-            self.tell(SetupStage::Running, Some(format!("{id} runs")));
+            self.publish(SetupStage::Running, Some(format!("{id} runs")));
         }
         let number = self.file.runs;
         tracing::info!(%id, run = number, "the setup of the pool runs");
@@ -317,7 +317,7 @@ impl Runner {
         match &outcome {
             Outcome::Done => {
                 tracing::info!(%id, run = number, "the setup of the pool is done");
-                self.told.send_replace(self.file.told(self.context.boot));
+                self.told.send_replace(self.file.initial_status(self.context.boot));
             }
             Outcome::Failed(failure) => {
                 let why = failure.why.as_str();
@@ -346,10 +346,10 @@ impl Runner {
             "" => begin,
             line => format!("{begin}: {line}"),
         };
-        self.tell(SetupStage::Failed, Some(why));
+        self.publish(SetupStage::Failed, Some(why));
     }
 
-    fn tell(&self, stage: SetupStage, why: Option<String>) {
+    fn publish(&self, stage: SetupStage, why: Option<String>) {
         let id = self.file.wanted.id;
         self.told.send_if_modified(|told| {
             let same = told.report.is_some_and(|report| (report.id, report.stage) == (id, stage));

@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// A machine, with an agent that comes and goes.
 struct Lab {
     folder: TempDir,
-    heard: watch::Sender<Heard>,
+    heard: watch::Sender<SetupRequest>,
     asked: watch::Sender<u32>,
     options: Options,
     boot: u128,
@@ -31,7 +31,7 @@ impl Lab {
     fn new() -> Lab {
         Lab {
             folder: tempfile::tempdir().unwrap(),
-            heard: watch::Sender::new(Heard::default()),
+            heard: watch::Sender::new(SetupRequest::default()),
             asked: watch::Sender::new(0),
             options: Options::default(),
             boot: 1,
@@ -61,9 +61,9 @@ impl Lab {
     fn start(&mut self) {
         let (node_files, context) = (self.node_files(), self.context());
         let file = SetupFile::load(&node_files).unwrap();
-        let heard = Heard { wanted: file.wanted.clone(), is_confirmed: false };
+        let heard = SetupRequest { wanted: file.wanted.clone(), is_confirmed: false };
         self.heard.send_replace(heard);
-        let told = watch::Sender::new(file.told(context.boot));
+        let told = watch::Sender::new(file.initial_status(context.boot));
         let (heard, asked) = (self.heard.subscribe(), self.asked.subscribe());
         let watched = told.subscribe();
         let runner = Runner { context, node_files, file, heard, asked, told };
@@ -89,7 +89,7 @@ impl Lab {
         let before = SetupId { revision: revision - 1, hash: 1 };
         let id = before.next(setup.as_ref());
         let wanted = DesiredSetup { life: 1, id, setup, pool: "gpu".into() };
-        self.heard.send_replace(Heard { wanted, is_confirmed: true });
+        self.heard.send_replace(SetupRequest { wanted, is_confirmed: true });
     }
 
     /// Waits until something is told.
@@ -142,7 +142,7 @@ async fn it_runs_once_a_boot_and_when_it_changes() {
     lab.start();
     lab.stage(1, SetupStage::Done).await;
     let again = SetupFile::load(&lab.node_files()).unwrap().wanted;
-    lab.heard.send_replace(Heard { wanted: again.clone(), is_confirmed: true });
+    lab.heard.send_replace(SetupRequest { wanted: again.clone(), is_confirmed: true });
     lab.say(2, &format!("{count}; echo two"));
     lab.stage(2, SetupStage::Done).await;
     assert_eq!((lab.log().as_str(), lab.lines("count")), ("two\n", 2));

@@ -147,7 +147,7 @@ impl Fetch<'_> {
         };
         let answer = timeout(PIECE, client.fetch_tree(request)).await;
         let answer = answer.map_err(|_| format!("coordinator {address} does not answer"))?;
-        let mut pieces = answer.map_err(|status| link::told(&status))?.into_inner();
+        let mut pieces = answer.map_err(|status| link::describe_status(&status))?.into_inner();
         self.from_nodes = false;
         // It sends to a few nodes at a time: the first piece comes with our turn. One that is gone
         // does not answer pings.
@@ -185,7 +185,9 @@ impl Fetch<'_> {
 
 /// The next piece of a stream that is not at its end.
 fn next(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
-    piece.map_err(|status| link::told(&status))?.ok_or_else(|| "the stream has ended".into())
+    piece
+        .map_err(|status| link::describe_status(&status))?
+        .ok_or_else(|| "the stream has ended".into())
 }
 
 /// Waits until the member that has sent us to another node has time itself. One that is gone never

@@ -6,8 +6,8 @@ use crate::driver::PreflightFailure;
 use crate::node_images;
 use yard_agent_base::account::{Account, AccountPolicy, account_of};
 use yard_agent_base::cache::Kind;
-use yard_agent_base::shim_dir::BROUGHT;
-use yard_agent_images::root::Brought;
+use yard_agent_base::shim_dir::STAGED_IMAGE;
+use yard_agent_images::root::StagedImage;
 use yard_agent_images::{Asker, Failure, Login, Parent, Pull};
 use yard_agent_shim::launch::Assignment;
 use yard_common::cause::PrepareStep;
@@ -81,9 +81,9 @@ async fn bring(staged: &Staged, image: &ImageSpec, account: &Account) -> Result<
     let digest = digest(staged, image, &mut pull, host.is_none()).await?;
     let image = pull.fetch(digest).await?;
     let cdi_dirs = staged.context.images.settings.cdi_dirs.clone();
-    let brought = Brought { image, note: pull.note.take(), cdi_dirs };
+    let brought = StagedImage { image, note: pull.note.take(), cdi_dirs };
     let bytes = minicbor::to_vec(brought).expect("writing to memory does not fail");
-    Ok(std::fs::write(staged.home.join(BROUGHT), bytes)?)
+    Ok(std::fs::write(staged.home.join(STAGED_IMAGE), bytes)?)
 }
 
 /// What all nodes of the attempt run. One asks the registry for all; a file is read by each.

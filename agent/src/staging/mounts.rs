@@ -10,8 +10,8 @@ use yard_agent_base::paths::tag;
 use yard_agent_base::secret_files::Values;
 use yard_agent_images::OnVolume;
 use yard_agent_volumes::mounts::{
-    BINDS, Bind, Binds, Failure, GROUP, Order, ROOT, Source, Task, Wanted, flush, key, kind_of,
-    let_go,
+    BINDS, Bind, Binds, Failure, GROUP, MountRequest, Order, ROOT, Source, Task, flush, key,
+    kind_of, let_go,
 };
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{LaunchSpec, MountSpec};
@@ -155,7 +155,7 @@ fn source_of(
     let groups = groups.v2().into_iter().chain(groups.v1());
     let groups = groups.map(|at| at.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let wanted = Wanted { spec, owner, credentials, groups, cache, program };
+    let wanted = MountRequest { spec, owner, credentials, groups, cache, program };
     let task = Task::Mount(Box::new(wanted));
     let order = Order { directory: directory.clone(), user: tag(staged.orders.id), task };
     Ok((Source::Volume(directory), Some(order)))

@@ -171,7 +171,7 @@ async fn is_copied(directory: &Path) -> bool {
 
 /// What a failed upload means, and its description for users.
 fn explain(status: &Status) -> (Outcome, String) {
-    let text = link::told(status);
+    let text = link::describe_status(status);
     match status.code() {
         Code::ResourceExhausted => {
             let text = "the coordinators have no space for a copy; free some with yard rm JOB";

@@ -7,5 +7,5 @@ mod report;
 mod server;
 mod watcher;
 
-pub(crate) use report::{Watched, away, with_away};
+pub(crate) use report::{VolumeStatus, away, with_away};
 pub(crate) use watcher::{Context, Volumes, Watcher};

@@ -17,7 +17,7 @@ const USE_BYTES: usize = 32;
 
 /// A volume, as it was seen last.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Watched {
+pub(crate) struct VolumeStatus {
     pub(crate) facts: v1::MountFacts,
     pub(super) directory: String,
     /// That it answers, as a capability.
@@ -56,7 +56,7 @@ pub(super) fn facts(
 }
 
 /// Leaves out what is too much to tell: of volumes those that are well first.
-pub(super) fn bound(all: &mut Vec<Watched>) {
+pub(super) fn bound(all: &mut Vec<VolumeStatus>) {
     all.sort_by_key(|one| one.facts.problem.is_empty());
     all.truncate(MOUNTS_TOLD_MAX);
     let mut left = MOUNT_USES_BYTES_MAX;
@@ -70,7 +70,7 @@ pub(super) fn bound(all: &mut Vec<Watched>) {
 }
 
 /// What is said of a volume that cannot be used, to those who need it.
-fn words(one: &Watched) -> String {
+fn words(one: &VolumeStatus) -> String {
     let v1::MountFacts { kind, source, problem, .. } = &one.facts;
     // What only a program understands may be a secret.
     let source = if kind.starts_with(CUSTOM) { kind } else { source };
@@ -81,7 +81,7 @@ fn words(one: &Watched) -> String {
 
 /// Volumes that cannot be used, as conditions of the node. Everybody reads them, so they do not say
 /// where a volume is.
-pub(crate) fn away(volumes: &[Watched]) -> impl Iterator<Item = v1::HealthCondition> {
+pub(crate) fn away(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
     let away = volumes.iter().filter(|one| !one.facts.problem.is_empty());
     away.map(move |one| v1::HealthCondition {
@@ -96,7 +96,7 @@ pub(crate) fn away(volumes: &[Watched]) -> impl Iterator<Item = v1::HealthCondit
 /// What the agent can do for jobs, but for what needs these volumes.
 pub(crate) fn with_away(
     all: Option<Box<[Capability]>>,
-    volumes: &[Watched],
+    volumes: &[VolumeStatus],
 ) -> Option<Box<[Capability]>> {
     let mut all = all?.into_vec();
     let lacks = volumes.iter().filter(|one| one.bars).filter_map(|one| {
@@ -122,7 +122,7 @@ mod tests {
     use yard_core::command::check_capabilities;
 
     /// A volume of so many jobs, and whether nothing comes from its server.
-    fn watched(source: &str, uses: usize, is_silent: bool) -> Watched {
+    fn watched(source: &str, uses: usize, is_silent: bool) -> VolumeStatus {
         let mount_use = v1::MountUse { path: "/data".into(), ..v1::MountUse::default() };
         let facts = v1::MountFacts {
             kind: "nfs".into(),
@@ -132,7 +132,7 @@ mod tests {
             ..v1::MountFacts::default()
         };
         let answers = Some(format!("volume.{source}").into());
-        Watched { facts, directory: source.into(), answers, is_silent, bars: is_silent }
+        VolumeStatus { facts, directory: source.into(), answers, is_silent, bars: is_silent }
     }
 
     fn own(count: usize) -> Option<Box<[Capability]>> {

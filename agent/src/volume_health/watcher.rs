@@ -7,8 +7,8 @@
 //! With its last job a volume is gone. If its server did not answer then, it is mounted for a
 //! moment now and again, so that jobs come back when it answers, and not before.
 
-use super::report::{Uses, Watched, bound, facts};
-use super::server::{Found, SILENT, Server};
+use super::report::{Uses, VolumeStatus, bound, facts};
+use super::server::{ProbeOutcome, SILENT, Server};
 use crate::driver::{self, AssignmentStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use yard_agent_base::paths::{Paths, from_tag, tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Failure, LOOK_MAX, MOUNT_MAX, Order, Room, Task, WHAT, let_go, mount, table, touch_until,
+    Capacity, Failure, MOUNT_TIMEOUT, Order, PROBE_TIMEOUT, Task, WHAT, let_go, mount, table,
+    touch_until,
 };
 use yard_core::agent::AssignmentId;
 use yard_core::launch::MountSpec;
@@ -49,7 +50,7 @@ const NFS_PATIENCE: Duration = Duration::from_secs(300);
 const WATCHER: &str = "watcher";
 
 /// How a volume was mounted last: with its credentials, so never on a disk.
-struct Known {
+struct LastMount {
     order: Order,
     since: Instant,
     /// Whether whoever mounted it first is done.
@@ -61,8 +62,8 @@ struct Known {
 /// What the watcher and those who mount know of volumes.
 pub(crate) struct Volumes {
     /// By the directory of each.
-    orders: Mutex<BTreeMap<String, Known>>,
-    seen: watch::Sender<Vec<Watched>>,
+    orders: Mutex<BTreeMap<String, LastMount>>,
+    seen: watch::Sender<Vec<VolumeStatus>>,
 }
 
 impl fmt::Debug for Volumes {
@@ -72,11 +73,11 @@ impl fmt::Debug for Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(seen: watch::Sender<Vec<Watched>>) -> Volumes {
+    pub(crate) fn new(seen: watch::Sender<Vec<VolumeStatus>>) -> Volumes {
         Volumes { orders: Mutex::default(), seen }
     }
 
-    fn orders(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
+    fn orders(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
         // Nothing panics while it is held.
         self.orders.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -92,7 +93,7 @@ impl Volumes {
             let before = orders.get(&order.directory);
             let (is_done, is_silent) =
                 before.map_or((false, false), |known| (known.is_done, known.is_silent));
-            let known = Known { order: order.clone(), since, is_done, is_silent };
+            let known = LastMount { order: order.clone(), since, is_done, is_silent };
             orders.insert(order.directory.clone(), known);
         }
         let mounted = mount(program, order).await;
@@ -101,7 +102,7 @@ impl Volumes {
         {
             (known.is_done, known.is_silent) = (true, mounted.is_none());
         }
-        let late = || Err(format!("no answer within {} s", MOUNT_MAX.as_secs()).into());
+        let late = || Err(format!("no answer within {} s", MOUNT_TIMEOUT.as_secs()).into());
         mounted.unwrap_or_else(late)
     }
 
@@ -140,7 +141,7 @@ pub(crate) struct Context {
 pub(crate) struct Watcher {
     context: Context,
     volumes: BTreeMap<String, Volume>,
-    looks: JoinSet<(String, Found)>,
+    looks: JoinSet<(String, ProbeOutcome)>,
     /// Those that were taken away from a job that was killed and waits for them.
     freed: BTreeSet<(String, AssignmentId)>,
     /// What takes them away.
@@ -178,7 +179,7 @@ impl Watcher {
             // Whoever waits for the driver hears of its end.
             let Ok((_, shares)) = self.context.driver.shares().await else { continue };
             self.free_killed(&shares);
-            self.tell(&shares);
+            self.publish(&shares);
         }
     }
 
@@ -197,7 +198,7 @@ impl Watcher {
             let Task::Mount(wanted) = &known.order.task else { continue };
             let new = || Volume::new(wanted.spec.clone(), Vec::new());
             let volume = self.volumes.entry(directory.clone()).or_insert_with(new);
-            volume.learn(Found::Silence, known.since);
+            volume.learn(ProbeOutcome::Silence, known.since);
         }
         self.volumes.retain(|directory, volume| {
             let found = there.remove(directory);
@@ -221,7 +222,7 @@ impl Watcher {
             .extend(new.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))));
         let volumes = &self.volumes;
         // One that was there for a moment only was never seen.
-        let is_young = |known: &Known| known.since.elapsed() < 2 * MOUNT_MAX;
+        let is_young = |known: &LastMount| known.since.elapsed() < 2 * MOUNT_TIMEOUT;
         orders.retain(|at, known| volumes.contains_key(at) || is_young(known));
         self.freed.retain(|(directory, _)| volumes.contains_key(directory));
     }
@@ -248,12 +249,12 @@ impl Watcher {
                 continue;
             }
             quick += 1;
-            (volume.looks, volume.due) = (true, now + LOOK_MAX);
+            (volume.looks, volume.due) = (true, now + PROBE_TIMEOUT);
             let (program, at) = (self.context.program.clone(), directory.clone());
             let order = known.map(|known| known.order.clone());
             match order.filter(|_| volume.uses.is_empty()) {
                 None => self.looks.spawn(async move {
-                    let found = look(&program, &at).await;
+                    let found = probe(&program, &at).await;
                     (at, found)
                 }),
                 Some(order) => self.looks.spawn(async move {
@@ -288,13 +289,13 @@ impl Watcher {
     }
 
     /// Tells what is known, if that has changed.
-    fn tell(&self, shares: &[AssignmentStatus]) {
+    fn publish(&self, shares: &[AssignmentStatus]) {
         let job_of = |id: AssignmentId| {
             shares.iter().find(|share| share.id == id).map_or(0, |share| share.job.0)
         };
         let watched = self.volumes.iter();
         let watched = watched.map(|(at, volume)| volume.watched(at, &self.context.name, job_of));
-        let mut all: Vec<Watched> = watched.collect();
+        let mut all: Vec<VolumeStatus> = watched.collect();
         bound(&mut all);
         self.context.volumes.seen.send_if_modified(|told| {
             let is_news = *told != all;
@@ -319,9 +320,9 @@ impl Volume {
 
     /// A look has ended. `is_new`: it is being mounted for the first time, and what does not work
     /// yet is no problem.
-    fn see(&mut self, found: Found, is_new: bool, pace: Duration) {
+    fn see(&mut self, found: ProbeOutcome, is_new: bool, pace: Duration) {
         self.looks = false;
-        let is_well = matches!(found, Found::Answer(_) | Found::NotMounted);
+        let is_well = matches!(found, ProbeOutcome::Answer(_) | ProbeOutcome::NotMounted);
         let (every, now) = (if is_well { LOOK_EVERY } else { TRY_EVERY }, Instant::now());
         if !is_new || is_well {
             self.learn(found, now);
@@ -336,11 +337,11 @@ impl Volume {
             self.due = now + SCAN;
             return;
         }
-        self.learn(Found::Silence, now);
+        self.learn(ProbeOutcome::Silence, now);
         self.due = now + 2 * HANG_MAX;
     }
 
-    fn learn(&mut self, found: Found, now: Instant) {
+    fn learn(&mut self, found: ProbeOutcome, now: Instant) {
         if self.server.learn(found, !self.uses.is_empty(), now) {
             self.since_wall_ms = wall_ms();
         }
@@ -351,9 +352,9 @@ impl Volume {
         directory: &str,
         node: &str,
         job_of: impl Fn(AssignmentId) -> u64,
-    ) -> Watched {
+    ) -> VolumeStatus {
         let seen = (&self.server, self.since_wall_ms);
-        Watched {
+        VolumeStatus {
             facts: facts((&self.spec, &self.uses), seen, node, job_of),
             directory: directory.into(),
             answers: self.spec.answers.clone(),
@@ -409,29 +410,29 @@ fn uses_of(directory: &Path) -> Uses {
 }
 
 /// Asks the server of a volume, however long it takes.
-async fn look(program: &Path, directory: &str) -> Found {
+async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
     let order = Order { directory: directory.into(), user: String::new(), task: Task::Look };
     match touch_until(program, &order, HANG_MAX, true).await {
-        Some(Ok(Some(room))) => Found::Answer(room),
-        Some(Ok(None)) => Found::NotMounted,
-        Some(Err(Failure { why, .. })) if why != SILENT => Found::Problem(why),
-        Some(Err(_)) | None => Found::Silence,
+        Some(Ok(Some(room))) => ProbeOutcome::Answer(room),
+        Some(Ok(None)) => ProbeOutcome::NotMounted,
+        Some(Err(Failure { why, .. })) if why != SILENT => ProbeOutcome::Problem(why),
+        Some(Err(_)) | None => ProbeOutcome::Silence,
     }
 }
 
 /// Mounts a volume that nobody has, and lets go of it.
-async fn try_anew(program: &Path, order: Order) -> Found {
+async fn try_anew(program: &Path, order: Order) -> ProbeOutcome {
     let order = Order { user: WATCHER.into(), ..order };
     let found = match mount(program, &order).await {
-        Some(Ok(())) => match look(program, &order.directory).await {
-            Found::Problem(_) => Found::Answer(Room::default()),
+        Some(Ok(())) => match probe(program, &order.directory).await {
+            ProbeOutcome::Problem(_) => ProbeOutcome::Answer(Capacity::default()),
             found => found,
         },
         // It answers, and the next job hears what: perhaps with another secret.
-        Some(Err(failure)) if failure.is_of_job => Found::Answer(Room::default()),
-        Some(Err(_)) | None => Found::Silence,
+        Some(Err(failure)) if failure.is_of_job => ProbeOutcome::Answer(Capacity::default()),
+        Some(Err(_)) | None => ProbeOutcome::Silence,
     };
-    let_go(program, &order.directory, WATCHER, found == Found::Silence).await;
+    let_go(program, &order.directory, WATCHER, found == ProbeOutcome::Silence).await;
     found
 }
 
@@ -461,10 +462,10 @@ mod tests {
     #[test]
     fn what_is_not_mounted_yet_is_well() {
         let mut volume = volume();
-        volume.see(Found::NotMounted, true, PACE);
+        volume.see(ProbeOutcome::NotMounted, true, PACE);
         volume.late(true);
-        volume.see(Found::Problem("has lost its client".into()), true, PACE);
-        volume.see(Found::NotMounted, false, PACE);
+        volume.see(ProbeOutcome::Problem("has lost its client".into()), true, PACE);
+        volume.see(ProbeOutcome::NotMounted, false, PACE);
         assert_eq!(volume.server.problem(), None);
         volume.late(false);
         assert_eq!(volume.server.problem(), Some(SILENT));

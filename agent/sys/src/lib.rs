@@ -65,7 +65,7 @@ pub enum WaitStatus {
 
 /// The answer to a question about children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Waited {
+pub enum WaitResult {
     /// This one has ended.
     Ended(i32, WaitStatus),
     /// None has ended.
@@ -75,7 +75,7 @@ pub enum Waited {
 }
 
 /// Asks about any child (`None`) or one, without waiting. With `reap` the answer is given once.
-pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<Waited> {
+pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
     // SAFETY: all zeros is a siginfo_t; the kernel leaves it so when nobody has ended.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let (kind, id) = match pid {
@@ -88,17 +88,17 @@ pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<Waited> {
     if result != 0 {
         let error = io::Error::last_os_error();
         return match error.raw_os_error() {
-            Some(libc::ECHILD) => Ok(Waited::Nobody),
-            Some(libc::EINTR) => Ok(Waited::Running),
+            Some(libc::ECHILD) => Ok(WaitResult::Nobody),
+            Some(libc::EINTR) => Ok(WaitResult::Running),
             _ => Err(error),
         };
     }
     // SAFETY: waitid succeeded, so these fields are those of a child, or zero.
     let (pid, status) = unsafe { (info.si_pid(), info.si_status()) };
     Ok(match (pid, info.si_code) {
-        (0, _) => Waited::Running,
-        (pid, libc::CLD_EXITED) => Waited::Ended(pid, WaitStatus::Exited(status)),
-        (pid, _) => Waited::Ended(pid, WaitStatus::Signaled(status)),
+        (0, _) => WaitResult::Running,
+        (pid, libc::CLD_EXITED) => WaitResult::Ended(pid, WaitStatus::Exited(status)),
+        (pid, _) => WaitResult::Ended(pid, WaitStatus::Signaled(status)),
     })
 }
 

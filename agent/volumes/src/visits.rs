@@ -1,6 +1,6 @@
 //! Volumes for people who run nothing on this node: the same mounts as those of jobs.
 
-use crate::mounts::{GROUP, Order, Task, Wanted, key, kind_of};
+use crate::mounts::{GROUP, MountRequest, Order, Task, key, kind_of};
 use yard_agent_base::cgroup::{GroupLimits, Support};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
@@ -41,7 +41,7 @@ pub fn volume_for(
     let groups = groups.map_err(|error| error.to_string())?;
     let groups = groups.v2().into_iter().chain(groups.v1());
     let groups = groups.map(|at| at.to_string_lossy().into_owned()).collect();
-    let wanted = Wanted { spec: spec.clone(), owner, credentials, groups, cache, program };
+    let wanted = MountRequest { spec: spec.clone(), owner, credentials, groups, cache, program };
     let task = Task::Mount(Box::new(wanted));
     Ok(VolumeSource::Mounted(Order { directory, user: String::new(), task }))
 }

@@ -6,7 +6,7 @@ use super::order::in_use;
 use super::{is_key, locality};
 use crate::disk;
 use crate::paths::Paths;
-use crate::tree::{Root, WalkEvent, look, remove, walk};
+use crate::tree::{Root, WalkEvent, remove, stat_at, walk};
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -54,7 +54,7 @@ struct State {
 
 /// An entry that there is.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Found {
+struct ScannedEntry {
     /// When it was used last, in seconds since 1970; 0: it is not whole.
     used_s: i64,
     path: PathBuf,
@@ -62,7 +62,7 @@ struct Found {
 }
 
 /// Evicts entries until it is stopped. `spared` lists the entries that must stay, and may block.
-pub async fn tend(
+pub async fn enforce_budget(
     keeper: Arc<Keeper>,
     spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
@@ -75,7 +75,7 @@ pub async fn tend(
             _ = looks.tick() => {}
         }
         let (keeper, spared, stop) = (keeper.clone(), spared.clone(), stop.clone());
-        let tended = move || keeper.tend(&spared, &|| !stop.is_cancelled());
+        let tended = move || keeper.enforce_budget(&spared, &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(tended).await {
             tracing::error!(target: LOG_TARGET, %error, "the cache was not looked at");
         }
@@ -97,11 +97,11 @@ impl Keeper {
     /// What an entry takes of the disk. Blocks.
     pub fn bytes_of(&self, path: &Path) -> u64 {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.look(path.into()).map_or(0, |found| found.bytes)
+        state.scan_entry(path.into()).map_or(0, |found| found.bytes)
     }
 
     /// Removes what is too much and not `spared`, as long as `goes_on`. Blocks.
-    fn tend(&self, spared: &dyn Fn() -> Vec<PathBuf>, goes_on: &dyn Fn() -> bool) {
+    fn enforce_budget(&self, spared: &dyn Fn() -> Vec<PathBuf>, goes_on: &dyn Fn() -> bool) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // It may be a disk of its own.
         let cache = self.paths.cache();
@@ -117,7 +117,7 @@ impl Keeper {
         // Before the entries: what is noted later may be of one that was not seen.
         let noted = locality::noted(&self.paths);
         let found = state.list(&cache);
-        self.tell(noted, &found);
+        self.publish_locality(noted, &found);
         state.noted = noted_at();
         if found.is_empty() {
             return;
@@ -132,11 +132,11 @@ impl Keeper {
     }
 
     /// Tells what there is, with the code of jobs.
-    fn tell(&self, noted: locality::Noted, found: &[Found]) {
+    fn publish_locality(&self, noted: locality::Noted, found: &[ScannedEntry]) {
         let whole = found.iter().filter(|one| one.used_s > 0);
         let bytes = whole.map(|one| (&*one.path, one.bytes)).collect();
         let bounds = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
-        let mut kept = locality::told(&self.paths, noted, &bytes, bounds);
+        let mut kept = locality::largest_entries(&self.paths, noted, &bytes, bounds);
         // Those of this boot lie in a directory of their own.
         let trees = list(&self.paths.trees()).into_iter().flat_map(|boot| list(&boot));
         let trees = trees.filter_map(|path| {
@@ -158,7 +158,7 @@ impl Keeper {
     /// Removes what was used longest ago and is not in use, while these bytes are too much.
     fn shrink(
         &self,
-        mut found: Vec<Found>,
+        mut found: Vec<ScannedEntry>,
         is_too_much: &dyn Fn(u64) -> bool,
         goes_on: &dyn Fn() -> bool,
     ) {
@@ -212,14 +212,14 @@ impl Keeper {
 
 impl State {
     /// All entries of all accounts.
-    fn list(&mut self, cache: &Path) -> Vec<Found> {
+    fn list(&mut self, cache: &Path) -> Vec<ScannedEntry> {
         let accounts = list(cache).into_iter().flat_map(|kind| list(&kind));
         let paths: Vec<PathBuf> = accounts.flat_map(|account| list(&account)).collect();
         self.sizes.retain(|path, _| paths.contains(path));
-        paths.into_iter().filter_map(|path| self.look(path)).collect()
+        paths.into_iter().filter_map(|path| self.scan_entry(path)).collect()
     }
 
-    fn look(&mut self, path: PathBuf) -> Option<Found> {
+    fn scan_entry(&mut self, path: PathBuf) -> Option<ScannedEntry> {
         let entry = enter(&path).ok()?;
         let whole = statx(&entry, WHOLE, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
         let used_s = whole.map_or(0, |whole| whole.stx_mtime.tv_sec);
@@ -232,7 +232,7 @@ impl State {
         if used_s > 0 {
             self.sizes.insert(path.clone(), (mark, bytes));
         }
-        Some(Found { used_s, path, bytes })
+        Some(ScannedEntry { used_s, path, bytes })
     }
 }
 
@@ -254,7 +254,7 @@ fn size(entry: OwnedFd) -> u64 {
     let wanted = StatxFlags::BLOCKS | StatxFlags::NLINK;
     let _ = walk(entry, DISK_DEPTH_MAX, &mut |entry, met| {
         if matches!(met, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(found) = look(entry.above, entry.name, wanted)
+            && let Ok(found) = stat_at(entry.above, entry.name, wanted)
         {
             let names = if met == WalkEvent::Other { found.stx_nlink.max(1) } else { 1 };
             let taken = found.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES);
@@ -327,9 +327,9 @@ mod tests {
         entry.finish().unwrap();
         drop(entry);
         assert!(keeper.bytes_of(&path) >= 100_000);
-        keeper.tend(&|| vec![path.clone()], &|| true);
+        keeper.enforce_budget(&|| vec![path.clone()], &|| true);
         assert!(path.exists());
-        Keeper::new(&paths, Some(0)).tend(&Vec::new, &|| true);
+        Keeper::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
         assert!(!path.exists());
     }
 
@@ -343,7 +343,7 @@ mod tests {
             fs::File::create(boot.join(name)).unwrap().set_len(bytes).unwrap();
         }
         let keeper = Keeper::new(&paths, None);
-        keeper.tend(&Vec::new, &|| true);
+        keeper.enforce_budget(&Vec::new, &|| true);
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(*keeper.kept().borrow(), [Kept { key, bytes: LOCALITY_BYTES_MIN }]);
     }

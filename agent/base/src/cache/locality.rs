@@ -58,7 +58,7 @@ pub(super) fn noted(paths: &Paths) -> Noted {
 
 /// What of that is told: the largest entries that there are. The rest is forgotten. `bytes`: of
 /// entries that are whole.
-pub(super) fn told(
+pub(super) fn largest_entries(
     paths: &Paths,
     noted: Noted,
     bytes: &BTreeMap<&Path, u64>,
@@ -94,7 +94,7 @@ mod tests {
         let there = [entry("a"), entry("b"), entry("c"), entry("small")];
         let bytes = there.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
         let told = |bounds| {
-            let found = told(&paths, noted(&paths), &bytes, bounds).into_iter();
+            let found = largest_entries(&paths, noted(&paths), &bytes, bounds).into_iter();
             found.map(|kept| (kept.key.0, kept.bytes)).collect::<Vec<_>>()
         };
         assert_eq!(told((10, 9)), [(1, 300), (0xfe, 300), (2, 200)]);

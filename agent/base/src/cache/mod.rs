@@ -25,7 +25,7 @@ mod locality;
 mod order;
 
 pub use entry::{Entry, WHOLE};
-pub use keeper::{Keeper, tend};
+pub use keeper::{Keeper, enforce_budget};
 pub use locality::note;
 pub use order::{Answer, answers, ask, in_use, take_order};
 

@@ -21,7 +21,7 @@ const TRIES: u32 = 100;
 
 /// A stream as it is written.
 #[derive(Debug)]
-pub struct Parted {
+pub struct SegmentWriter {
     stream: PathBuf,
     /// Whose output it is: user and group.
     owner: (u32, u32),
@@ -35,12 +35,19 @@ pub struct Parted {
     parts: Vec<u64>,
 }
 
-impl Parted {
+impl SegmentWriter {
     /// A stream of which there is nothing yet.
-    pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<Parted> {
+    pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let part_max = bytes_max.max(LOG_BOUND_BYTES_LEAST) / 4;
         let open = Some((open_output(stream, owner)?, part_max));
-        Ok(Parted { stream: stream.into(), owner, part_max, len: 0, open, parts: Vec::new() })
+        Ok(SegmentWriter {
+            stream: stream.into(),
+            owner,
+            part_max,
+            len: 0,
+            open,
+            parts: Vec::new(),
+        })
     }
 
     /// Bytes so far, those that are missing included.
@@ -216,7 +223,7 @@ mod tests {
     #[test]
     fn head_and_tail_stay_where_there_are_no_holes() {
         let node = node();
-        let mut stream = Parted::new(&node.path, MAX, own()).unwrap();
+        let mut stream = SegmentWriter::new(&node.path, MAX, own()).unwrap();
         assert_eq!(node.all(), []);
         let (mut len, step) = (0, 33_333);
         let mut grow = |upto: u64| {
@@ -241,7 +248,7 @@ mod tests {
     #[test]
     fn what_could_not_be_written_is_missing() {
         let node = node();
-        let mut stream = Parted::new(&node.path, MAX, own()).unwrap();
+        let mut stream = SegmentWriter::new(&node.path, MAX, own()).unwrap();
         stream.write(&text(0, MAX / 4));
         // No part can be made while something else is in the way.
         fs::write(folder(&node.path), "").unwrap();

@@ -12,7 +12,7 @@
 use crate::output_record::Record;
 use crate::output_size::{is_empty, size_of};
 use crate::paths::{OUTPUTS, Paths};
-use crate::tree::{Entry, Removed, Root, WalkEvent, look, remove, walk};
+use crate::tree::{Entry, Removed, Root, WalkEvent, remove, stat_at, walk};
 use nix::sys::statvfs::statvfs;
 use rustix::fs::StatxFlags;
 use std::cmp::Reverse;
@@ -329,7 +329,7 @@ fn ended(path: PathBuf) -> Ended {
         let wanted = StatxFlags::BLOCKS | StatxFlags::MTIME;
         // A stream may be in parts: each is met once, as a directory and as what is in it.
         if matches!(met, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(found) = look(above, name, wanted)
+            && let Ok(found) = stat_at(above, name, wanted)
         {
             bytes = bytes.saturating_add(found.stx_blocks.saturating_mul(512));
             files += 1;

@@ -104,7 +104,7 @@ impl Entry<'_> {
     fn is_directory(self, listed: FileType) -> bool {
         let kind = match listed {
             // Some file systems do not list it.
-            FileType::Unknown => look(self.above, self.name, StatxFlags::TYPE)
+            FileType::Unknown => stat_at(self.above, self.name, StatxFlags::TYPE)
                 .map_or(FileType::Unknown, |found| FileType::from_raw_mode(found.stx_mode.into())),
             listed => listed,
         };
@@ -121,7 +121,7 @@ fn mount_of(file: BorrowedFd<'_>) -> Option<String> {
 
 /// What is known of a name in an open directory. A file system that is mounted there is not asked:
 /// what it said last is good enough.
-pub fn look(above: BorrowedFd<'_>, name: impl Arg, wanted: StatxFlags) -> Result<Statx, Errno> {
+pub fn stat_at(above: BorrowedFd<'_>, name: impl Arg, wanted: StatxFlags) -> Result<Statx, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
     statx(above, name, flags, wanted)
 }

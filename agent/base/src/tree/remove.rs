@@ -3,7 +3,7 @@
 //! What lies deeper than the walk goes is moved up, and is met again with the next pass: so each
 //! pass ends, and a tree of n levels takes n / `DEPTH_MAX` of them.
 
-use super::{Entry, Root, WalkEvent, look, walk};
+use super::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{AtFlags, FileType, Mode, StatxFlags, chmodat, renameat, unlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -153,7 +153,7 @@ fn make_passable(entry: Entry<'_>) {
     if geteuid().is_root() {
         return;
     }
-    let found = look(entry.above, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
+    let found = stat_at(entry.above, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
     let mode = found.map_or(0, |found| found.stx_mode.into());
     let is_closed = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
     if FileType::from_raw_mode(mode) == FileType::Directory && is_closed {

@@ -272,7 +272,7 @@ impl Sum {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Lies;
+    use super::super::Location;
     use super::*;
     use yard_core::launch::InputSpec;
 
@@ -306,7 +306,7 @@ mod tests {
             job: None,
         };
         let origin = path.clone();
-        let input = Input { spec, path, lies: Lies::OnNode, other: None, origin, public: None };
+        let input = Input { spec, path, lies: Location::OnNode, other: None, origin, public: None };
         let order = Order {
             node: "n1".into(),
             inputs: Vec::new(),

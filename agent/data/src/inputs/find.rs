@@ -1,13 +1,13 @@
 //! The program that looks for the inputs of a job: `yard find-inputs`, as the job's user.
 
-use super::{ABSENT, Input, LACKS, Lies, Order, THERE};
+use super::{ABSENT, Input, LACKS, Location, Order, THERE};
 use nix::unistd::{AccessFlags, access};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::cache::take_order;
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::nearest;
 
 /// Names of a directory that are looked at, and those that are told.
@@ -21,7 +21,7 @@ pub fn main() -> ExitCode {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(why)) => {
             eprintln!("{why}");
-            ExitCode::from(MISTAKE)
+            ExitCode::from(EXIT_JOB_ERROR)
         }
         Err(error) => {
             eprintln!("inputs: {error}");
@@ -50,11 +50,11 @@ fn find(
         match input.lies {
             _ if lack.is_final => return Ok(Some(why)),
             _ if input.spec.optional => answer(ABSENT)?,
-            Lies::OnNode => {
+            Location::OnNode => {
                 answer(&format!("{LACKS} {at} {why}"))?;
                 return Ok(None);
             }
-            Lies::OnVolume | Lies::InCode | Lies::InTemp => return Ok(Some(why)),
+            Location::OnVolume | Location::InCode | Location::InTemp => return Ok(Some(why)),
         }
     }
     Ok(None)
@@ -71,7 +71,8 @@ struct Lack {
 fn look(path: &Path, input: &Input, node: &str) -> io::Result<Option<Lack>> {
     let closed = |why: String| Ok(Some(Lack { why, is_final: true }));
     // What travels with the job people know by the path that they wrote.
-    let root = input.path.strip_suffix(&*input.spec.path).filter(|_| input.lies == Lies::InCode);
+    let root =
+        input.path.strip_suffix(&*input.spec.path).filter(|_| input.lies == Location::InCode);
     let plain = |text: String| root.map_or(text.clone(), |root| text.replace(root, ""));
     let shown = plain(input.path.clone());
     let wanted = match path.metadata() {
@@ -79,10 +80,10 @@ fn look(path: &Path, input: &Input, node: &str) -> io::Result<Option<Lack>> {
         Ok(_) => AccessFlags::R_OK,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             let place = match input.lies {
-                Lies::OnNode => format!("is not on node {node}"),
-                Lies::OnVolume => "is not on its volume".to_string(),
-                Lies::InCode => "does not travel with the job".to_string(),
-                Lies::InTemp => {
+                Location::OnNode => format!("is not on node {node}"),
+                Location::OnVolume => "is not on its volume".to_string(),
+                Location::InCode => "does not travel with the job".to_string(),
+                Location::InTemp => {
                     let why = "the job has its own /tmp, /var/tmp and /dev/shm, which begin empty";
                     return closed(format!("{shown} cannot be there: {why}"));
                 }
@@ -141,7 +142,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use yard_core::launch::InputSpec;
 
-    fn input(path: &Path, lies: Lies, optional: bool) -> Input {
+    fn input(path: &Path, lies: Location, optional: bool) -> Input {
         let path = path.display().to_string();
         let spec = InputSpec {
             id: "sets".into(),
@@ -182,8 +183,8 @@ mod tests {
             ("a/sets", format!("{here}/a/sets is not on node n1; {here}/a is empty")),
         ] {
             let (answers, mistake) = found(vec![
-                input(&at("mnist"), Lies::OnNode, false),
-                input(&at(path), Lies::OnNode, false),
+                input(&at("mnist"), Location::OnNode, false),
+                input(&at(path), Location::OnNode, false),
             ]);
             assert_eq!(answers, ["-".to_string(), format!("lacks 1 inputs.sets: {why}")]);
             assert_eq!(mistake, None, "another node may have it");
@@ -192,14 +193,14 @@ mod tests {
 
     #[test]
     fn what_is_closed_to_the_job_is_a_mistake_also_if_it_could_do_without() {
-        let own = input(Path::new("/tmp/no/such/sets"), Lies::InTemp, true);
+        let own = input(Path::new("/tmp/no/such/sets"), Location::InTemp, true);
         assert!(found(vec![own]).1.unwrap().contains("/tmp/no/such/sets cannot be there: "));
         // Root reads everything.
         let place = tempfile::tempdir().unwrap();
         let file = place.path().join("one");
         fs::write(&file, "").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
-        let (answers, mistake) = found(vec![input(&file, Lies::OnNode, true)]);
+        let (answers, mistake) = found(vec![input(&file, Location::OnNode, true)]);
         match nix::unistd::geteuid().is_root() {
             true => assert_eq!((answers, mistake), (vec![THERE.to_string()], None)),
             false => assert!(mistake.unwrap().contains("may not be read by the account")),
@@ -211,15 +212,15 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let gone = place.path().join("gone");
         for (lies, why) in [
-            (Lies::OnVolume, "is not on its volume"),
-            (Lies::InCode, "does not travel with the job"),
+            (Location::OnVolume, "is not on its volume"),
+            (Location::InCode, "does not travel with the job"),
         ] {
             let (_, mistake) = found(vec![input(&gone, lies, false)]);
             assert!(mistake.unwrap().contains(why));
             assert_eq!(found(vec![input(&gone, lies, true)]), (vec!["!".into()], None));
         }
         let other = Some(place.path().display().to_string());
-        let both = Input { other, ..input(place.path(), Lies::OnVolume, false) };
+        let both = Input { other, ..input(place.path(), Location::OnVolume, false) };
         assert!(found(vec![both]).1.unwrap().contains("it is both "));
     }
 }

@@ -31,7 +31,7 @@ pub struct Input {
     pub path: String,
     /// Where the input is stored.
     #[n(2)]
-    pub lies: Lies,
+    pub lies: Location,
     /// Another place that the same words may mean; none: they are clear.
     #[n(3)]
     pub other: Option<String>,
@@ -62,7 +62,7 @@ pub fn name_of(path: &Path) -> &OsStr {
 /// Where an input lies, and so who is to blame if it is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Lies {
+pub enum Location {
     /// On the node: others may have it.
     #[n(0)]
     OnNode,

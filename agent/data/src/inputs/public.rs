@@ -96,7 +96,7 @@ fn enter(volume: &Path, cache: &Path) -> io::Result<Option<Disguise>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Lies;
+    use super::super::Location;
     use super::*;
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use std::path::PathBuf;
@@ -138,7 +138,7 @@ mod tests {
                     job: None,
                 },
                 path: "/where/the/job/has/it".into(),
-                lies: Lies::OnVolume,
+                lies: Location::OnVolume,
                 other: None,
                 origin: path.into(),
                 public: Some(place.clone()),

@@ -61,7 +61,7 @@ struct Collector {
 }
 
 /// An output's path with all links resolved: relative to its base, or absolute without one.
-struct Found<'a> {
+struct ResolvedPath<'a> {
     output: &'a PathOutput,
     base: Option<Base>,
     path: PathBuf,
@@ -89,8 +89,9 @@ impl Collector {
         // An output within another one is copied before the outer one is moved.
         found.sort_by_key(|one| Reverse(one.path.components().count()));
         for (position, one) in found.iter().enumerate() {
-            let contains =
-                |outer: &Found<'_>| outer.base == one.base && one.path.starts_with(&outer.path);
+            let contains = |outer: &ResolvedPath<'_>| {
+                outer.base == one.base && one.path.starts_with(&outer.path)
+            };
             let is_moved = one.base.is_some() && !found[position + 1..].iter().any(contains);
             let how = if is_moved { Transfer::Move } else { Transfer::Copy };
             if let Err(note) = self.collect_output(one, how) {
@@ -119,7 +120,7 @@ impl Collector {
     }
 
     /// Resolves an output's path; none: the job did not create it.
-    fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<Found<'a>>, String> {
+    fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let path = &output.path;
         let found = match &output.source {
             Source::Volume => return Err(format!("{path} is on a volume, and stays there")),
@@ -134,7 +135,7 @@ impl Collector {
             }),
         };
         match found {
-            Ok(Ok((base, path))) => Ok(Some(Found { output, base, path })),
+            Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
             Ok(Err(real)) => {
                 let real = real.display();
                 Err(format!("{path} links to {real}, outside the working directory; not collected"))
@@ -145,7 +146,7 @@ impl Collector {
     }
 
     /// The contents of a directory, or a single file, become the output.
-    fn collect_output(&self, found: &Found<'_>, how: Transfer) -> Result<(), String> {
+    fn collect_output(&self, found: &ResolvedPath<'_>, how: Transfer) -> Result<(), String> {
         let PathOutput { name, path, job_path, .. } = found.output;
         let failed =
             |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
@@ -175,7 +176,7 @@ impl Collector {
     }
 
     /// Removes the link that led to a collected output, so that it is not reported as undeclared.
-    fn remove_link(&self, output: &PathOutput, found: &[Found<'_>]) {
+    fn remove_link(&self, output: &PathOutput, found: &[ResolvedPath<'_>]) {
         if let Source::Temporary(Place { base, path }) = &output.source
             && found.iter().any(|one| one.output.name == output.name)
             && self.enter(*base).is_ok()
@@ -185,7 +186,7 @@ impl Collector {
         }
     }
 
-    fn has_new_files(&self, found: &Found<'_>) -> io::Result<bool> {
+    fn has_new_files(&self, found: &ResolvedPath<'_>) -> io::Result<bool> {
         let searched = self.plan.searched.as_ref().map(|place| Path::new(".").join(&place.path));
         let prefix = searched.and_then(|root| found.path.strip_prefix(root).ok());
         let (prefix, root) = (prefix.unwrap_or(&found.path), Root::of(&found.path)?);

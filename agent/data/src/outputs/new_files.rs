@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::STREAM;
-use yard_agent_base::tree::{Entry, WalkEvent, look, walk};
+use yard_agent_base::tree::{Entry, WalkEvent, stat_at, walk};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
 use yard_runtime::archive::{Content, Kind, StreamReader};
 use yard_runtime::digest::Sha256;
@@ -93,7 +93,7 @@ impl Baseline {
     /// Whether an entry is a file or link that the job wrote.
     pub(super) fn is_new(&self, entry: Entry<'_>, path: &Path) -> bool {
         let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::CTIME;
-        let Ok(found) = look(entry.above, entry.name, wanted) else { return false };
+        let Ok(found) = stat_at(entry.above, entry.name, wanted) else { return false };
         let kind = FileType::from_raw_mode(found.stx_mode.into());
         let changed = (found.stx_ctime.tv_sec, i64::from(found.stx_ctime.tv_nsec));
         if changed < self.started || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
@@ -127,7 +127,7 @@ pub(super) fn skipped_in(place: &Place) -> &'static [&'static str] {
 /// Whether a directory is a cache, package metadata, or a Python virtual environment.
 fn is_cache(entry: Entry<'_>) -> bool {
     let name = entry.name.to_bytes();
-    let is_venv = |open: OwnedFd| look(open.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
+    let is_venv = |open: OwnedFd| stat_at(open.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
     CACHES.iter().any(|cache| name == cache.as_bytes())
         || name.ends_with(b".egg-info")
         || entry.enter().is_ok_and(is_venv)

@@ -42,7 +42,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use wanted::Wanted;
 use yard_agent_base::cache::{Answer, take_order};
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
 
@@ -126,7 +126,7 @@ pub fn main() -> ExitCode {
         Err(Failure { why, is_of_job, is_killed }) => {
             eprintln!("python: {why}");
             match () {
-                () if is_of_job => ExitCode::from(MISTAKE),
+                () if is_of_job => ExitCode::from(EXIT_JOB_ERROR),
                 () if is_killed => ExitCode::from(KILLED),
                 () => ExitCode::FAILURE,
             }

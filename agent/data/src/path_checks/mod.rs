@@ -29,9 +29,9 @@ pub struct PathChecker {
     /// The directories in which ranks look for programs.
     pub directories: String,
     /// What is to be looked for; none: nobody has said so since the agent began.
-    pub heard: watch::Receiver<Option<Vec<PathCheck>>>,
+    pub requested: watch::Receiver<Option<Vec<PathCheck>>>,
     /// What was found.
-    pub told: watch::Sender<Vec<PathResult>>,
+    pub results: watch::Sender<Vec<PathResult>>,
 }
 
 /// What is known of one path.
@@ -55,21 +55,21 @@ impl PathChecker {
         let mut checks: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
         let mut running: JoinSet<Outcome> = JoinSet::new();
         // What was told before holds until there is something newer.
-        let before = self.told.borrow().clone();
+        let before = self.results.borrow().clone();
         loop {
-            let heard = self.heard.borrow_and_update().clone();
-            if let Some(wanted) = &heard {
+            let requested = self.requested.borrow_and_update().clone();
+            if let Some(wanted) = &requested {
                 checks.retain(|look, _| wanted.contains(look));
                 for look in wanted.iter().take(LOOKS_MAX) {
                     checks.entry(look.clone()).or_insert_with(|| CheckState::new(look, &before));
                 }
                 self.begin(&mut checks, &mut running);
-                self.tell(&checks);
+                self.publish(&checks);
             }
             let due = checks.values().map(|check| check.due).min();
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = self.heard.changed() => {
+                changed = self.requested.changed() => {
                     if changed.is_err() {
                         return;
                     }
@@ -104,13 +104,13 @@ impl PathChecker {
     }
 
     /// Tells what is known, if that has changed.
-    fn tell(&self, checks: &BTreeMap<PathCheck, CheckState>) {
+    fn publish(&self, checks: &BTreeMap<PathCheck, CheckState>) {
         let known = checks.iter().filter_map(|(look, check)| {
             let lack = check.found.clone()?;
             Some(PathResult { look: look.clone(), lack, since_wall_ms: check.since_wall_ms })
         });
         let known: Vec<PathResult> = known.collect();
-        self.told.send_if_modified(|told| {
+        self.results.send_if_modified(|told| {
             let is_new = *told != known;
             *told = known;
             is_new

@@ -1,7 +1,7 @@
 //! What programs read in `/etc` of an image: who the job's user is, and how names are looked up.
 
 use super::tree::Tree;
-use super::{Failure, Made, Order};
+use super::{Failure, Order, RootInfo};
 use nix::unistd::{Gid, Group};
 use std::path::Path;
 
@@ -13,7 +13,7 @@ const GROUPS_MAX: usize = 32;
 const ENVIRONMENT_BYTES_MAX: usize = 32 * 1024;
 
 /// Writes them, and tells what the image has for its user.
-pub(super) fn write(tree: &Tree, order: &Order, made: &mut Made) -> Result<(), Failure> {
+pub(super) fn write(tree: &Tree, order: &Order, made: &mut RootInfo) -> Result<(), Failure> {
     made.shell = if tree.has("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK.map(Path::new) {
         std::fs::read(path).map_or(Ok(()), |bytes| tree.write(path, &bytes))?;

@@ -3,7 +3,7 @@
 
 use super::cdi::{self, Edits};
 use super::tree::Tree;
-use super::{Failure, Made};
+use super::{Failure, RootInfo};
 use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ pub struct Gpus {
 
 impl Gpus {
     /// What the image gets for them.
-    pub(super) fn edits(&self, tree: &Tree, made: &mut Made) -> Result<Edits, Failure> {
+    pub(super) fn edits(&self, tree: &Tree, made: &mut RootInfo) -> Result<Edits, Failure> {
         let found = self.nodes.found();
         let minor = |uuid: &str| found.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
         let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor(uuid))).collect();

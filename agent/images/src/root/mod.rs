@@ -33,7 +33,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use tree::{Bind, Tree};
 use yard_agent_base::paths::Paths;
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys as sys;
 use yard_agent_sys::JobMounts;
 
@@ -47,7 +47,7 @@ const SHARED: [&str; 8] = ["/", "/dev", "/dev/shm", "/opt", "/run", "/tmp", "/va
 
 /// What a stage has brought for the shim.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Brought {
+pub struct StagedImage {
     /// The image.
     #[n(0)]
     pub image: Pulled,
@@ -74,6 +74,7 @@ pub struct Order {
     /// A directory that is not there yet, for what ranks write.
     #[n(3)]
     pub top: String,
+    /// The user that ranks run as.
     #[n(4)]
     pub user: User,
     /// Whether the user is root inside.
@@ -128,7 +129,7 @@ pub struct User {
 
 /// What ranks have to know of what was made.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct Made {
+pub struct RootInfo {
     /// Where they start.
     #[n(0)]
     pub directory: String,
@@ -150,7 +151,7 @@ pub struct Made {
 #[derive(Debug)]
 pub struct Root {
     /// What the mounting process reported.
-    pub made: Made,
+    pub made: RootInfo,
     /// Its root directory.
     pub directory: OwnedFd,
     /// The mount namespace.
@@ -204,7 +205,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { blame, why }) => {
             eprintln!("image: {why}");
-            if blame == Blame::Job { ExitCode::from(MISTAKE) } else { ExitCode::FAILURE }
+            if blame == Blame::Job { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }
@@ -234,7 +235,7 @@ fn make(order: &Order) -> Result<Root, Failure> {
         None => shown(order)?,
     };
     let tree = Tree::mount(order, owners.as_ref(), is_rootless)?;
-    let mut made = Made::default();
+    let mut made = RootInfo::default();
     accounts::write(&tree, order, &mut made)?;
     let of_system = tree.mount_own(order)?;
     // Now, for it may be in `/tmp`. Some accounts have one that cannot be, such as `/dev/null`.

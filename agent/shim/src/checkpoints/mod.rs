@@ -112,7 +112,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.why);
     if failure.is_of_job {
-        yard_agent_base::prepare_error::MISTAKE.into()
+        yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
     } else {
         ExitCode::FAILURE
     }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use yard_agent_base::helper::call::{self, Report};
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
 use yard_common::spec::policy::CheckpointFormat;
 
@@ -43,7 +43,7 @@ pub(super) fn run(order: &Order) -> ExitCode {
             ));
             // Jobs without a format ran on such directories before there was a check.
             if format.is_some() {
-                return MISTAKE.into();
+                return EXIT_JOB_ERROR.into();
             }
         }
         Some(Problem::OtherStep(others)) => {

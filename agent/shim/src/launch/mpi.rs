@@ -5,7 +5,7 @@
 
 use super::cpus;
 use super::environment::Variables;
-use super::mpi_kind::{self, Found, Place};
+use super::mpi_kind::{self, DetectedMpi, Place};
 use super::sandbox::Sandbox;
 use super::task::{Process, TaskContext, own_process};
 use std::ffi::OsStr;
@@ -49,7 +49,7 @@ impl Sandbox {
     }
 
     /// The MPI that the ranks of a task use; none: they use none.
-    pub(super) fn find_mpi(&self, task: &TaskContext) -> Result<Option<Found>, PrepareError> {
+    pub(super) fn find_mpi(&self, task: &TaskContext) -> Result<Option<DetectedMpi>, PrepareError> {
         let Some(mpi) = self.mpi() else { return Ok(None) };
         let variables = self.environment(task, None);
         let words = self.words(self.program(), &variables);
@@ -67,11 +67,11 @@ impl Sandbox {
         let is_alone = self.orders.assignment.world_size() == 1;
         // Our server cannot load the library of an image: its own `mpirun` starts the ranks.
         let served = found.served.filter(|_| self.container.is_none());
-        Ok(Some(Found { is_sure: found.is_sure || is_alone, served, ..found }))
+        Ok(Some(DetectedMpi { is_sure: found.is_sure || is_alone, served, ..found }))
     }
 
     /// What this node tells the others of it. What is wrong with it is said when its ranks start.
-    pub(super) fn offered_mpi(&self) -> Option<Found> {
+    pub(super) fn offered_mpi(&self) -> Option<DetectedMpi> {
         self.mpi()?;
         let (task, attempt) = self.first_task().ok()?;
         self.before_task(task, attempt).and_then(|task| self.find_mpi(&task)).ok()?
@@ -97,7 +97,7 @@ impl Sandbox {
     }
 
     /// How the ranks of a task find each other; none: its launcher starts them, or they do not.
-    pub(super) fn protocol(&self, mpi: Option<&Found>) -> Option<Protocol> {
+    pub(super) fn protocol(&self, mpi: Option<&DetectedMpi>) -> Option<Protocol> {
         match mpi?.kind {
             MpiKind::Mpich => Some(Protocol::Pmi),
             MpiKind::Openmpi => self.pmix.as_ref().map(|_| Protocol::Pmix),

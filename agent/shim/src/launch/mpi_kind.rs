@@ -21,7 +21,7 @@ pub(crate) fn mismatch(program: PathBuf, library: String, has: MpiKind, gets: Mp
 
 /// What was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
     /// Whether the program itself says so. What it loads later may be another.
     pub(crate) is_sure: bool,
@@ -50,7 +50,7 @@ pub(super) fn find(
     wanted: Option<MpiKind>,
     words: &[String],
     place: Place<'_>,
-) -> Result<Found, MpiError> {
+) -> Result<DetectedMpi, MpiError> {
     let linked = programs(words, place).find_map(|program| {
         let mut libraries = elf::needed(&(place.outside)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
@@ -71,7 +71,7 @@ pub(super) fn find(
         MpiKind::Openmpi => open_mpi::find(program.as_deref(), place),
         MpiKind::Mpich => None,
     };
-    Ok(Found { kind, is_sure: program.is_some(), served })
+    Ok(DetectedMpi { kind, is_sure: program.is_some(), served })
 }
 
 /// The family of a library, if it is MPI. All of MPICH's relatives have the same numbers.

@@ -3,7 +3,7 @@
 use super::command::words;
 use super::environment::{self, Variables};
 use super::mpi::{self, Protocol};
-use super::mpi_kind::{self, Found};
+use super::mpi_kind::{self, DetectedMpi};
 use super::orders::Orders;
 use super::sandbox::{Named, Sandbox};
 use super::{port, virtual_env};
@@ -88,7 +88,7 @@ pub(crate) struct TaskPlan {
     /// What to start at once.
     pub(crate) processes: Vec<Process>,
     /// The MPI of its ranks; none: they use none.
-    mpi: Option<Found>,
+    mpi: Option<DetectedMpi>,
     /// How they find each other, if the shim has to do with it.
     pub(crate) protocol: Option<Protocol>,
     /// Whether the gang has one rank.

@@ -96,7 +96,7 @@ impl Server {
     }
 
     /// A rank has said a line.
-    pub(crate) fn hear(&mut self, rank: u32, line: &str) -> Vec<Act> {
+    pub(crate) fn on_line(&mut self, rank: u32, line: &str) -> Vec<Act> {
         let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
         let ends = matches!(Command::read(line), Some(Command::Finalize | Command::Abort { .. }));
         if let Some(early) = state.early.as_mut().filter(|_| !ends) {
@@ -195,7 +195,7 @@ impl Server {
             said.extend(state.early.take().into_iter().flatten().map(|line| (rank, line)));
         }
         for (rank, line) in said {
-            acts.extend(self.hear(rank, &line));
+            acts.extend(self.on_line(rank, &line));
         }
         acts.extend(self.next_part());
         acts
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(mapping(&[2, 2, 1, 2]), "(vector,(0,2,2),(2,1,1),(3,1,2))");
         let uneven: Vec<u32> = (0..200).map(|node| 1 + node % 2).collect();
         let get = "cmd=get kvsname=yard key=PMI_process_mapping";
-        let answer = Server::new(&uneven, 0).hear(0, get);
+        let answer = Server::new(&uneven, 0).on_line(0, get);
         assert_eq!(answer, [Act::Say(0, "cmd=get_result rc=-1 msg=key_not_found".into())]);
     }
 
@@ -298,9 +298,9 @@ mod tests {
     fn what_ranks_put_is_bounded() {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 2));
-        assert_eq!(server.hear(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
+        assert_eq!(server.on_line(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
         let refused = format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
-        assert_eq!(server.hear(0, &put), [Act::Say(0, refused)]);
+        assert_eq!(server.on_line(0, &put), [Act::Say(0, refused)]);
     }
 
     #[test]
@@ -308,8 +308,8 @@ mod tests {
         let mut server = Server::new(&[1], 0);
         let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 3));
         for _ in 0..10 {
-            assert_eq!(server.hear(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
-            let acts = server.hear(0, "cmd=barrier_in");
+            assert_eq!(server.on_line(0, &put), [Act::Say(0, "cmd=put_result rc=0".into())]);
+            let acts = server.on_line(0, "cmd=barrier_in");
             let [Act::Share(part)] = &acts[..] else { panic!("{acts:?}") };
             server.shared(std::slice::from_ref(part));
         }
@@ -319,9 +319,9 @@ mod tests {
     fn empty_values_take_memory_too() {
         let mut server = Server::new(&[1], 0);
         for _ in 0..PMI_BYTES_MAX / ENTRY_BYTES {
-            server.hear(0, "cmd=put kvsname=yard key= value=");
+            server.on_line(0, "cmd=put kvsname=yard key= value=");
         }
-        let told = server.hear(0, "cmd=put kvsname=yard key= value=");
+        let told = server.on_line(0, "cmd=put kvsname=yard key= value=");
         assert_ne!(told, [Act::Say(0, "cmd=put_result rc=0".into())]);
     }
 }

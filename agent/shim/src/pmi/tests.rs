@@ -72,7 +72,7 @@ impl Gang {
         let acts = match does {
             "ends" => self.servers[node].ended(local),
             "waits for long" => self.servers[node].release(),
-            says => self.servers[node].hear(local, says),
+            says => self.servers[node].on_line(local, says),
         };
         self.act(node, acts);
     }

@@ -3,7 +3,7 @@
 
 use super::{Step, StepProgram, scripts};
 use crate::launch::Sandbox;
-use yard_agent_base::prepare_error::{MISTAKE, PrepareError};
+use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_DIR_MS;
 use yard_core::launch::Checkpoint;
@@ -42,7 +42,7 @@ impl Step for Checkpoints {
         let path = sandbox.checkpoint_directory(checkpoint, task, attempt);
         // A path that is refused is the job's mistake. Storage that hangs is none: the attempt is
         // tried again, as for a volume.
-        let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {MISTAKE}; }}");
+        let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {EXIT_JOB_ERROR}; }}");
         let words = ["/bin/sh", "-c", &line, &path.to_string_lossy()];
         Ok(Some(StepProgram {
             process: sandbox.tool(&words)?,

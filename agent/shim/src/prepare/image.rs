@@ -12,8 +12,8 @@ use yard_agent_base::helper::PROGRAM;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::secret_files::Place;
-use yard_agent_base::shim_dir::{BROUGHT, TOP};
-use yard_agent_images::root::{Brought, Gpus, Order, Root, Unnamed, User};
+use yard_agent_base::shim_dir::{STAGED_IMAGE, TOP};
+use yard_agent_images::root::{Gpus, Order, Root, StagedImage, Unnamed, User};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
@@ -74,7 +74,7 @@ impl Step for Mounted {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some([ours, _]) = sandbox.handover.take() else { return Ok(()) };
         let root = Root::receive(ours.as_fd()).map_err(PrepareError::Image)?;
-        let Brought { image, note, .. } = brought(sandbox)?;
+        let StagedImage { image, note, .. } = brought(sandbox)?;
         sandbox.directory = text(&root.made.directory)?;
         sandbox.set("TMPDIR", "/tmp");
         sandbox.set("YARD_IMAGE_DIGEST", image.digest);
@@ -93,12 +93,16 @@ impl Step for Mounted {
     }
 }
 
-fn brought(sandbox: &Sandbox) -> Result<Brought, PrepareError> {
-    let bytes = fs::read(sandbox.home.join(BROUGHT)).map_err(PrepareError::Image)?;
+fn brought(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
+    let bytes = fs::read(sandbox.home.join(STAGED_IMAGE)).map_err(PrepareError::Image)?;
     minicbor::decode(&bytes).map_err(|error| PrepareError::Image(io::Error::other(error)))
 }
 
-fn order(sandbox: &Sandbox, image: &ImageSpec, brought: Brought) -> Result<Order, PrepareError> {
+fn order(
+    sandbox: &Sandbox,
+    image: &ImageSpec,
+    brought: StagedImage,
+) -> Result<Order, PrepareError> {
     let (account, assignment) = (&sandbox.account, &sandbox.orders.assignment);
     let (settings, text) = (&sandbox.orders.settings, |path: &Path| path.to_string_lossy().into());
     let groups = account.identity.as_ref().map_or(vec![account.gid], |it| it.groups.clone());

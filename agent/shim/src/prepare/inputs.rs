@@ -13,7 +13,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{JOB_INPUT_NOTES, JOB_INPUTS};
 use yard_agent_data::inputs::{
-    ABSENT, Input, LACKS, Lies, Order, PRIVATE, PublicPlace, job_input_path, name_of,
+    ABSENT, Input, LACKS, Location, Order, PRIVATE, PublicPlace, job_input_path, name_of,
 };
 use yard_agent_volumes::mounts::{BINDS, Binds, ROOT, Source};
 use yard_common::cause::PrepareStep;
@@ -213,23 +213,24 @@ fn input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let mounted = sandbox.scratch.join(ROOT).join(named);
     let code = code::directory(sandbox).map(|code| code.join(named));
     let (path, lies, other) = match code {
-        _ if spec.job.is_some() => (job_input_path(&sandbox.home, spec), Lies::InCode, None),
+        _ if spec.job.is_some() => (job_input_path(&sandbox.home, spec), Location::InCode, None),
         _ if named.is_absolute() && sandbox.is_on_volume(named) => {
-            (named.into(), Lies::OnVolume, None)
+            (named.into(), Location::OnVolume, None)
         }
-        _ if is_of_job(sandbox, named) => (named.into(), Lies::InTemp, None),
-        _ if named.is_absolute() => (named.into(), Lies::OnNode, None),
-        code if sandbox.is_on_volume(&mounted) => (mounted, Lies::OnVolume, code),
-        Some(code) => (code, Lies::InCode, None),
-        None => (mounted, Lies::OnVolume, None),
+        _ if is_of_job(sandbox, named) => (named.into(), Location::InTemp, None),
+        _ if named.is_absolute() => (named.into(), Location::OnNode, None),
+        code if sandbox.is_on_volume(&mounted) => (mounted, Location::OnVolume, code),
+        Some(code) => (code, Location::InCode, None),
+        None => (mounted, Location::OnVolume, None),
     };
     let origin = match lies {
-        Lies::OnVolume => origin(sandbox, &path),
-        Lies::OnNode | Lies::InTemp | Lies::InCode => spec.path.to_string(),
+        Location::OnVolume => origin(sandbox, &path),
+        Location::OnNode | Location::InTemp | Location::InCode => spec.path.to_string(),
     };
     // What travels with the job is on the disk of the node.
-    let cached = spec.cached && lies != Lies::InCode;
-    let public = (lies == Lies::OnVolume && cached).then(|| public_place(sandbox, &path)).flatten();
+    let cached = spec.cached && lies != Location::InCode;
+    let public =
+        (lies == Location::OnVolume && cached).then(|| public_place(sandbox, &path)).flatten();
     Input {
         spec: InputSpec { cached, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),

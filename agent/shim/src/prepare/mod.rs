@@ -1,7 +1,7 @@
 //! Prepare steps: what a node makes for an assignment before its first task, and takes away after
 //! its last.
 //!
-//! **A step** is a file of this directory and its line in [`STEPS`]. The shim takes them in order,
+//! **A step** is a file of this directory and its line in `STEPS`. The shim takes them in order,
 //! each to its end: what it makes at once, then its program. The first that fails ends the attempt.
 //! The agent undoes all of them in reverse once no process is left. The directory of the shim goes
 //! last: as long as it is there, the next agent finds the assignment, releases it and so undoes
@@ -109,7 +109,7 @@ pub(crate) trait Step: Sync {
     }
 
     /// Takes away what it made or had begun to make; it may be gone already.
-    fn undo(&self, _: &Left<'_>) {}
+    fn undo(&self, _: &Finished<'_>) {}
 }
 
 /// A program that a step runs.
@@ -129,7 +129,7 @@ pub(crate) struct StepProgram {
 }
 
 /// An assignment of which no process is left.
-pub struct Left<'a> {
+pub struct Finished<'a> {
     /// The orders of the assignment.
     pub orders: &'a Orders,
     /// The agent's directory.
@@ -149,6 +149,6 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
 }
 
 /// Takes away what all steps have made.
-pub fn undo(left: &Left<'_>) {
+pub fn undo(left: &Finished<'_>) {
     STEPS.iter().rev().for_each(|step| step.undo(left));
 }

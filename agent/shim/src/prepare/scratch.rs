@@ -1,7 +1,7 @@
 //! The job's own directory on the node. It is root's until everything is mounted that root mounts
 //! there: nobody else can put anything in the place of what is in it.
 
-use super::{Left, Step};
+use super::{Finished, Step};
 use crate::launch::Sandbox;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ impl Step for Scratch {
         Ok(())
     }
 
-    fn undo(&self, left: &Left<'_>) {
+    fn undo(&self, left: &Finished<'_>) {
         let scratch = left.paths.scratch(left.orders.assignment.job, left.orders.id);
         let home = left.paths.shim(left.orders.id);
         // Files that were not collected yet wait in the shim's directory, which is removed last.

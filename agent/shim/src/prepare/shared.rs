@@ -2,7 +2,7 @@
 //! machines, which may hang, and where root may do nothing: so it is made and taken away by
 //! programs that run as the job's user.
 
-use super::{Left, Step, StepProgram};
+use super::{Finished, Step, StepProgram};
 use crate::launch::Sandbox;
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -57,7 +57,7 @@ impl Step for Shared {
         }))
     }
 
-    fn undo(&self, left: &Left<'_>) {
+    fn undo(&self, left: &Finished<'_>) {
         let note = fs::read_to_string(left.paths.shim(left.orders.id).join(NOTE));
         let note = note.unwrap_or_default();
         let mut parts = note.splitn(3, ' ');

@@ -6,8 +6,8 @@ fn sample(at_ms: u64, position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
     Sample { at_ms, position, usage, signs, ..Sample::default() }
 }
 
-fn known() -> Known {
-    Known {
+fn known() -> AssignmentInfo {
+    AssignmentInfo {
         job: JobId(1),
         tasks: (3..6).map(|task| (task, AttemptNumber(1))).collect(),
         group: yard_agent_base::cgroup::Support::none().find("x"),
@@ -19,11 +19,11 @@ fn known() -> Known {
     }
 }
 
-fn kept(samples: &[Sample]) -> Kept {
+fn kept(samples: &[Sample]) -> SampleHistory {
     let known = Arc::new(known());
     let mut kept = None;
     for sample in samples {
-        kept = Some(Kept::of(known.clone(), Default::default(), sample.clone(), kept));
+        kept = Some(SampleHistory::of(known.clone(), Default::default(), sample.clone(), kept));
     }
     kept.expect("there is one")
 }
@@ -98,9 +98,9 @@ fn what_gpus_do_is_known_of_those_that_it_has_for_itself() {
         Gpus::from([("a".into(), gpu(100, 5)), ("b".into(), gpu(0, 7)), ("c".into(), gpu(9, 9))]);
     let both = GpuUse { count: 2, busy_percent: Some(50), used_bytes: 12 };
     assert_eq!(gpu_use(&known(), &gpus), (Some(both), true));
-    let shared = Known { has_whole_gpus: false, ..known() };
+    let shared = AssignmentInfo { has_whole_gpus: false, ..known() };
     assert_eq!(gpu_use(&shared, &gpus), (None, true), "it may be the work of others");
-    assert_eq!(gpu_use(&Known { gpus: Vec::new(), ..known() }, &gpus), (None, false));
+    assert_eq!(gpu_use(&AssignmentInfo { gpus: Vec::new(), ..known() }, &gpus), (None, false));
     gpus.insert("a".into(), Gpu { is_part: true, ..gpu(0, 5) });
     let parts = GpuUse { busy_percent: None, ..both };
     assert_eq!(gpu_use(&known(), &gpus), (Some(parts), false));

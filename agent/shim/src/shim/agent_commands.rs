@@ -43,7 +43,7 @@ impl Shim {
             ToShim::SignalStop => self.stop(),
             ToShim::Kill => {
                 if self.journal.history.reaped {
-                    self.journal.tell(FromShim::Reaped);
+                    self.journal.report(FromShim::Reaped);
                     return Ok(());
                 }
                 self.kill(KillReason::Ordered)
@@ -87,7 +87,7 @@ impl Shim {
             self.journal.write(&Entry::Cut(len))?;
         }
         let now = if self.journal.history.start_given { self.journal.history.len } else { len };
-        self.journal.tell(FromShim::Cut(now));
+        self.journal.report(FromShim::Cut(now));
         Ok(())
     }
 

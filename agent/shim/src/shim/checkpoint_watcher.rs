@@ -9,7 +9,7 @@ use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_output;
@@ -79,7 +79,7 @@ impl Shim {
             return false;
         }
         self.reports.watcher = CheckpointWatcher::Ended;
-        let failures = [(MISTAKE, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
+        let failures = [(EXIT_JOB_ERROR, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
         for (code, step) in failures {
             if status == WaitStatus::Exited(code.into()) {
                 self.rank_failed(ExitCause::PrepareFailed(step), None);

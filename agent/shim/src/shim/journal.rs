@@ -68,7 +68,7 @@ impl Journal {
     }
 
     /// Tells the agent, if one is there, behind all that was held back.
-    pub(super) fn tell(&mut self, message: FromShim) {
+    pub(super) fn report(&mut self, message: FromShim) {
         let events = self.events.take();
         self.send(events.chain([message]));
     }
@@ -97,7 +97,7 @@ impl Journal {
         self.agent = Some(agent);
         // The state has it all.
         self.events = EventBatch::default();
-        self.tell(FromShim::State(self.state()));
+        self.report(FromShim::State(self.state()));
     }
 
     fn state(&self) -> State {

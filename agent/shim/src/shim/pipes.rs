@@ -18,7 +18,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::logs::{Kind, Parted, Writer, stream_of};
+use yard_agent_base::logs::{Kind, SegmentWriter, Writer, stream_of};
 use yard_agent_base::task_files::open_output;
 use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
@@ -75,7 +75,7 @@ enum Sink {
     /// Into its file, in whose middle somebody makes a hole when it is too long.
     Whole(Whole),
     /// Where the file system makes no holes.
-    Parted(Parted),
+    Parted(SegmentWriter),
 }
 
 /// A stream in one file.
@@ -138,7 +138,7 @@ impl Sink {
         // Both streams of a rank share what it may have.
         let bytes_max = sandbox.launch.output.bytes_max / 2;
         match sandbox.orders.settings.lacks_holes {
-            true => Parted::new(stream, bytes_max, sandbox.owner()).map(Sink::Parted),
+            true => SegmentWriter::new(stream, bytes_max, sandbox.owner()).map(Sink::Parted),
             false => Whole::new(stream, sandbox).map(Sink::Whole),
         }
     }

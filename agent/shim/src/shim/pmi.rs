@@ -126,7 +126,7 @@ impl PmiRanks {
             match link.receive() {
                 Ok(lines) => {
                     for line in lines {
-                        let acts = self.server.hear(number, &line);
+                        let acts = self.server.on_line(number, &line);
                         self.perform(acts);
                     }
                 }

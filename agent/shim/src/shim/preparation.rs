@@ -12,11 +12,11 @@ use crate::prepare::{STEPS, StepProgram};
 use std::io::Write;
 use yard_agent_base::cgroup::{Lack, OutOfMemory};
 use yard_agent_base::lease_file::LeaseFile;
-use yard_agent_base::prepare_error::{MISTAKE, PrepareError};
+use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::{explain, open_output};
 use yard_agent_sys as sys;
-use yard_agent_sys::{StartError, StartStep, WaitStatus, Waited};
+use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
@@ -113,7 +113,7 @@ impl Shim {
             }
         }
         self.journal.write(&Entry::Prepared)?;
-        self.journal.tell(FromShim::Prepared);
+        self.journal.report(FromShim::Prepared);
         if let Some(sandbox) = &mut self.sandbox {
             sandbox.choose_starter();
         }
@@ -144,7 +144,7 @@ impl Shim {
         let Some(pid) = preparation.pid.filter(|_| preparation.status.is_none()) else {
             return Ok(());
         };
-        if let Waited::Ended(_, status) = sys::wait(Some(pid), true).map_err(ShimError::Wait)? {
+        if let WaitResult::Ended(_, status) = sys::wait(Some(pid), true).map_err(ShimError::Wait)? {
             preparation.status = Some(status);
         }
         Ok(())
@@ -191,7 +191,7 @@ impl Shim {
             preparation.is_told = true;
             let since_ms = sys::wall_ms().saturating_sub(for_ms);
             let name = STEPS[preparation.at].name().to_string();
-            self.journal.tell(FromShim::Preparing(name, since_ms));
+            self.journal.report(FromShim::Preparing(name, since_ms));
         }
     }
 
@@ -288,7 +288,7 @@ fn failed_step(
     cause: ExitCause,
     lack: Option<Lack>,
 ) -> PrepareStep {
-    let is_mistake = !is_late && cause == ExitCause::Exited(MISTAKE.into());
+    let is_mistake = !is_late && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
     match step {
         PrepareStep::Mount | PrepareStep::Code if is_mistake => PrepareStep::Setup,
         PrepareStep::Image if is_mistake => PrepareStep::ImageRefused,
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn packages_that_the_job_gives_too_little_are_not_tried_again() {
-        let (killed, mistake) = (ExitCause::Signaled(9), ExitCause::Exited(MISTAKE.into()));
+        let (killed, mistake) = (ExitCause::Signaled(9), ExitCause::Exited(EXIT_JOB_ERROR.into()));
         let (limit, machine) = (Some(Lack::Limit), Some(Lack::Machine));
         let (code, mount, setup) = (PrepareStep::Code, PrepareStep::Mount, PrepareStep::Setup);
         for (step, is_late, cause, lack, failed) in [

@@ -11,7 +11,7 @@ use crate::launch::Part;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_sys as sys;
-use yard_agent_sys::{WaitStatus, Waited};
+use yard_agent_sys::{WaitResult, WaitStatus};
 use yard_core::launch::Starts;
 
 impl Shim {
@@ -25,7 +25,7 @@ impl Shim {
             if main.status.is_some() {
                 continue;
             }
-            if let Waited::Ended(_, status) =
+            if let WaitResult::Ended(_, status) =
                 sys::wait(Some(main.pid), false).map_err(ShimError::Wait)?
             {
                 self.main_ended(index, status)?;
@@ -38,7 +38,9 @@ impl Shim {
     /// Reaps what is no main process of a task: programs of the gang's launcher, and whatever the
     /// ranks left behind.
     fn reap_others(&mut self) -> Result<(), ShimError> {
-        while let Waited::Ended(pid, status) = sys::wait(None, false).map_err(ShimError::Wait)? {
+        while let WaitResult::Ended(pid, status) =
+            sys::wait(None, false).map_err(ShimError::Wait)?
+        {
             if self.is_kept(pid) {
                 // The kernel shows this one until it is reaped: ask for each of the others.
                 return self.reap_others_by_name();
@@ -54,7 +56,9 @@ impl Shim {
             if self.is_kept(pid) {
                 continue;
             }
-            if let Waited::Ended(_, status) = sys::wait(Some(pid), true).map_err(ShimError::Wait)? {
+            if let WaitResult::Ended(_, status) =
+                sys::wait(Some(pid), true).map_err(ShimError::Wait)?
+            {
                 self.other_ended(pid, status);
             }
         }
@@ -223,12 +227,12 @@ impl Shim {
         }
         // The statuses go to disk, then the zombies, then the last word.
         if self.zombies.is_empty() && !self.journal.history.reaped {
-            if sys::wait(None, false).map_err(ShimError::Wait)? != Waited::Nobody {
+            if sys::wait(None, false).map_err(ShimError::Wait)? != WaitResult::Nobody {
                 return Ok(());
             }
             self.is_killing = false;
             self.journal.write(&Entry::Reaped)?;
-            self.journal.tell(FromShim::Reaped);
+            self.journal.report(FromShim::Reaped);
         }
         Ok(())
     }
@@ -243,7 +247,7 @@ impl Shim {
         left.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.group.members()));
         let text = process::describe(&left);
         log(format_args!("killed, and does not end: {text}"));
-        self.journal.tell(FromShim::Stuck(text));
+        self.journal.report(FromShim::Stuck(text));
     }
 
     /// Reaps the main processes of tasks whose ends are on disk.

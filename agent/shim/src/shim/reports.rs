@@ -286,7 +286,7 @@ impl Shim {
         }
         if self.progress_told_ms().is_some_and(|at_ms| now_ms >= at_ms) {
             (self.reports.has_progress, self.reports.progress_ms) = (false, Some(now_ms));
-            self.journal.tell(FromShim::CheckpointProgress);
+            self.journal.report(FromShim::CheckpointProgress);
         }
         let is_well = self.running.as_ref().is_some_and(|running| running.blame.is_none());
         let holds_signal = is_well && !self.journal.is_stopping();
@@ -302,7 +302,7 @@ impl Shim {
         if let Some(last) = self.journal.checkpoint.clone().filter(|last| last.number > told) {
             self.reports.told = Some((last.number, sys::boot_ms()));
             self.reports.is_stop_answered = last.answers_stop;
-            self.journal.tell(FromShim::Checkpoint(last));
+            self.journal.report(FromShim::Checkpoint(last));
         }
     }
 }

@@ -139,7 +139,7 @@ impl Shim {
     /// Nothing will run.
     pub(super) fn on_prepare_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         self.journal.write(&Entry::Failed(cause))?;
-        self.journal.tell(FromShim::Failed(cause));
+        self.journal.report(FromShim::Failed(cause));
         Ok(())
     }
 

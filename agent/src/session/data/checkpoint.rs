@@ -46,7 +46,7 @@ async fn ask(
         Err(error) => Err(error.into()),
     });
     let Some(stream) = asked.await.map_err(|error| error.message)? else { return Ok(0) };
-    let heard = async { ExecClient::new(stream)?.hear().await }.await;
+    let heard = async { ExecClient::new(stream)?.receive().await }.await;
     match heard.map_err(|error| DataError::from(error).message)? {
         ExecReply::Asked(ranks) => Ok(ranks),
         ExecReply::Refused(problem) => Err(problem),

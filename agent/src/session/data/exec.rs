@@ -80,7 +80,7 @@ pub(super) async fn answer(
     });
     let (files, stream) = opened.await?;
     let mut shim = ExecClient::new(stream).map_err(DataError::from)?;
-    match shim.hear().await.map_err(DataError::from)? {
+    match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
         ExecReply::Refused(problem) => return Err(DataError::not_found(problem).into()),
         ExecReply::Ended(_) | ExecReply::Members(_) | ExecReply::Asked(_) => {
@@ -120,7 +120,7 @@ async fn relay(
     };
     let ended = async {
         loop {
-            if let ExecReply::Ended(code) = shim.hear().await? {
+            if let ExecReply::Ended(code) = shim.receive().await? {
                 over.cancel();
                 return Ok::<i32, ExecError>(code);
             }

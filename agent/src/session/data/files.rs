@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use tonic::Streaming;
 use yard_agent_base::account::identity_of;
 use yard_agent_base::paths::OUTPUTS;
-use yard_agent_base::tree::look;
+use yard_agent_base::tree::stat_at;
 use yard_agent_volumes::mounts::ROOT as MOUNTS;
 use yard_common::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::{FileData, FileList, FileListWant, FileWant, FileWriteWant, MemberData};
@@ -139,7 +139,7 @@ pub(super) fn entries(
 }
 
 fn entry(directory: &File, name: String, raw: &OsStr) -> Option<FileEntry> {
-    let found = look(directory.as_fd(), raw, StatxFlags::BASIC_STATS).ok()?;
+    let found = stat_at(directory.as_fd(), raw, StatxFlags::BASIC_STATS).ok()?;
     let kind = match FileType::from_raw_mode(found.stx_mode.into()) {
         FileType::RegularFile => FileKind::File,
         FileType::Directory => FileKind::Directory,

@@ -75,7 +75,7 @@ async fn find(
         let home = shared.paths.shim(attempt_ref.id);
         let asked = blocking(move || Ok(exec_client::ask(&home, &ExecRequest::Members, &[])?));
         let mut shim = ExecClient::new(asked.await?).map_err(DataError::from)?;
-        let ExecReply::Members(members) = shim.hear().await.map_err(DataError::from)? else {
+        let ExecReply::Members(members) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::Strange).into());
         };
         let theirs = blocking(move || Ok(listening_ports::of(&members))).await?;

@@ -193,7 +193,7 @@ fn open(logs: &AttemptLogs, writer: Writer, kind: Kind) -> Result<Option<Reader>
     match logs.open(writer, kind) {
         Ok(reader) => Ok(Some(reader)),
         Err(LogError::Missing) => Ok(None),
-        Err(error) => Err(told(error)),
+        Err(error) => Err(data_error(error)),
     }
 }
 
@@ -207,7 +207,7 @@ fn instead(
     over: bool,
 ) -> Result<Option<Reader>, DataError> {
     let wrote = match rank {
-        Some(reader) => reader.size().map_err(told)? > 0,
+        Some(reader) => reader.size().map_err(data_error)? > 0,
         None => false,
     };
     if wrote || !over || local_rank != 0 {
@@ -240,7 +240,7 @@ impl Begin {
 /// within a second or so, when its file says.
 fn since_offset(reader: &Reader, wall_ms: u64) -> Result<u64, DataError> {
     if reader.modified_wall_ms().is_some_and(|at| at < wall_ms) {
-        return reader.size().map_err(told);
+        return reader.size().map_err(data_error);
     }
     Ok(reader.times().since(wall_ms).unwrap_or(0))
 }
@@ -255,7 +255,7 @@ fn stream_of(kind: Kind) -> i32 {
 
 /// Where the last lines begin; at most `TAIL_BYTES_MAX` before the end, and behind what is missing.
 fn tail_offset(reader: &Reader, lines: u32) -> Result<u64, DataError> {
-    let size = reader.size().map_err(told)?;
+    let size = reader.size().map_err(data_error)?;
     let mut least = size.saturating_sub(TAIL_BYTES_MAX);
     let (mut end, mut found) = (size, 0u32);
     while end > least {
@@ -289,7 +289,7 @@ fn last_part(reader: &Reader, begin: u64, end: u64) -> Result<(u64, Vec<u8>), Da
         if len == 0 {
             return Ok((begin, bytes));
         }
-        match reader.read(at, len).map_err(told)? {
+        match reader.read(at, len).map_err(data_error)? {
             Piece::Bytes(more) if more.is_empty() => return Ok((begin, bytes)),
             Piece::Bytes(more) => bytes.extend_from_slice(&more),
             // Of a file that became shorter a moment ago there is no last part.
@@ -298,7 +298,7 @@ fn last_part(reader: &Reader, begin: u64, end: u64) -> Result<(u64, Vec<u8>), Da
     }
 }
 
-pub(super) fn told(error: LogError) -> DataError {
+pub(super) fn data_error(error: LogError) -> DataError {
     match error {
         LogError::Missing => DataError::not_found(error.to_string()),
         LogError::Io(source) => DataError::io(format!("the output cannot be read: {source}")),

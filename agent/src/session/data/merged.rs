@@ -4,7 +4,7 @@
 //! ends where another stream went on, and not within a line if that is there already.
 
 use super::DataError;
-use super::logs::told;
+use super::logs::data_error;
 use std::sync::Arc;
 use yard_agent_base::logs::{Kind, Piece, Reader, Times};
 use yard_common::limits::LOG_READ_BYTES_MAX;
@@ -51,7 +51,7 @@ pub(super) fn next(sources: &mut [Source], times: bool) -> Result<Option<Next>, 
     for (at, source) in sources.iter_mut().enumerate() {
         let Some(reader) = &source.reader else { continue };
         // One that became shorter has something to tell, too.
-        if reader.size().map_err(told)? != source.offset {
+        if reader.size().map_err(data_error)? != source.offset {
             source.times = reader.times();
             fresh.push((reader.modified_wall_ms(), at));
         }
@@ -106,13 +106,14 @@ fn read(
 ) -> Result<Option<Next>, DataError> {
     let Some(reader) = &source.reader else { return Ok(None) };
     let Source { local_rank, kind, offset, .. } = *source;
-    let mut piece = reader.read(offset, bytes_max).map_err(told)?;
+    let mut piece = reader.read(offset, bytes_max).map_err(data_error)?;
     match &mut piece {
         Piece::Bytes(bytes) if bytes.is_empty() => return Ok(None),
         Piece::Bytes(bytes) => {
             if bytes.len() == bytes_max && bytes.last() != Some(&b'\n') {
                 let behind = offset + bytes.len() as u64;
-                if let Piece::Bytes(more) = reader.read(behind, LINE_BYTES_MAX).map_err(told)?
+                if let Piece::Bytes(more) =
+                    reader.read(behind, LINE_BYTES_MAX).map_err(data_error)?
                     && let Some(end) = more.iter().position(|byte| *byte == b'\n')
                 {
                     bytes.extend_from_slice(&more[..=end]);

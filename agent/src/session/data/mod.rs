@@ -23,7 +23,7 @@ mod stream_limits;
 mod volume_visits;
 
 pub(super) use attempt_ref::{needs_note, note};
-pub use file_access::main as file_access_main;
+pub(crate) use file_access::main as file_access_main;
 pub(crate) use volume_visits::Visits;
 
 use super::Shared;
@@ -218,10 +218,10 @@ async fn serve(
     // The ticket is there before the stream is.
     answers.send(Said::Ticket(call.ticket)).await.map_err(gone)?;
     let opened = timeout(PATIENCE, client.data(ReceiverStream::new(queue))).await;
-    let opened = opened.map_err(late)?.map_err(|status| link::told(&status))?;
+    let opened = opened.map_err(late)?.map_err(|status| link::describe_status(&status))?;
     let mut wants = opened.into_inner();
     let want = timeout(PATIENCE, wants.message()).await.map_err(late)?;
-    let want = want.map_err(|status| link::told(&status))?;
+    let want = want.map_err(|status| link::describe_status(&status))?;
     let Some(want) = want.and_then(|want| want.what) else {
         return Err("the member asked nothing".into());
     };

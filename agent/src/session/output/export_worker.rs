@@ -47,11 +47,11 @@ pub(super) struct ExportWorker {
     progress: Progress,
     writer: Option<Writing>,
     /// Streams whose place is known.
-    known: BTreeMap<StreamId, Known>,
+    known: BTreeMap<StreamId, StreamPosition>,
 }
 
 /// Where a stream is in its file.
-struct Known {
+struct StreamPosition {
     path: String,
     sent: ExportOffset,
     /// The size of the file there.
@@ -234,7 +234,7 @@ impl ExportWorker {
         path: String,
         len_max: Option<u64>,
         local: PathBuf,
-    ) -> Result<Known, Trouble> {
+    ) -> Result<StreamPosition, Trouble> {
         let open = ToWriter::Open { path: path.clone(), len_max };
         let Answer::Size(len) = self.ask(&open).await? else {
             return Err(Trouble::Refused(Errno::EPROTO, path));
@@ -244,14 +244,14 @@ impl ExportWorker {
         let noted = blocking(move || Ok(ExportOffset::read(&at))).await?;
         if let Some(sent) = noted {
             if sent.next(len).is_some() {
-                return Ok(Known { path, sent, len, is_doubtful });
+                return Ok(StreamPosition { path, sent, len, is_doubtful });
             }
             let begin = sent.target_at - (sent.marker.len() as u64).min(sent.target_at);
             if len >= begin && !sent.marker.is_empty() {
                 // The line itself was cut off.
                 let (data, offset) = (sent.marker.clone().into_bytes(), begin);
                 self.ask(&ToWriter::Write { path: path.clone(), offset, data }).await?;
-                return Ok(Known { path, len: sent.target_at, sent, is_doubtful });
+                return Ok(StreamPosition { path, len: sent.target_at, sent, is_doubtful });
             }
             // Somebody removed the file: it begins anew.
         }
@@ -259,7 +259,7 @@ impl ExportWorker {
         let sent = ExportOffset { stream_at: 0, target_at: len, marker: String::new() };
         let noted = sent.clone();
         blocking(move || noted.note(&local)).await?;
-        Ok(Known { path, sent, len, is_doubtful })
+        Ok(StreamPosition { path, sent, len, is_doubtful })
     }
 
     /// All of an attempt is there: makes it safe, and forgets it.

@@ -39,7 +39,7 @@ impl Attempt {
 
 /// What there was to look at.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Looked {
+pub(super) struct LogScan {
     /// Attempts that run.
     pub(super) running: Vec<Attempt>,
     /// Attempts that have ended since the last look.
@@ -55,7 +55,7 @@ pub(super) struct OutputMonitor {
     retention: Retention,
     assigned: BTreeMap<AssignmentId, Assigned>,
     /// Streams of attempts that run.
-    known: BTreeMap<(Attempt, Writer, Kind), Known>,
+    known: BTreeMap<(Attempt, Writer, Kind), StreamState>,
     /// Whether the disk makes no holes; told once.
     unbounded: bool,
     /// What was delivered.
@@ -76,7 +76,7 @@ struct Assigned {
 
 /// What is known of a stream.
 #[derive(Debug, Default)]
-struct Known {
+struct StreamState {
     size: u64,
     times: Times,
 }
@@ -99,8 +99,8 @@ impl OutputMonitor {
         shares: &[AssignmentStatus],
         released: Vec<Released>,
         wall_ms: u64,
-    ) -> Looked {
-        let mut looked = Looked::default();
+    ) -> LogScan {
+        let mut looked = LogScan::default();
         for share in shares.iter().filter(|share| share.started > 0) {
             let Some(assigned) = self.assigned(share.id) else { continue };
             let (job, bytes_max, is_delivered) =
@@ -139,13 +139,13 @@ impl OutputMonitor {
     }
 
     /// Whether the output of an attempt is delivered; if so, that is among what was found.
-    fn find_export(&self, attempt: Attempt, over: bool, looked: &mut Looked) -> bool {
+    fn find_export(&self, attempt: Attempt, over: bool, looked: &mut LogScan) -> bool {
         let Some(export) = attempt.export(&self.paths) else { return false };
         looked.delivered.push((attempt, export, over));
         true
     }
 
-    fn over(&mut self, attempt: Attempt, looked: &mut Looked) {
+    fn over(&mut self, attempt: Attempt, looked: &mut LogScan) {
         self.known.retain(|(of, ..), _| *of != attempt);
         looked.ended.push(attempt);
     }
@@ -240,7 +240,7 @@ impl OutputMonitor {
         let known = self
             .known
             .entry((attempt, stream.writer, stream.kind))
-            .or_insert_with(|| Known { size: 0, times: Times::read(&path) });
+            .or_insert_with(|| StreamState { size: 0, times: Times::read(&path) });
         if stream.size < known.size {
             return logs.rebase(stream, known.size);
         }
@@ -299,7 +299,7 @@ mod tests {
             io::Write::write_all(&mut file, bytes).unwrap();
         }
 
-        fn look(&mut self, started: u32, ended: u32, wall_ms: u64) -> Looked {
+        fn look(&mut self, started: u32, ended: u32, wall_ms: u64) -> LogScan {
             let state = AssignmentState::Running;
             let share = AssignmentStatus {
                 id: id(),
@@ -324,11 +324,11 @@ mod tests {
     #[test]
     fn each_task_of_a_chain_is_looked_at_until_it_has_ended() {
         let mut node = node();
-        assert_eq!(node.look(0, 0, 1), Looked::default());
-        let running = |task| Looked { running: vec![attempt(task)], ..Looked::default() };
+        assert_eq!(node.look(0, 0, 1), LogScan::default());
+        let running = |task| LogScan { running: vec![attempt(task)], ..LogScan::default() };
         assert_eq!(node.look(1, 0, 2), running(0));
         let both =
-            Looked { running: vec![attempt(1)], ended: vec![attempt(0)], ..Looked::default() };
+            LogScan { running: vec![attempt(1)], ended: vec![attempt(0)], ..LogScan::default() };
         assert_eq!(node.look(2, 1, 3), both);
         assert_eq!(node.look(2, 1, 4), running(1));
         // Let go before anybody looked again.
@@ -336,7 +336,7 @@ mod tests {
         let released = Released { id: id(), job: JOB, chain };
         let looked = node.monitor.look(&[], vec![released.clone()], 5);
         let ended = vec![attempt(1), attempt(2)];
-        assert_eq!(looked, Looked { ended, ..Looked::default() });
+        assert_eq!(looked, LogScan { ended, ..LogScan::default() });
         // And one that nobody ever saw.
         let looked = node.monitor.look(&[], vec![released], 6);
         assert_eq!(looked.ended, [attempt(0), attempt(1), attempt(2)]);

@@ -164,7 +164,7 @@ fn tell_late(shared: &Shared, exporter: &LogExporter) {
         node: shared.name.clone(),
     };
     let late: Vec<_> = exporter.late().iter().map(told).take(LATE_TOLD_MAX).collect();
-    shared.late.send_if_modified(|old| {
+    shared.late_output.send_if_modified(|old| {
         let is_news = *old != late;
         *old = late;
         is_news

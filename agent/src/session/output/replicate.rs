@@ -195,7 +195,7 @@ impl Share {
         };
         let answer = timeout(ANSWER, client.copy_logs(CopyLogsRequest { copies })).await;
         let answer = answer.map_err(|_| "the member does not answer".to_string())?;
-        let answer = answer.map_err(|status| link::told(&status))?;
+        let answer = answer.map_err(|status| link::describe_status(&status))?;
         self.replica.client = Some((self.address.clone(), client));
         Ok(answer.into_inner().refused)
     }
@@ -203,13 +203,13 @@ impl Share {
 
 /// What a round has to send.
 #[derive(Debug, Default)]
-struct Found {
+struct Unsent {
     messages: Vec<Vec<LogCopy>>,
     /// Attempts of which nothing is left to send once this has been taken.
     whole: BTreeSet<Attempt>,
 }
 
-impl Found {
+impl Unsent {
     fn push(&mut self, copy: LogCopy) {
         let fits = self.messages.last().is_some_and(|message| {
             let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
@@ -226,8 +226,8 @@ impl Found {
 }
 
 /// Reads what has grown, as much as one round may send.
-fn collect(paths: &Paths, sent: &BTreeMap<StreamId, u64>, attempts: &[Attempt]) -> Found {
-    let mut found = Found::default();
+fn collect(paths: &Paths, sent: &BTreeMap<StreamId, u64>, attempts: &[Attempt]) -> Unsent {
+    let mut found = Unsent::default();
     let mut room = LOG_REPLICA_ROUND_BYTES;
     for attempt in attempts {
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
@@ -267,7 +267,7 @@ fn ranges(from: u64, size: u64, room: u64) -> Vec<(u64, u64)> {
     [head, tail].into_iter().filter(|(begin, end)| begin < end).collect()
 }
 
-fn read(reader: &Reader, id: StreamId, (mut begin, end): (u64, u64), found: &mut Found) {
+fn read(reader: &Reader, id: StreamId, (mut begin, end): (u64, u64), found: &mut Unsent) {
     let (attempt, rank, kind) = id;
     while begin < end {
         let len = usize::try_from(end - begin).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);

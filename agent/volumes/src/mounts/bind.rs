@@ -16,7 +16,7 @@ use nix::unistd::{Gid, setgroups};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Component, Path};
 use std::process::ExitCode;
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys::{Disguise, JobMounts};
 
 /// Where root makes directories that are not there, for something to appear in.
@@ -106,7 +106,7 @@ pub fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { why, is_of_job }) => {
             eprintln!("{why}");
-            if is_of_job { ExitCode::from(MISTAKE) } else { ExitCode::FAILURE }
+            if is_of_job { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }

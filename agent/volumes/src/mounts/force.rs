@@ -5,7 +5,7 @@
 
 use super::kind;
 use super::table::{self, Mounted};
-use super::volume::told;
+use super::volume::io_message;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use std::fs;
@@ -32,7 +32,7 @@ pub(super) fn detach(at: &Path, found: &Mounted, is_used: bool) -> Result<(), St
     }
     let mut command = Command::new("umount");
     command.args(["--no-canonicalize", "--lazy"]);
-    if !is_used && !table::is_shared(found, at).map_err(told("read", at))? {
+    if !is_used && !table::is_shared(found, at).map_err(io_message("read", at))? {
         if found.kind.starts_with("nfs") {
             help_to_end(at, found);
         }
@@ -42,7 +42,7 @@ pub(super) fn detach(at: &Path, found: &Mounted, is_used: bool) -> Result<(), St
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = command.spawn().map_err(|error| format!("umount: {error}"))?;
     let end = Instant::now() + DETACH_MAX;
-    while table::find(at).map_err(told("read", at))?.as_ref() == Some(found) {
+    while table::find(at).map_err(io_message("read", at))?.as_ref() == Some(found) {
         if Instant::now() > end {
             return Err(format!("{} does not go", at.display()));
         }

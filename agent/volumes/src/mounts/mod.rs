@@ -28,7 +28,7 @@ mod volume;
 pub use bind::{Bind, Binds, Failure, Source, main as bind_main};
 pub use kind::{KINDS, kind_of};
 pub use uploads::Uploads;
-pub use volume::{Order, Room, Task, WHAT, Wanted, main as volume_main};
+pub use volume::{Capacity, MountRequest, Order, Task, WHAT, main as volume_main};
 
 use std::path::Path;
 use std::pin::pin;
@@ -38,7 +38,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 use yard_agent_base::paths::{Paths, from_tag};
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_core::launch::MountSpec;
 use yard_runtime::digest::Sha256;
@@ -55,9 +55,9 @@ pub const ROOT: &str = "mounts";
 const NOBODY: &str = "nobody";
 
 /// How long a server may take to answer.
-pub const MOUNT_MAX: Duration = Duration::from_secs(60);
+pub const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one that is mounted may take to answer. One that does not is not waited for again.
-pub const LOOK_MAX: Duration = Duration::from_secs(10);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unmount may take, before it is done without the server.
 const UNMOUNT_MAX: Duration = Duration::from_secs(30);
 /// What `rclone` says of a file that a server has refused three times. It goes on trying.
@@ -67,12 +67,12 @@ const FLUSH_MAX: Duration = Duration::from_secs(900);
 /// A process that nobody waits for any more ends by itself, so long after it should have.
 const SLACK: Duration = Duration::from_secs(5);
 
-/// Mounts a volume, unless it is there already. None: there was no answer within [`MOUNT_MAX`].
+/// Mounts a volume, unless it is there already. None: there was no answer within [`MOUNT_TIMEOUT`].
 ///
 /// # Errors
 /// For people: what its client said, and what to do.
 pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>> {
-    touch(program, order, MOUNT_MAX).await.map(|outcome| outcome.map(drop))
+    touch(program, order, MOUNT_TIMEOUT).await.map(|outcome| outcome.map(drop))
 }
 
 /// Waits until a server has what jobs have written, unless it does not answer at all. Whoever waits
@@ -82,7 +82,7 @@ pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>>
 /// For people: why it may not have all of it.
 pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
     let order = |task| Order { directory: directory.into(), user: String::new(), task };
-    let looked = touch(program, &order(Task::Look), LOOK_MAX).await;
+    let looked = touch(program, &order(Task::Look), PROBE_TIMEOUT).await;
     let looked = looked.unwrap_or_else(|| Err("its server does not answer".to_string().into()));
     looked.map_err(|failure| failure.why)?;
     let flushed = touch(program, &order(Task::Flush), FLUSH_MAX).await;
@@ -162,15 +162,20 @@ pub fn end_all(paths: &Paths) {
 }
 
 /// What a process said that touched a volume. None: it took too long, or was killed.
-pub type Touched = Option<Result<Option<Room>, Failure>>;
+pub type TaskOutcome = Option<Result<Option<Capacity>, Failure>>;
 
 /// Runs the process that touches a volume.
-async fn touch(program: &Path, order: &Order, time: Duration) -> Touched {
+async fn touch(program: &Path, order: &Order, time: Duration) -> TaskOutcome {
     touch_until(program, order, time, false).await
 }
 
 /// The same. `is_end`: what was killed is waited for, since it may hear no kill.
-pub async fn touch_until(program: &Path, order: &Order, time: Duration, is_end: bool) -> Touched {
+pub async fn touch_until(
+    program: &Path,
+    order: &Order,
+    time: Duration,
+    is_end: bool,
+) -> TaskOutcome {
     let mut command = Command::new(program);
     command.arg("mount-volume").arg((time + SLACK).as_secs().to_string());
     command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);
@@ -190,13 +195,16 @@ pub async fn touch_until(program: &Path, order: &Order, time: Duration, is_end: 
     });
     match timeout(time, ended.as_mut()).await {
         Ok(Ok(ended)) if ended.status.success() => {
-            Some(Ok(Room::read(&String::from_utf8_lossy(&ended.stdout))))
+            Some(Ok(Capacity::read(&String::from_utf8_lossy(&ended.stdout))))
         }
         // By itself, as nobody has told it in time.
         Ok(Ok(ended)) if ended.status.code().is_none() => None,
         Ok(Ok(ended)) => {
             let why = String::from_utf8_lossy(&ended.stderr).trim().to_string();
-            Some(Err(Failure { why, is_of_job: ended.status.code() == Some(MISTAKE.into()) }))
+            Some(Err(Failure {
+                why,
+                is_of_job: ended.status.code() == Some(EXIT_JOB_ERROR.into()),
+            }))
         }
         Ok(Err(error)) => Some(Err(error.to_string().into())),
         Err(_) => {

@@ -1,6 +1,6 @@
 //! Volumes of servers that the tests start. Only root mounts.
 
-use super::{Order, Task, Wanted, force, table};
+use super::{MountRequest, Order, Task, force, table};
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -108,7 +108,7 @@ fn wanted(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
     let credentials = Some(sshd.read("user"));
     let (groups, cache) = (Vec::new(), String::new());
     let owner = (65_534, 65_534);
-    let wanted = Wanted { spec, owner, credentials, groups, cache, program: None };
+    let wanted = MountRequest { spec, owner, credentials, groups, cache, program: None };
     Task::Mount(Box::new(wanted))
 }
 

@@ -18,7 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use yard_agent_base::prepare_error::MISTAKE;
+use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::{cgroup, process};
 use yard_core::launch::MountSpec;
 
@@ -54,7 +54,7 @@ pub struct Order {
 pub enum Task {
     /// It is used, and mounted if it is not yet.
     #[n(0)]
-    Mount(#[n(0)] Box<Wanted>),
+    Mount(#[n(0)] Box<MountRequest>),
     /// It is not used any more, and unmounted with the last use.
     #[n(1)]
     LetGo {
@@ -62,7 +62,7 @@ pub enum Task {
         #[n(0)]
         is_forced: bool,
     },
-    /// Whether its server answers, and which room it tells of: a [`Room`] on standard output, if it
+    /// Whether its server answers, and which room it tells of: a [`Capacity`] on standard output, if it
     /// is mounted.
     #[n(2)]
     Look,
@@ -73,24 +73,24 @@ pub enum Task {
 
 /// Bytes of a volume, and how many of them are free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct Capacity {
     /// The total size in bytes.
     pub bytes: u64,
     /// The free space in bytes.
     pub free: u64,
 }
 
-impl Room {
+impl Capacity {
     /// What a look wrote.
-    pub fn read(text: &str) -> Option<Room> {
+    pub fn read(text: &str) -> Option<Capacity> {
         let (bytes, free) = text.trim().split_once(' ')?;
-        Some(Room { bytes: bytes.parse().ok()?, free: free.parse().ok()? })
+        Some(Capacity { bytes: bytes.parse().ok()?, free: free.parse().ok()? })
     }
 }
 
 /// What is mounted, and for whom.
 #[derive(Clone, Encode, Decode)]
-pub struct Wanted {
+pub struct MountRequest {
     /// The volume as the job specifies it.
     #[n(0)]
     pub spec: MountSpec,
@@ -122,14 +122,14 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let read = io::stdin().read_to_end(&mut bytes).map_err(|error| error.to_string());
     let order = read.and_then(|_| minicbor::decode(&bytes).map_err(|error| error.to_string()));
     match order.map_err(Failure::from).and_then(|order: Order| order.carry_out()) {
-        Ok(Some(Room { bytes, free })) => {
+        Ok(Some(Capacity { bytes, free })) => {
             println!("{bytes} {free}");
             ExitCode::SUCCESS
         }
         Ok(None) => ExitCode::SUCCESS,
         Err(Failure { why, is_of_job }) => {
             eprintln!("{why}");
-            if is_of_job { ExitCode::from(MISTAKE) } else { ExitCode::FAILURE }
+            if is_of_job { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }
@@ -146,7 +146,7 @@ fn end_within(time: Duration) {
 }
 
 impl Order {
-    pub(super) fn carry_out(&self) -> Result<Option<Room>, Failure> {
+    pub(super) fn carry_out(&self) -> Result<Option<Capacity>, Failure> {
         let volume = Volume { directory: Path::new(&self.directory) };
         match &self.task {
             Task::Mount(wanted) => {
@@ -198,21 +198,21 @@ impl<'a> Volume<'a> {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&path);
         let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-        written.map_err(told("write", &path))?;
+        written.map_err(io_message("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    fn mount(self, user: &str, wanted: &Wanted) -> Result<(), Failure> {
+    fn mount(self, user: &str, wanted: &MountRequest) -> Result<(), Failure> {
         wanted.groups.iter().for_each(|at| drop(cgroup::enter(Path::new(at))));
         {
             let _all = self.lock_all()?;
             make_base(self.base())?;
-            make_dir(self.directory).map_err(told("make", self.directory))?;
+            make_dir(self.directory).map_err(io_message("make", self.directory))?;
             for path in [self.at(), self.directory.join("uses")] {
                 // Nobody looks at one that is there: its server may not answer.
                 match DirBuilder::new().mode(0o700).create(&path) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                        return Err(told("make", &path)(error).into());
+                        return Err(io_message("make", &path)(error).into());
                     }
                     _ => {}
                 }
@@ -230,7 +230,7 @@ impl<'a> Volume<'a> {
         }
         let call = kind::call(wanted, self)?;
         self.run(&call)?;
-        let found = table::find(&self.at()).map_err(told("read", &self.at()))?;
+        let found = table::find(&self.at()).map_err(io_message("read", &self.at()))?;
         let options = found.ok_or_else(|| "its client has mounted nothing".to_string())?.options;
         match ["nosuid", "nodev"].iter().find(|name| !options.iter().any(|one| one == *name)) {
             None => Ok(()),
@@ -243,8 +243,9 @@ impl<'a> Volume<'a> {
         let path = self.directory.join("said");
         self.write("said", "")?;
         // To its end, whoever else writes or shortens it.
-        let said = OpenOptions::new().append(true).open(&path).map_err(told("open", &path))?;
-        let errors = said.try_clone().map_err(told("open", &path))?;
+        let said =
+            OpenOptions::new().append(true).open(&path).map_err(io_message("open", &path))?;
+        let errors = said.try_clone().map_err(io_message("open", &path))?;
         let mut command = Command::new(call.program());
         command.args(&call.start.words).env_clear();
         command.env("PATH", kind::PROGRAMS).env("LANG", "C.UTF-8").current_dir("/");
@@ -289,12 +290,12 @@ impl<'a> Volume<'a> {
         self.unmount(is_forced)?;
         if !is_forced {
             // It may take a while, and nobody else mounts this one meanwhile.
-            kind::remove_cache(self).map_err(told("remove files of", self.directory))?;
+            kind::remove_cache(self).map_err(io_message("remove files of", self.directory))?;
         }
         let _all = self.lock_all()?;
         // Somebody may have come meanwhile, and waits for the lock.
         if !self.is_used() && !self.is_mounted()? {
-            self.remove().map_err(told("remove", self.directory))?;
+            self.remove().map_err(io_message("remove", self.directory))?;
         }
         Ok(())
     }
@@ -316,8 +317,8 @@ impl<'a> Volume<'a> {
     }
 
     /// Asks its server for something. None: it is not mounted.
-    fn ask(self) -> Result<Option<Room>, String> {
-        let Some(mounted) = table::find(&self.at()).map_err(told("read", &self.at()))? else {
+    fn ask(self) -> Result<Option<Capacity>, String> {
+        let Some(mounted) = table::find(&self.at()).map_err(io_message("read", &self.at()))? else {
             return Ok(None);
         };
         match self.answer(&mounted) {
@@ -327,7 +328,7 @@ impl<'a> Volume<'a> {
         }
     }
 
-    fn answer(self, mounted: &Mounted) -> io::Result<Room> {
+    fn answer(self, mounted: &Mounted) -> io::Result<Capacity> {
         let found = nix::sys::statvfs::statvfs(&self.at())?;
         // Many clients know their room by themselves, and nobody knows a name that is new.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
@@ -336,7 +337,7 @@ impl<'a> Volume<'a> {
             Err(error) if !is_answer(&error, mounted) => Err(error),
             _ => {
                 let size = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-                Ok(Room { bytes: size(found.blocks()), free: size(found.blocks_available()) })
+                Ok(Capacity { bytes: size(found.blocks()), free: size(found.blocks_available()) })
             }
         }
     }
@@ -348,16 +349,16 @@ impl<'a> Volume<'a> {
         let (part, mut options) = (path.with_extension("part"), OpenOptions::new());
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&part);
         let written = file.and_then(|mut file| file.write_all(&bytes));
-        written.and_then(|()| fs::rename(part, &path)).map_err(told("write", &path))
+        written.and_then(|()| fs::rename(part, &path)).map_err(io_message("write", &path))
     }
 
     fn flush(self) -> Result<(), String> {
         if !self.is_mounted()? {
             return Err("it was taken away before, as its server did not answer".into());
         }
-        let opened = File::open(self.at()).map_err(told("open", &self.at()))?;
+        let opened = File::open(self.at()).map_err(io_message("open", &self.at()))?;
         let synced = nix::unistd::syncfs(&opened);
-        synced.map_err(|errno| told("write to", &self.at())(errno.into()))?;
+        synced.map_err(|errno| io_message("write to", &self.at())(errno.into()))?;
         kind::flush(self);
         Ok(())
     }
@@ -368,7 +369,7 @@ impl<'a> Volume<'a> {
     }
 
     fn is_mounted(self) -> Result<bool, String> {
-        Ok(table::find(&self.at()).map_err(told("read", &self.at()))?.is_some())
+        Ok(table::find(&self.at()).map_err(io_message("read", &self.at()))?.is_some())
     }
 
     /// Takes away its files, each by its name: nothing is ever removed below a mount.
@@ -395,7 +396,9 @@ impl<'a> Volume<'a> {
     fn unmount(self, is_forced: bool) -> Result<(), String> {
         let at = self.at();
         for _ in 0..LAYERS_MAX {
-            let Some(found) = table::find(&at).map_err(told("read", &at))? else { return Ok(()) };
+            let Some(found) = table::find(&at).map_err(io_message("read", &at))? else {
+                return Ok(());
+            };
             if is_forced {
                 force::detach(&at, &found, self.is_used())?;
                 continue;
@@ -405,7 +408,7 @@ impl<'a> Volume<'a> {
                 Err(Errno::EBUSY) => umount2(&at, MntFlags::MNT_DETACH),
                 done => done,
             };
-            done.map_err(|errno| told("unmount", &at)(errno.into()))?;
+            done.map_err(|errno| io_message("unmount", &at)(errno.into()))?;
         }
         Err(format!("{} is mounted again and again", at.display()))
     }
@@ -418,7 +421,7 @@ impl<'a> Volume<'a> {
     /// Held by whoever mounts it, looks whether it is there, or unmounts it.
     fn lock(self) -> Result<File, String> {
         let path = self.directory.join("lock");
-        lock(&path).map_err(told("lock", &path))
+        lock(&path).map_err(io_message("lock", &path))
     }
 
     /// The same, unless somebody hangs with it. Otherwise what is taken away might be what another
@@ -439,11 +442,11 @@ impl<'a> Volume<'a> {
     fn lock_all(self) -> Result<File, String> {
         let path = self.base().with_extension("lock");
         loop {
-            path.parent().map_or(Ok(()), make_dir).map_err(told("make", &path))?;
+            path.parent().map_or(Ok(()), make_dir).map_err(io_message("make", &path))?;
             match lock(&path) {
                 // Whoever had the last volume has removed the directory meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                locked => return locked.map_err(told("lock", &path)),
+                locked => return locked.map_err(io_message("lock", &path)),
             }
         }
     }
@@ -475,8 +478,8 @@ fn away(error: io::Error, mounted: &Mounted) -> String {
 /// Makes the place of all volumes: a file system in memory. What is unmounted there is unmounted in
 /// the namespaces of all jobs, which would keep it otherwise.
 fn make_base(at: &Path) -> Result<(), String> {
-    make_dir(at).map_err(told("make", at))?;
-    if table::find(at).map_err(told("read", at))?.is_some() {
+    make_dir(at).map_err(io_message("make", at))?;
+    if table::find(at).map_err(io_message("read", at))?.is_some() {
         return Ok(());
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -484,7 +487,7 @@ fn make_base(at: &Path) -> Result<(), String> {
     let made = mount(Some("tmpfs"), at, Some("tmpfs"), flags, options);
     const NONE: Option<&str> = None;
     let made = made.and_then(|()| mount(NONE, at, NONE, MsFlags::MS_SHARED, NONE));
-    made.map_err(|errno| told("mount", at)(errno.into()))
+    made.map_err(|errno| io_message("mount", at)(errno.into()))
 }
 
 fn make_dir(path: &Path) -> io::Result<()> {
@@ -542,7 +545,7 @@ fn untimed(line: &str) -> &str {
     if line.as_bytes().get(4) == Some(&b'/') { line.trim_start_matches(time) } else { line }
 }
 
-pub(super) fn told(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+pub(super) fn io_message(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {what} {}: {error}", path.display())
 }

@@ -58,7 +58,7 @@ impl Shim {
     /// Serves what the gang is for.
     pub(in crate::shim) fn serve_gang(&mut self) -> Result<(), ShimError> {
         if let Some(gang) = &mut self.gang {
-            gang.hear();
+            gang.poll_peers();
         }
         self.hear_gang()
     }
@@ -99,7 +99,7 @@ impl Shim {
         if barrier.due_ms().is_some_and(|due_ms| now_ms >= due_ms) {
             barrier.is_told = true;
             let since_ms = sys::wall_ms().saturating_sub(now_ms - barrier.since_ms);
-            self.journal.tell(FromShim::Preparing("other nodes of the gang".into(), since_ms));
+            self.journal.report(FromShim::Preparing("other nodes of the gang".into(), since_ms));
         }
         Ok(())
     }

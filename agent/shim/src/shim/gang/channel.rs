@@ -125,7 +125,7 @@ impl Channel {
     ///
     /// # Errors
     /// If the two do not fit together: the connection is of no use.
-    pub(super) fn hear(
+    pub(super) fn on_message(
         &mut self,
         message: Message,
         frame_bytes_max: usize,
@@ -198,13 +198,13 @@ mod tests {
     /// Hands over what one side has to say, up to so many messages.
     fn carry(from: &mut Channel, to: &mut Channel, count: usize) -> Vec<Vec<u8>> {
         let said: Vec<Message> = std::iter::from_fn(|| from.outgoing()).take(count).collect();
-        said.into_iter().flat_map(|message| to.hear(message, MAX).unwrap()).collect()
+        said.into_iter().flat_map(|message| to.on_message(message, MAX).unwrap()).collect()
     }
 
     fn connect(a: &mut Channel, b: &mut Channel) {
         let (of_a, of_b) = (a.begin(), b.begin());
-        assert!(a.hear(of_b, MAX).unwrap().is_empty());
-        assert!(b.hear(of_a, MAX).unwrap().is_empty());
+        assert!(a.on_message(of_b, MAX).unwrap().is_empty());
+        assert!(b.on_message(of_a, MAX).unwrap().is_empty());
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         connect(&mut a, &mut b);
         assert!(a.first > 0, "what has arrived whole is kept no longer");
         assert_eq!(carry(&mut a, &mut b, usize::MAX), [long]);
-        assert!(b.hear(lost, MAX).unwrap().is_empty(), "it came again, and changes nothing");
+        assert!(b.on_message(lost, MAX).unwrap().is_empty(), "it came again, and changes nothing");
     }
 
     #[test]
@@ -241,7 +241,8 @@ mod tests {
     fn what_cannot_be_is_refused() {
         let mut channel = Channel::default();
         channel.push(packed(b"x"));
-        let refused = |channel: &mut Channel, message| channel.hear(message, MAX).unwrap_err();
+        let refused =
+            |channel: &mut Channel, message| channel.on_message(message, MAX).unwrap_err();
         let ahead = refused(&mut channel, Message::Resume(6));
         assert_eq!(ahead, ChannelError::Position { found: 6, first: 0, end: 5 });
         let gap = refused(&mut channel, Message::Data { at: 1, bytes: vec![0] });

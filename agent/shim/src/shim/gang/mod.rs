@@ -22,7 +22,6 @@ pub(super) use protocol::FRAME_BYTES_MAX;
 
 use crate::gang::LocalGang;
 use crate::gang_tree::parent;
-use crate::launch::Offer;
 use nix::poll::{PollFd, PollFlags};
 use protocol::Protocol;
 use std::collections::BTreeMap;
@@ -160,7 +159,7 @@ impl Gang {
     }
 
     /// Takes in what has come, and says what can be said.
-    pub fn hear(&mut self) {
+    pub fn poll_peers(&mut self) {
         self.dial();
         self.accept();
         self.hear_arriving();
@@ -258,7 +257,7 @@ impl Gang {
 
     fn hear_neighbour(&mut self, node: u32, messages: Vec<Message>) {
         for message in messages {
-            if let Err(error) = self.protocol.hear(node, message) {
+            if let Err(error) = self.protocol.on_message(node, message) {
                 log(format_args!("gang: node {node}: {error}"));
                 self.wires.remove(&node);
                 return;
@@ -284,6 +283,7 @@ impl Gang {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::launch::Offer;
     use std::time::{Duration, Instant};
     use yard_common::id::AllocationId;
     use yard_core::launch::MpiKind;
@@ -304,7 +304,7 @@ mod tests {
         while events.iter().any(Option::is_none) {
             assert!(Instant::now() < end, "only {events:?}");
             for (shim, event) in gang.iter_mut().zip(&mut events) {
-                shim.hear();
+                shim.poll_peers();
                 *event = event.take().or_else(|| shim.take().pop());
             }
         }
@@ -334,7 +334,7 @@ mod tests {
         let mut agent = Wire::new(theirs).unwrap();
         agent.send(&Message::Unreached(Some("connection refused".into()))).unwrap();
         gang.arriving.push(Wire::new(ours).unwrap());
-        gang.hear();
+        gang.poll_peers();
         assert_eq!(gang.unreached_for(0), Some("connection refused"));
         assert_eq!(gang.unreached_for(60_000), None, "its agent may be back in a moment");
         assert!(gang.arriving.is_empty());

@@ -67,12 +67,16 @@ impl Protocol {
     ///
     /// # Errors
     /// If its connection is of no use.
-    pub(super) fn hear(&mut self, neighbour: u32, message: Message) -> Result<(), ChannelError> {
+    pub(super) fn on_message(
+        &mut self,
+        neighbour: u32,
+        message: Message,
+    ) -> Result<(), ChannelError> {
         let Some(channel) = self.channels.get_mut(&neighbour) else { return Ok(()) };
-        for frame in channel.hear(message, FRAME_BYTES_MAX)? {
+        for frame in channel.on_message(message, FRAME_BYTES_MAX)? {
             // One of a later version is left out.
             if let Ok(frame) = minicbor::decode::<Frame>(&frame) {
-                self.with_tree(|tree| tree.hear(neighbour, frame));
+                self.with_tree(|tree| tree.on_message(neighbour, frame));
             }
         }
         Ok(())
@@ -169,7 +173,7 @@ mod tests {
                 1..10 => wire[way].extend(self.nodes[from].outgoing(to as u32)),
                 _ => {
                     if let Some(message) = wire[way].pop_front() {
-                        self.nodes[to].hear(from as u32, message).unwrap();
+                        self.nodes[to].on_message(from as u32, message).unwrap();
                     }
                 }
             }

@@ -136,7 +136,7 @@ impl Tree {
     }
 
     /// Takes in what a neighbour says.
-    pub(super) fn hear(&mut self, from: u32, frame: Frame) {
+    pub(super) fn on_message(&mut self, from: u32, frame: Frame) {
         match frame {
             // A child begins a round when it has the one before whole, and so has this node.
             Frame::Up(round, parts) if round == self.round && parent(from) == Some(self.own) => {

@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, cache, mistake, of_owner, one_line, option, rclone};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -42,7 +42,7 @@ struct Place<'a> {
     is_token: bool,
 }
 
-fn place(wanted: &Wanted) -> Result<Place<'_>, Failure> {
+fn place(wanted: &MountRequest) -> Result<Place<'_>, Failure> {
     let parts = wanted.spec.source.split_once('/');
     let (account, container) = parts.ok_or_else(|| mistake("write ACCOUNT/CONTAINER"))?;
     let given = option(wanted, "endpoint").map(str::to_string);
@@ -59,7 +59,7 @@ fn place(wanted: &Wanted) -> Result<Place<'_>, Failure> {
 }
 
 /// A file is uploaded when it is closed.
-fn by_blobfuse(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_blobfuse(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let Place { account, container, endpoint, secret, is_token } = place(wanted)?;
     let (mode, name) = if is_token { ("sas", "sas") } else { ("key", "account-key") };
     let cache = cache::make(wanted, volume)?;
@@ -98,7 +98,7 @@ fn by_blobfuse(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
     Ok(Start { words, variables: vec![("HOME".into(), cache)], ..Start::default() })
 }
 
-fn by_rclone(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_rclone(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let Place { account, container, endpoint, secret, is_token } = place(wanted)?;
     let url = format!("{endpoint}/{container}?{secret}");
     let mut store = vec![("type", "azureblob"), ("no_check_container", "true")];

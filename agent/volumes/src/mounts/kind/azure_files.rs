@@ -1,7 +1,7 @@
 //! Shares of Azure Files: SMB, with the name of the account as user, and its key as password.
 
 use super::{Client, Kind, Start, mistake, of_owner, one_line, option, smb, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -19,7 +19,7 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let parts = wanted.spec.source.split_once('/');
     let (account, share) = parts.ok_or_else(|| mistake("write ACCOUNT/SHARE"))?;
     let key = one_line(wanted.credentials.as_deref().unwrap_or_default())?;

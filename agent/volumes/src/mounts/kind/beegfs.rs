@@ -2,7 +2,7 @@
 
 use super::Whose::Node;
 use super::{Client, Kind, Start, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -27,7 +27,7 @@ pub(super) static KIND: Kind = Kind {
 /// Where the client's package has it: with it, the node tells its servers that it is one of theirs.
 const CONFIG: &str = "/etc/beegfs/beegfs-client.conf";
 
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let config = option(wanted, "config").unwrap_or(CONFIG);
     let options = vec![format!("cfgFile={config}"), format!("sysMgmtdHost={}", wanted.spec.source)];
     let mut words = words(wanted, volume, options);

@@ -5,7 +5,7 @@
 //! a crash, over what others have written since.
 
 use super::Failure;
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::volume::Volume;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -27,7 +27,7 @@ const LOOK: Duration = Duration::from_millis(50);
 const CLIENT_MAX: Duration = Duration::from_secs(5);
 
 /// Makes an empty one. Nobody mounts the volume meanwhile.
-pub(super) fn make(wanted: &Wanted, volume: Volume<'_>) -> Result<String, Failure> {
+pub(super) fn make(wanted: &MountRequest, volume: Volume<'_>) -> Result<String, Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // The agent of the version before names no place.
     let base = match wanted.cache.is_empty() {

@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, one_line, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -26,7 +26,7 @@ pub(super) static KIND: Kind = Kind {
 };
 
 /// Without a secret, the key is that of the node's own keyring.
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let mut options = Vec::new();
     options.extend(option(wanted, "user").map(|user| format!("name={user}")));
     options.extend(option(wanted, "fs").map(|name| format!("fs={name}")));

@@ -3,7 +3,7 @@
 //! What it finds, and what it has to do, is a promise: docs/volumes.md.
 
 use super::{Client, Kind, Start};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -21,7 +21,7 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let name = wanted.spec.kind.split_once('.').map_or("", |(_, name)| name);
     let program = wanted.program.clone();
     let program = program.ok_or_else(|| {

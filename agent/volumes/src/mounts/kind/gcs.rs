@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, cache, mistake, of_owner, option, rclone};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 use serde_json::{Map, Value};
@@ -53,7 +53,7 @@ fn account(secret: &str) -> Result<String, Failure> {
 
 /// A file is uploaded when it is closed. Who it is and what the machine is like is told to it: it
 /// would ask the machine's cloud.
-fn by_gcsfuse(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_gcsfuse(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let (bucket, directory) = match wanted.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*wanted.spec.source, None),
@@ -87,7 +87,7 @@ fn by_gcsfuse(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
     Ok(words.into())
 }
 
-fn by_rclone(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_rclone(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let account = match &wanted.credentials {
         Some(secret) => Some(volume.write("account", &account(secret)?)?),
         None => None,

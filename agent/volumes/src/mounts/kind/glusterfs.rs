@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -25,7 +25,7 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let mut options = vec!["log-level=WARNING".into(), "log-file=/dev/stderr".into()];
     let backup = option(wanted, "backup");
     options.extend(backup.map(|server| format!("backup-volfile-servers={server}")));

@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -27,7 +27,7 @@ pub(super) static KIND: Kind = Kind {
 };
 
 /// Locks hold on all nodes unless somebody wants them quick.
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let locks = if option(wanted, "flock") == Some("false") { "localflock" } else { "flock" };
     Ok(words(wanted, volume, vec![locks.into()]).into())
 }

@@ -27,7 +27,7 @@ mod tests;
 
 pub(super) use cache::{flush, remove as remove_cache, sweep, upload_states};
 
-use super::Wanted;
+use super::MountRequest;
 use super::bind::Failure;
 use super::volume::{Volume, last_words};
 use std::path::Path;
@@ -60,7 +60,7 @@ struct Client {
     writes: bool,
     /// Whether it stays in the foreground while its volume is mounted.
     stays: bool,
-    start: fn(&Wanted, Volume<'_>) -> Result<Start, Failure>,
+    start: fn(&MountRequest, Volume<'_>) -> Result<Start, Failure>,
     fixes: &'static [Fix],
 }
 
@@ -165,7 +165,7 @@ pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
 }
 
 /// Gets ready to mount a volume.
-pub(super) fn call(wanted: &Wanted, volume: Volume<'_>) -> Result<Call, Failure> {
+pub(super) fn call(wanted: &MountRequest, volume: Volume<'_>) -> Result<Call, Failure> {
     let kind = kind_of(&wanted.spec.kind)?;
     let Some(client) = kind.client(wanted.spec.read_only) else {
         let why = kind.find().err();
@@ -244,13 +244,13 @@ fn pair<'a>(credentials: &'a str, form: &str) -> Result<(&'a str, &'a str), Fail
     parts.ok_or_else(|| mistake(format!("the secret of the volume must be {form}")))
 }
 
-fn option<'a>(wanted: &'a Wanted, name: &str) -> Option<&'a str> {
+fn option<'a>(wanted: &'a MountRequest, name: &str) -> Option<&'a str> {
     let mut options = wanted.spec.options.iter();
     options.find(|(one, _)| **one == *name).map(|(_, value)| &**value)
 }
 
 /// The words of a program that takes source, place and options, as those of `mount` do.
-fn words(wanted: &Wanted, volume: Volume<'_>, mut options: Vec<String>) -> Vec<String> {
+fn words(wanted: &MountRequest, volume: Volume<'_>, mut options: Vec<String>) -> Vec<String> {
     options.extend(["nosuid", "nodev"].map(String::from));
     if wanted.spec.read_only {
         options.push("ro".into());
@@ -260,7 +260,7 @@ fn words(wanted: &Wanted, volume: Volume<'_>, mut options: Vec<String>) -> Vec<S
 }
 
 /// All files are shown as those of the job's user.
-fn of_owner(wanted: &Wanted) -> Vec<String> {
+fn of_owner(wanted: &MountRequest) -> Vec<String> {
     let (uid, gid) = wanted.owner;
     vec![format!("uid={uid}"), format!("gid={gid}")]
 }

@@ -2,7 +2,7 @@
 
 use super::Whose::Node;
 use super::{Client, Kind, Start, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -32,7 +32,7 @@ pub(super) static KIND: Kind = Kind {
 
 /// `hard`: what a server that is back for a while has not taken is no data that is lost. Tries are
 /// the cluster's, on other nodes too.
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let mut options: Vec<String> = ["hard", "retry=0"].map(String::from).into();
     options.extend(option(wanted, "version").map(|version| format!("vers={version}")));
     options.extend(option(wanted, "port").map(|port| format!("port={port}")));

@@ -2,7 +2,7 @@
 //! they are: they are made for it alone.
 
 use super::cache;
-use super::{Client, Fix, Start, Volume, Wanted, Whose, mistake};
+use super::{Client, Fix, MountRequest, Start, Volume, Whose, mistake};
 use crate::mounts::bind::Failure;
 
 pub(super) const PROGRAM: &str = "rclone";
@@ -35,7 +35,9 @@ pub(super) const FIXES: &[Fix] = &[
     ("Error 401", Whose::Volume, "the credentials in the secret are not taken"),
 ];
 
-pub(super) const fn client(start: fn(&Wanted, Volume<'_>) -> Result<Start, Failure>) -> Client {
+pub(super) const fn client(
+    start: fn(&MountRequest, Volume<'_>) -> Result<Start, Failure>,
+) -> Client {
     Client {
         program: PROGRAM,
         package: "rclone and fuse3",
@@ -49,7 +51,7 @@ pub(super) const fn client(start: fn(&Wanted, Volume<'_>) -> Result<Start, Failu
 
 /// Starts it for what lies at a path of a store, which is configured so.
 pub(super) fn start(
-    wanted: &Wanted,
+    wanted: &MountRequest,
     volume: Volume<'_>,
     store: &[(&str, &str)],
     path: &str,

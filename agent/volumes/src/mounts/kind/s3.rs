@@ -3,7 +3,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, cache, of_owner, option, pair, rclone, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -46,11 +46,11 @@ pub(super) static KIND: Kind = Kind {
 const SECRET: &str = "KEY_ID:SECRET_KEY";
 
 /// The key, if the bucket is not public.
-fn key(wanted: &Wanted) -> Result<Option<(&str, &str)>, Failure> {
+fn key(wanted: &MountRequest) -> Result<Option<(&str, &str)>, Failure> {
     wanted.credentials.as_deref().map(|secret| pair(secret, SECRET)).transpose()
 }
 
-fn by_mountpoint(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_mountpoint(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let (bucket, directory) = match wanted.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*wanted.spec.source, None),
@@ -78,7 +78,7 @@ fn by_mountpoint(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> 
 }
 
 /// Files are uploaded when they are closed: what a process has closed is there for others.
-fn by_s3fs(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_s3fs(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let mut options = of_owner(wanted);
     let own = [
         "allow_other",
@@ -110,7 +110,7 @@ fn by_s3fs(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
     Ok(words.into())
 }
 
-fn by_rclone(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn by_rclone(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let (endpoint, region) = (option(wanted, "endpoint"), option(wanted, "region"));
     let provider = if endpoint.is_some() { "Other" } else { "AWS" };
     let mut store = vec![

@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Fix, Kind, Start, mistake, of_owner, option, pair, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -32,7 +32,7 @@ pub(super) const FIXES: &[Fix] = &[
 ];
 
 /// The secret is `USER:PASSWORD`, which no command line shows.
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let secret = wanted.credentials.as_deref();
     let login = secret.map(|secret| pair(secret, "USER:PASSWORD")).transpose()?;
     let mut options = options(volume, login)?;

@@ -2,7 +2,7 @@
 
 use super::Whose::{Node, Volume as OfVolume};
 use super::{Client, Kind, Start, mistake, of_owner, option, words};
-use crate::mounts::Wanted;
+use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
 
@@ -33,7 +33,7 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn start(wanted: &Wanted, volume: Volume<'_>) -> Result<Start, Failure> {
+fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let host_key = option(wanted, "host_key")
         .ok_or_else(|| mistake("the volume has no host_key; it is what ssh-keyscan prints"))?;
     let key = wanted.credentials.as_deref();

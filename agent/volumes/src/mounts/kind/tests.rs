@@ -34,7 +34,7 @@ const SPLICES: &[&str] = &[
     "$(id)", "`", ";", "#", "%(a)s", " ", "\t", "\0", "é", "a", "9", "/", ".",
 ];
 
-fn wanted(kind: &str, source: &str, options: &[(String, String)]) -> Wanted {
+fn wanted(kind: &str, source: &str, options: &[(String, String)]) -> MountRequest {
     let options = options.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
     let spec = MountSpec {
         kind: kind.into(),
@@ -47,7 +47,7 @@ fn wanted(kind: &str, source: &str, options: &[(String, String)]) -> Wanted {
         answers: None,
         public: false,
     };
-    Wanted {
+    MountRequest {
         spec,
         owner: (1_000, 1_000),
         credentials: Some(match kind {
@@ -61,10 +61,10 @@ fn wanted(kind: &str, source: &str, options: &[(String, String)]) -> Wanted {
 }
 
 /// What each client of a kind is called with.
-fn starts(wanted: &Wanted) -> Vec<Start> {
+fn starts(wanted: &MountRequest) -> Vec<Start> {
     let home = tempfile::tempdir().unwrap();
     let cache = home.path().join("kept").display().to_string();
-    let wanted = Wanted { cache, ..wanted.clone() };
+    let wanted = MountRequest { cache, ..wanted.clone() };
     let volume = Volume::at_directory(home.path());
     let clients = kind_of(&wanted.spec.kind).unwrap().clients.iter();
     let starts = clients.map(|client| (client.start)(&wanted, volume));
@@ -177,7 +177,7 @@ fn a_secret_leads_google_s_clients_nowhere_else() {
         let start = |secret: &str| {
             let wanted = wanted("gcs", "sets", &[]);
             let wanted =
-                Wanted { cache: cache.clone(), credentials: Some(secret.into()), ..wanted };
+                MountRequest { cache: cache.clone(), credentials: Some(secret.into()), ..wanted };
             (client.start)(&wanted, Volume::at_directory(home.path()))
         };
         assert!(start(foreign).unwrap_err().is_of_job);
@@ -219,14 +219,14 @@ fn credentials_of_several_lines_set_nothing_else() {
         let (_, source, options) = LEGAL.iter().find(|(one, ..)| *one == kind).unwrap();
         let cache = home.path().join("kept").display().to_string();
         let credentials = Some("a:b\ndomain=other".into());
-        let wanted = Wanted { cache, credentials, ..wanted(kind, source, &owned(options)) };
+        let wanted = MountRequest { cache, credentials, ..wanted(kind, source, &owned(options)) };
         for client in kind_of(kind).unwrap().clients {
             let failure = (client.start)(&wanted, Volume::at_directory(home.path())).unwrap_err();
             assert!(failure.is_of_job && failure.why.contains("one line"), "{}", failure.why);
         }
     }
     let credentials = Some("ann,ip=10.0.0.9:secret".into());
-    let wanted = Wanted { credentials, ..wanted("smb", "//nas/team", &[]) };
+    let wanted = MountRequest { credentials, ..wanted("smb", "//nas/team", &[]) };
     let client = &kind_of("smb").unwrap().clients[0];
     assert!((client.start)(&wanted, Volume::at_directory(home.path())).unwrap_err().is_of_job);
 }
