@@ -25,7 +25,7 @@ pub(crate) async fn run(
             put(&yard_common::spec::schema(&yard_coordinator::features())).map(|()| 0)
         }
         _ => {
-            let check_registry_login = yard_agent::images::check_login;
+            let check_registry_login = yard_agent_images::check_login;
             yard_cli::run(cli, Program { settings, check_registry_login }).await
         }
     }

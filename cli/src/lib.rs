@@ -77,34 +77,7 @@ pub fn main_with_settings(build: Build, settings: &'static [&'static str]) -> Ex
 fn helper() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
     let name = arguments.next()?;
-    if name == "shim" {
-        return Some(yard_agent::shim::main(arguments));
-    }
-    let words = arguments.map(|word| word.to_string_lossy().into_owned());
-    Some(match name.to_str()? {
-        "shim-dial" => yard_agent::helper::call::dial(words),
-        "mpi-watch" => yard_agent::shim::mpi_watch_main(words),
-        "checkpoint-files" => yard_agent::checkpoints::main(words),
-        "pmix-server" => yard_agent::pmix::main(words),
-        "deliver" => yard_agent::log_export::main(words),
-        "look" => yard_agent::path_checks::main(words),
-        "network-check" => yard_agent::network_check::main(words),
-        "mount-volume" => yard_agent::mounts::volume_main(words),
-        "bind-volumes" => yard_agent::mounts::bind_main(),
-        "image-reader" => yard_agent::images::reader_main(words),
-        "image-root" => yard_agent::images::root_main(words),
-        "find-inputs" => yard_agent::inputs::find_main(),
-        "copy-inputs" => yard_agent::inputs::copy_main(),
-        "copy-public-inputs" => yard_agent::inputs::copy_public_main(),
-        "python-packages" => yard_agent::packages::main(),
-        "secret-files" => yard_agent::secret_files::main(words),
-        "unpack" => yard_agent::code::unpack_main(words),
-        "pack" => yard_agent::code::pack_main(words),
-        "collect-outputs" => yard_agent::outputs::collect_main(words),
-        "file-access" => yard_agent::session::file_access_main(),
-        "sweep" => yard_agent::tree::main(words),
-        _ => return None,
-    })
+    yard_agent::run_subprogram(&name, arguments)
 }
 
 fn report(failure: &Failure) -> ExitCode {

@@ -1,7 +1,7 @@
 //! `report`: what a job says of itself. It speaks to the socket of its own attempt, and to no
 //! coordinator: a job needs no token.
 
-use yard_agent::helper::call::{self, Refusal, Report};
+use yard_agent_base::helper::call::{self, Refusal, Report};
 use yard_cli::args::ReportArgs;
 use yard_cli::failure::Failure;
 

@@ -5,7 +5,7 @@ use super::{CONTEXT, process};
 use futures_util::future::try_join_all;
 use std::path::PathBuf;
 use std::time::Duration;
-use yard_agent::cgroup::Support;
+use yard_agent_base::cgroup::Support;
 use yard_cli::failure::Failure;
 use yard_cli::output::say;
 use yard_runtime::files::FolderLock;
@@ -53,7 +53,7 @@ pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
         groups(layout, &node).remove();
     }
     drop(lock);
-    let removed = yard_agent::tree::remove_whole(layout.root());
+    let removed = yard_agent_base::tree::remove_whole(layout.root());
     removed.map_err(|error| Failure::local(&error, hint))?;
     let folder = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&folder)?;

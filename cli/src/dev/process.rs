@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
-use yard_agent::process::{ProcessStat, boot_id, stat};
+use yard_agent_base::process::{ProcessStat, boot_id, stat};
 use yard_cli::failure::Failure;
 use yard_runtime::files;
 

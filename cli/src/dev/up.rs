@@ -164,7 +164,7 @@ async fn votes(client: &Client, address: &str) -> Result<bool, Failure> {
 /// Makes the cluster, its administrator, and the context.
 async fn make(layout: &Layout, folder: &Path) -> Result<(), Failure> {
     let listen = free_port(layout.hash(), &[])?.to_string();
-    let admin = yard_agent::launch::own_login().filter(|login| is_user_name(login));
+    let admin = yard_agent_base::account::own_login().filter(|login| is_user_name(login));
     let admin = admin.unwrap_or_else(|| "admin".into());
     let settings =
         CoordinatorSettings { folder: layout.folder(COORDINATOR), listen: listen.clone() };

@@ -111,7 +111,7 @@ fn tell_purge(args: &UninstallArgs, settings: &Path, directory: &Path, what: &st
 
 fn purge(args: &UninstallArgs, settings: &Path, directory: &Path) -> Result<u8, Failure> {
     if args.purge {
-        let removed = yard_agent::tree::remove_whole(directory);
+        let removed = yard_agent_base::tree::remove_whole(directory);
         removed.map_err(|error| Failure::local(&error, "mend that, and run it again"))?;
         remove_file(settings)?;
     }

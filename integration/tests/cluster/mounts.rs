@@ -8,7 +8,7 @@ use crate::world::{Cluster, await_some, await_true};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use yard_agent::paths::Paths;
+use yard_agent_base::paths::Paths;
 
 /// Tasks of a run, and how often something is killed meanwhile.
 const FEW: (u32, u32) = (24, 12);

@@ -57,7 +57,7 @@ fn agent_tests() -> (PathBuf, PathBuf) {
         });
         found.unwrap_or_else(|| panic!("cargo has not built {name}"))
     };
-    (executable("machine", true), executable("yard-agent-host", false))
+    (executable("agent", true), executable("yard-agent-host", false))
 }
 
 #[test]

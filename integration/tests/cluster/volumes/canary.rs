@@ -9,7 +9,7 @@ use crate::world::{Cluster, await_true};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent::paths::Paths;
+use yard_agent_base::paths::Paths;
 
 /// Where a node keeps in memory what is told in confidence: of its volumes, and of its jobs.
 fn memory(cluster: &Cluster) -> [PathBuf; 3] {
