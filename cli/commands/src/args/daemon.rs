@@ -1,4 +1,4 @@
-//! Commands of the processes behind the command line: coordinators, agents, and a cluster for trying.
+//! Arguments of `coordinator`, `agent` and `dev`.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Uploads the code of a job.
 //!
 //! - `select` chooses the files, using `ignore_file` and `git`.
-//! - `scan` builds their manifest, with cached hashes from `hash_cache`; `credentials` finds secrets.
+//! - `scan` builds their manifest, with hashes from `hash_cache`; `credentials` finds secrets.
 //! - `report` lists uploaded and excluded files; `record` keeps the exclusions for `yard why`.
 
 mod credentials;
