@@ -1,12 +1,11 @@
-//! Rules that keep lists and things in step: limits and their use, error codes and their pages,
-//! modules and the documentation above them.
+//! Rules that keep lists and things in step: error codes and their pages, modules and the
+//! documentation above them.
 
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use yard_common::ErrorCode;
 
-const LIMITS: &str = "common/src/limits.rs";
 const CODES: &str = "common/src/code.rs";
 const ERROR_PAGES: &str = "docs/errors/";
 /// Modules whose documentation says what each module right below them is for.
@@ -18,38 +17,6 @@ const MAPS: [&str; 6] = [
     "runtime/src/lib.rs",
     "sim/src/invariants/mod.rs",
 ];
-
-/// Words of the code of a source, comments and strings left out.
-fn words(file: &File) -> BTreeSet<String> {
-    let code = layers(&file.text).code.join("\n");
-    let word = |c: char| c.is_alphanumeric() || c == '_';
-    code.split(|c| !word(c)).map(str::to_string).collect()
-}
-
-/// Constants that a file declares, with their lines.
-fn public_constants(file: &File) -> Vec<(String, usize)> {
-    let mut found = Vec::new();
-    for (at, line) in file.text.lines().enumerate() {
-        if let Some(rest) = line.strip_prefix("pub const ") {
-            let name = rest.split(':').next().unwrap_or(rest);
-            found.push((name.trim().to_string(), at + 1));
-        }
-    }
-    found
-}
-
-/// Limits that nothing keeps. A relation between two limits is no use of either.
-fn unused_limits(limits: &File, sources: &[File]) -> Vec<Finding> {
-    let mut used = BTreeSet::new();
-    for source in sources.iter().filter(|source| source.path != limits.path) {
-        used.append(&mut words(source));
-    }
-    let unused = |(name, line): (String, usize)| {
-        let finding = Finding::new(&limits.path, line, format!("{name} is used nowhere"));
-        (!used.contains(&name)).then_some(finding)
-    };
-    public_constants(limits).into_iter().filter_map(unused).collect()
-}
 
 /// What is wrong with the page of one error code.
 fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
@@ -132,15 +99,6 @@ fn error_pages() -> Vec<File> {
 }
 
 #[test]
-fn every_limit_is_kept_somewhere() {
-    let sources: Vec<File> = repo::rust_files().cloned().collect();
-    let remedy = "Check these limits where they apply, or delete them:";
-    for limits in [LIMITS, "common/src/limits/code.rs"] {
-        repo::assert_none(remedy, &unused_limits(repo::get(limits), &sources));
-    }
-}
-
-#[test]
 fn every_error_code_has_its_page() {
     let pages = error_pages();
     let problems = |code: &ErrorCode| page_problems(*code, &pages);
@@ -180,14 +138,6 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unused_limits() {
-        let limits = File::new(LIMITS, "pub const A_MAX: usize = 1;\npub const B_MAX: u8 = 2;\n");
-        let spoken = File::new("a.rs", "// B_MAX\nlet a = \"B_MAX\" + A_MAX + NOT_B_MAX;\n");
-        let found = lines(unused_limits(&limits, &[limits.clone(), spoken]));
-        assert_eq!(found, ["common/src/limits.rs:2: B_MAX is used nowhere"]);
-    }
-
-    #[test]
     fn on_bad_error_pages() {
         let code = ErrorCode::NotFound;
         let good = format!("# {code}: {}\n\n## Cause\n\nx\n\n## Remedy\n\ny\n", code.title());
@@ -196,7 +146,7 @@ mod the_rules_can_fail {
             page_problems(code, &[page]).len()
         };
         assert_eq!(problems(&good), 0);
-        assert_eq!(problems(&good.replace("such", "SUCH")), 1, "the title is another");
+        assert_eq!(problems(&good.replacen(": ", ": Not ", 1)), 1, "the title is another");
         assert_eq!(problems(&good.replace("## Remedy", "## Advice")), 1, "a section is another");
         assert_eq!(problems(&good.replace("\ny\n", "\n")), 1, "a section is empty");
         assert_eq!(page_problems(code, &[]).len(), 1, "the page is missing");

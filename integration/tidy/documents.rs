@@ -7,7 +7,7 @@ const ADRS: &str = "docs/adr/";
 const ADR_SECTIONS: [&str; 3] = ["## Context", "## Decision", "## Consequences"];
 
 /// Lines of a page outside fenced code, numbered from 1.
-fn prose(page: &File) -> Vec<(usize, &str)> {
+pub(crate) fn prose(page: &File) -> Vec<(usize, &str)> {
     let mut fenced = false;
     let mut lines = Vec::new();
     for (at, line) in page.text.lines().enumerate() {
@@ -32,6 +32,32 @@ fn resolve(page: &str, target: &str) -> String {
         }
     }
     parts.join("/")
+}
+
+/// Whether a page has a heading with this anchor, as GitHub derives it.
+fn has_anchor(page: &File, anchor: &str) -> bool {
+    let mut headings = prose(page).into_iter().filter(|(_, line)| line.starts_with('#'));
+    headings.any(|(_, line)| {
+        let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).eq(anchor.chars())
+    })
+}
+
+/// Links to a heading that does not exist.
+fn dead_anchors<'a>(page: &'a File, find: impl Fn(&str) -> Option<&'a File>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (line, text) in prose(page) {
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for (path, anchor) in targets.filter_map(|target| target.split_once('#')) {
+            let linked =
+                if path.is_empty() { Some(page) } else { find(&resolve(&page.path, path)) };
+            if let Some(linked) = linked.filter(|linked| !has_anchor(linked, anchor)) {
+                let what = format!("{} has no heading #{anchor}", linked.path);
+                findings.push(Finding::new(&page.path, line, what));
+            }
+        }
+    }
+    findings
 }
 
 /// Relative links that lead nowhere.
@@ -127,8 +153,9 @@ fn exists(path: &str) -> bool {
 
 #[test]
 fn links_lead_somewhere() {
-    let findings: Vec<Finding> = pages().flat_map(|page| dead_links(page, exists)).collect();
-    repo::assert_none("Mend these links:", &findings);
+    let mut findings: Vec<Finding> = pages().flat_map(|page| dead_links(page, exists)).collect();
+    findings.extend(pages().flat_map(|page| dead_anchors(page, repo::find)));
+    repo::assert_none("Fix these links:", &findings);
 }
 
 #[test]
@@ -139,14 +166,14 @@ fn paths_in_prose_exist() {
     let of_today = pages().filter(|page| !page.path.starts_with(ADRS));
     let findings: Vec<Finding> =
         of_today.flat_map(|page| dead_paths(page, &tops, exists)).collect();
-    repo::assert_none("Mend these paths, or say in plain words what is still to come:", &findings);
+    repo::assert_none("Fix these paths, or say in plain words what is still to come:", &findings);
 }
 
 #[test]
 fn decisions_are_numbered_and_complete() {
     let decisions: Vec<&File> = pages().filter(|page| page.path.starts_with(ADRS)).collect();
     assert!(decisions.len() > 1, "{ADRS} is empty");
-    repo::assert_none("Mend these decisions:", &adr_problems(&decisions));
+    repo::assert_none("Fix these decisions:", &adr_problems(&decisions));
 }
 
 #[test]
@@ -167,6 +194,13 @@ mod the_rules_can_fail {
         let found = dead_links(&page, |path| path == "docs/b.md");
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, ["docs/errors/a.md:1: the link to e.md leads nowhere"]);
+    }
+
+    #[test]
+    fn on_dead_anchors() {
+        let page = File::new("a.md", "## Use `yard run`\n[a](#use-yard-run) [b](a.md#gone)\n");
+        let found = dead_anchors(&page, |_| Some(&page));
+        assert_eq!(found, [Finding::new("a.md", 2, "a.md has no heading #gone")]);
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Splits Rust source into code and comments, so that a word in a string or in a comment is not
 //! taken for code. Exact enough for searching words; it is no parser.
 
-/// A Rust source, line by line, in two layers of equal length.
+/// A Rust source, line by line, in layers.
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
     /// Code, with the content of strings and characters blanked.
     pub(crate) code: Vec<String>,
     /// Text of the comments.
     pub(crate) comments: Vec<String>,
+    /// The content of string literals, with line numbers from 1; one entry for each line of each.
+    pub(crate) strings: Vec<(usize, String)>,
 }
 
 /// What the current character belongs to.
@@ -30,7 +32,8 @@ pub(crate) fn layers(text: &str) -> Layers {
     let mut layers = Layers::default();
     let mut within = Within::Code;
     for line in text.lines() {
-        let (mut code, mut comment) = (String::new(), String::new());
+        let (mut code, mut comment, mut string) = (String::new(), String::new(), String::new());
+        let number = layers.code.len() + 1;
         let symbols: Vec<char> = line.chars().collect();
         let mut at = 0;
         while at < symbols.len() {
@@ -40,9 +43,15 @@ pub(crate) fn layers(text: &str) -> Layers {
                 // A character literal loses its content.
                 (Within::Code, Within::Code) if taken > 1 => code.push_str("' '"),
                 (Within::Code, Within::Code) => code.extend(part),
-                (Within::Code, Within::Text { .. } | Within::RawText(_))
-                | (Within::Text { .. } | Within::RawText(_), Within::Code) => code.push('"'),
-                (Within::Text { .. } | Within::RawText(_), _) => code.push(' '),
+                (Within::Code, Within::Text { .. } | Within::RawText(_)) => code.push('"'),
+                (Within::Text { .. } | Within::RawText(_), Within::Code) => {
+                    code.push('"');
+                    layers.strings.push((number, std::mem::take(&mut string)));
+                }
+                (Within::Text { .. } | Within::RawText(_), _) => {
+                    code.push(' ');
+                    string.extend(part);
+                }
                 _ => comment.extend(part),
             }
             within = next;
@@ -54,6 +63,9 @@ pub(crate) fn layers(text: &str) -> Layers {
             Within::Text { .. } => Within::Text { escaped: false },
             Within::Code | Within::BlockComment(_) | Within::RawText(_) => within,
         };
+        if !string.is_empty() {
+            layers.strings.push((number, string));
+        }
         layers.code.push(code);
         layers.comments.push(comment);
     }
@@ -127,6 +139,7 @@ fn strings_and_comments_are_no_code() {
     let layers = layers(&source);
     assert_eq!(layers.code[0].trim_end(), "let a = \"      \";");
     assert_eq!(layers.comments[0], "// why /* not");
+    assert_eq!(layers.strings[0], (1, "x // y".to_string()));
     assert_eq!(
         layers.code[1], "let b = \"             \"; let c: &'a u8 = b' ';  end",
         "raw text, lifetimes and nested comments"

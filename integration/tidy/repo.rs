@@ -61,7 +61,12 @@ pub(crate) fn assert_none(remedy: &str, findings: &[Finding]) {
 
 /// The root of the repository.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("integration/ lies in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tidy is two levels down")
+}
+
+/// The identifiers and numbers of a text.
+pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
 /// Every text file of the repository, by path.
@@ -134,11 +139,10 @@ fn paths_of_walk() -> Vec<String> {
 }
 
 #[test]
-fn the_walk_finds_what_git_finds() {
-    let Some(tracked) = paths_of_git() else { return };
+fn the_walk_finds_what_the_rules_read() {
     let walked = paths_of_walk();
     for path in ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml"] {
-        assert!(tracked.iter().any(|found| found == path), "git lists no {path}");
+        assert!(find(path).is_some(), "the rules read no {path}");
         assert!(walked.iter().any(|found| found == path), "the walk finds no {path}");
     }
 }

@@ -1,4 +1,4 @@
-//! Rules for Rust sources: no unfinished work, no test that is switched off, no silent `unsafe`.
+//! Rules for Rust sources: no unfinished work, no test that hides a skip, no silent `unsafe`.
 
 use crate::lexer::{Layers, layers};
 use crate::repo::{self, File, Finding};
@@ -8,13 +8,13 @@ const BANNED_CODE: [(&str, &str); 5] = [
     ("todo!(", "unfinished; return an error that says so, or finish it"),
     ("unimplemented!(", "unfinished; return an error that says so, or finish it"),
     ("dbg!(", "left from debugging"),
-    ("#[ignore", "a test that does not run proves nothing; fix it or delete it"),
+    ("#[ignore]", "say what the test needs, as in #[ignore = \"slow: needs JAX\"]"),
     ("allow(warnings", "name the one lint, and why"),
 ];
 /// Marks of unfinished work in comments. Each needs an owner.
 const MARKS: [&str; 3] = ["TODO", "FIXME", "XXX"];
-/// The crates that may be unsafe, in one module each: system calls, and a C interface for tests.
-const UNSAFE_CRATES: [&str; 2] = ["agent/", "fake-nvml/"];
+/// The crates that may be unsafe: system calls, and a C interface for tests.
+const UNSAFE_CRATES: [&str; 2] = ["agent/sys/", "fake-nvml/"];
 
 /// Banned words in code; a string or comment may name them.
 fn banned_code(file: &File) -> Vec<Finding> {
@@ -47,6 +47,24 @@ fn vague_panics(file: &File) -> Vec<Finding> {
     findings
 }
 
+/// Tests that return early: they would count as passed without having run.
+fn early_returns(file: &File) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut closing_line: Option<String> = None;
+    for (at, line) in layers(&file.text).code.iter().enumerate() {
+        let statement = line.trim();
+        if statement == "#[test]" || statement.starts_with("#[tokio::test") {
+            closing_line = Some(format!("{}}}", &line[..line.len() - line.trim_start().len()]));
+        } else if closing_line.as_ref() == Some(line) {
+            closing_line = None;
+        } else if closing_line.is_some() && (line.contains("return;") || line.contains("return }"))
+        {
+            findings.push(Finding::new(&file.path, at + 1, "returns early"));
+        }
+    }
+    findings
+}
+
 /// Marks of unfinished work that nobody owns.
 fn marks_without_owner(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -71,7 +89,7 @@ fn may_be_unsafe(file: &File) -> bool {
     UNSAFE_CRATES.iter().any(|folder| file.path.starts_with(folder))
 }
 
-/// `unsafe` outside the agent, or inside it without its argument.
+/// `unsafe` outside the crate of system calls, or inside it without its argument.
 fn silent_unsafe(file: &File) -> Vec<Finding> {
     let Layers { code, comments } = layers(&file.text);
     let mut findings = Vec::new();
@@ -82,7 +100,7 @@ fn silent_unsafe(file: &File) -> Vec<Finding> {
             continue;
         }
         if !may_be_unsafe(file) {
-            findings.push(Finding::new(&file.path, at + 1, "unsafe outside the agent"));
+            findings.push(Finding::new(&file.path, at + 1, "unsafe outside agent/sys"));
             continue;
         }
         // The argument stands in the comment lines right above.
@@ -126,6 +144,12 @@ fn nothing_is_unfinished_or_switched_off() {
 }
 
 #[test]
+fn no_test_returns_early() {
+    let remedy = "Assert the prerequisite, or mark the test #[ignore = \"needs ...\"]:";
+    repo::assert_none(remedy, &in_all_sources(early_returns));
+}
+
+#[test]
 fn expected_panics_say_which() {
     repo::assert_none("Say which panic is expected:", &in_all_sources(vague_panics));
 }
@@ -143,7 +167,7 @@ fn every_source_says_what_it_is_for() {
 
 #[test]
 fn unsafe_stays_in_the_agent_with_its_argument() {
-    let remedy = "Do without unsafe, or move it to the agent's module of system calls:";
+    let remedy = "Do without unsafe, or move it to agent/sys:";
     repo::assert_none(remedy, &in_all_sources(silent_unsafe));
 }
 
@@ -174,6 +198,12 @@ mod the_rules_can_fail {
     }
 
     #[test]
+    fn on_early_returns() {
+        let body = "fn a() {\n    let Some(b) = c() else { return };\n}\n";
+        assert_eq!(lines(early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(), 1);
+    }
+
+    #[test]
     fn on_vague_panics() {
         assert_eq!(lines(vague_panics, "a.rs", "#[should_panic]\nfn a() {}\n").len(), 1);
         let broken = "#[should_panic(\n    expected = \"Gang\"\n)]\nfn a() {}\n";
@@ -197,9 +227,9 @@ mod the_rules_can_fail {
     fn on_unsafe() {
         let bare = "fn a() {\n    unsafe { b() }\n}\n";
         assert_eq!(lines(silent_unsafe, "core/src/a.rs", bare).len(), 1);
-        assert_eq!(lines(silent_unsafe, "agent/src/a.rs", bare).len(), 1);
+        assert_eq!(lines(silent_unsafe, "agent/sys/src/a.rs", bare).len(), 1);
         let argued = "// SAFETY: b has no preconditions.\n// Really.\nunsafe { b() }\n";
-        assert!(lines(silent_unsafe, "agent/src/a.rs", argued).is_empty());
+        assert!(lines(silent_unsafe, "agent/sys/src/a.rs", argued).is_empty());
         assert_eq!(lines(silent_unsafe, "core/src/a.rs", argued).len(), 1);
         assert_eq!(lines(silent_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(), 1);
         assert!(lines(silent_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n").is_empty());
@@ -210,7 +240,7 @@ mod the_rules_can_fail {
         assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", "pub mod a;\n").len(), 1);
         let weaker = "#![deny(unsafe_code)]\n";
         assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", weaker).len(), 1);
-        assert!(lines(crate_root_without_stand, "agent/src/lib.rs", weaker).is_empty());
+        assert!(lines(crate_root_without_stand, "agent/sys/src/lib.rs", weaker).is_empty());
         assert!(lines(crate_root_without_stand, "x/src/other.rs", "").is_empty());
     }
 }

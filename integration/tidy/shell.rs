@@ -38,7 +38,7 @@ fn lax_scripts(file: &File) -> Vec<Finding> {
 fn scripts_stop_at_the_first_error() {
     let findings: Vec<Finding> = repo::files().iter().flat_map(lax_scripts).collect();
     assert!(repo::files().iter().any(is_script), "no script was found");
-    repo::assert_none("Mend these scripts:", &findings);
+    repo::assert_none("Fix these scripts:", &findings);
 }
 
 #[cfg(unix)]
@@ -52,7 +52,7 @@ fn scripts_can_be_run() {
             findings.push(Finding::new(&script.path, 1, "not executable: chmod +x"));
         }
     }
-    repo::assert_none("Mend these scripts:", &findings);
+    repo::assert_none("Fix these scripts:", &findings);
 }
 
 #[cfg(test)]
