@@ -66,8 +66,8 @@ need_space() {
 
 # has_python MODULE...: whether the system's Python has these.
 has_python() {
-  local IFS=,
-  /usr/bin/python3 -c "import $*" 2>/dev/null
+  /usr/bin/python3 -c 'import importlib.util, sys
+sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))' "$@" 2>/dev/null
 }
 
 # need_networks: what makes networks of namespaces, cuts their links and loses their packets.
@@ -98,23 +98,25 @@ need_torch() {
     need_packages "the example" python3-torch python3-numpy python3-sklearn
 }
 
-# need_frameworks: Pythons with frameworks that cannot live in one: that of the system has PyTorch and
-# mpi4py, $YARD_PYTHON has JAX and TensorFlow, $YARD_CHAINER has ChainerMN.
+# need_frameworks: Python environments for frameworks that cannot share one: JAX and TensorFlow in
+# target/frameworks/today, and ChainerMN in target/frameworks/chainer.
 need_frameworks() {
   local place="$PWD/target/frameworks"
-  need_digits
-  need_torch
-  need_packages "an environment of Python" python3-venv
-  export YARD_PYTHON="$place/today/bin/python" YARD_CHAINER="$place/chainer/bin/python"
-  if ! "$YARD_PYTHON" -c 'import jax, tensorflow' 2>/dev/null; then
+  if ! "$place/today/bin/python" -c 'import jax, tensorflow' 2>/dev/null; then
     /usr/bin/python3 -m venv "$place/today"
     "$place/today/bin/pip" install --quiet jax==0.10.2 tensorflow-cpu==2.22.0
   fi
-  if ! "$YARD_CHAINER" -c 'import chainermn' 2>/dev/null; then
+  if ! "$place/chainer/bin/python" -c 'import chainermn' 2>/dev/null; then
     /usr/bin/python3 -m venv --system-site-packages "$place/chainer"
     "$place/chainer/bin/pip" install --quiet 'setuptools<70' wheel 'numpy<2'
     "$place/chainer/bin/pip" install --quiet --no-build-isolation chainer==7.8.1
   fi
+}
+
+# need_micromamba: the installer for packages of conda-forge.
+need_micromamba() {
+  command -v micromamba >/dev/null ||
+    die "some programs of the tests come from conda-forge; install micromamba and run this again"
 }
 
 # need_training: PyTorch 2 for CPUs with the Hugging Face Trainer and Lightning, in $YARD_TRAINING.
@@ -123,7 +125,7 @@ need_training() {
   if "$YARD_TRAINING/bin/python3" -c 'import accelerate, lightning, transformers' 2>/dev/null; then
     return
   fi
-  command -v micromamba >/dev/null || die "PyTorch 2 comes from conda-forge: install micromamba"
+  need_micromamba
   micromamba create --quiet --yes --prefix "$YARD_TRAINING" --channel conda-forge \
     python=3.12 pytorch-cpu=2.13 transformers=5.17 accelerate=1.13 lightning=2.6
 }
@@ -144,24 +146,26 @@ need_ruff() {
   target/ruff/bin/pip install --quiet ruff==0.17.8
 }
 
-# need_stores: servers that speak like the stores of clouds, in $YARD_STORES, and the clients of volumes.
+# need_s3: an S3 server and a current rclone, in target/stores.
+need_s3() {
+  if [ -x target/stores/conda/bin/weed ]; then return; fi
+  need_micromamba
+  say "installing an S3 server"
+  micromamba create --quiet --yes --prefix "$PWD/target/stores/conda" --channel conda-forge \
+    seaweedfs=4.18 rclone=1.73 >/dev/null
+}
+
+# need_stores: emulators of Azure's and Google's object stores in target/stores, and volume clients.
 need_stores() {
-  need_packages "volumes of many kinds" rclone s3fs fuse3 python3-venv glusterfs-server \
-    glusterfs-client
-  command -v npm >/dev/null || need_packages "a server that speaks like Azure" nodejs npm
-  export YARD_STORES="$PWD/target/stores"
-  if ! [ -x "$YARD_STORES/conda/bin/weed" ]; then
-    command -v micromamba >/dev/null ||
-      die "an S3 server comes from conda-forge: install micromamba"
-    micromamba create --quiet --yes --prefix "$YARD_STORES/conda" --channel conda-forge \
-      seaweedfs=4.18 rclone=1.73
+  local place="$PWD/target/stores"
+  need_packages "volumes of many kinds" s3fs glusterfs-server glusterfs-client
+  command -v npm >/dev/null || need_packages "the Azure Blob Storage emulator" nodejs npm
+  if ! [ -x "$place/bin/gcp-storage-emulator" ]; then
+    /usr/bin/python3 -m venv "$place"
+    "$place/bin/pip" install --quiet gcp-storage-emulator==2026.7.19
   fi
-  if ! [ -x "$YARD_STORES/bin/gcp-storage-emulator" ]; then
-    /usr/bin/python3 -m venv "$YARD_STORES"
-    "$YARD_STORES/bin/pip" install --quiet gcp-storage-emulator==2026.7.19
-  fi
-  if ! [ -d "$YARD_STORES/node_modules/azurite" ]; then
-    npm install --silent --no-audit --no-fund --prefix "$YARD_STORES" azurite@3.35.0
+  if ! [ -d "$place/node_modules/azurite" ]; then
+    npm install --silent --no-audit --no-fund --prefix "$place" azurite@3.35.0
   fi
 }
 
@@ -171,16 +175,42 @@ need_images() {
     squashfs-tools skopeo
 }
 
-# need_debian: the files of a Debian with PyTorch, as an archive in $YARD_DEBIAN.
+# need_debian: the files of a Debian with PyTorch, in target/images/debian.tar.
 need_debian() {
-  export YARD_DEBIAN="$PWD/target/images/debian.tar"
-  if [ -s "$YARD_DEBIAN" ]; then return; fi
+  local archive=target/images/debian.tar
+  if [ -s "$archive" ]; then return; fi
   need_packages "an image of Debian" mmdebstrap
   say "making an image of Debian with PyTorch"
   mkdir -p target/images
   mmdebstrap --quiet --variant=essential --include=python3-torch --format=tar bookworm \
-    "$YARD_DEBIAN.part"
-  mv "$YARD_DEBIAN.part" "$YARD_DEBIAN"
+    "$archive.part"
+  mv "$archive.part" "$archive"
+}
+
+# need_nextest: the test runner.
+need_nextest() {
+  cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest
+}
+
+# need_test_tools: everything that the tests of the default tier run.
+need_test_tools() {
+  need_nextest
+  need_mpi
+  need_networks
+  need_images
+  need_digits
+  need_torch
+  command -v rclone >/dev/null || need_packages "write-back volumes of the tests" rclone fuse3
+  command -v sshfs >/dev/null || need_packages "volumes of the tests" sshfs openssh-server
+  command -v ganesha.nfsd >/dev/null && command -v nfs-ls >/dev/null ||
+    need_packages "file servers of the tests" nfs-ganesha nfs-ganesha-vfs libnfs-utils
+  has_python ensurepip || need_packages "Python packages of the tests" python3-venv
+  command -v strace >/dev/null || need_packages "failing flushes of the tests" strace
+  has_python grpc google.protobuf && command -v grpc_python_plugin >/dev/null ||
+    need_packages "the API example" python3-grpcio python3-protobuf protobuf-compiler \
+      protobuf-compiler-grpc
+  need_uv
+  need_s3
 }
 
 # choose_linker: uses mold or lld where Rust would take the slow default. On x86-64 Linux, Rust

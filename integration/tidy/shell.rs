@@ -11,6 +11,11 @@ fn is_script(file: &File) -> bool {
     file.has_extension("sh") || first.starts_with("#!") && first.contains("sh")
 }
 
+/// Whether a script is a library for others.
+fn is_sourced(file: &File) -> bool {
+    file.name() == "lib.sh" || file.path == "scripts/steps.sh"
+}
+
 /// Scripts that go on after an error, or do not say what they are for.
 fn lax_scripts(file: &File) -> Vec<Finding> {
     if !is_script(file) {
@@ -18,7 +23,7 @@ fn lax_scripts(file: &File) -> Vec<Finding> {
     }
     let lines: Vec<&str> = file.text.lines().collect();
     let mut findings = Vec::new();
-    let sourced = file.name() == "lib.sh";
+    let sourced = is_sourced(file);
     if !sourced && lines[0] != FIRST_LINE {
         findings.push(Finding::new(&file.path, 1, format!("the first line must be {FIRST_LINE}")));
     }
@@ -46,7 +51,7 @@ fn scripts_stop_at_the_first_error() {
 fn scripts_can_be_run() {
     use std::os::unix::fs::PermissionsExt;
     let mut findings = Vec::new();
-    for script in repo::files().iter().filter(|file| is_script(file) && file.name() != "lib.sh") {
+    for script in repo::files().iter().filter(|file| is_script(file) && !is_sourced(file)) {
         let data = std::fs::metadata(repo::root().join(&script.path)).expect("the file was read");
         if data.permissions().mode() & 0o111 == 0 {
             findings.push(Finding::new(&script.path, 1, "not executable: chmod +x"));

@@ -22,8 +22,10 @@ const NEVER: [(&[&str], &str); 15] = [
     (&["told"], "reported or sent"),
     (&["verb", "verbs"], "command"),
 ];
-/// Text that must keep its words: the table of terms itself, and decisions as they were recorded.
-const EXEMPT: [&str; 2] = ["STYLE.md", "docs/adr/0"];
+/// Text that must keep its words: the table of terms itself, decisions as they were recorded, and
+/// the frozen keys of the replicated hash.
+const EXEMPT: [&str; 4] =
+    ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 
 /// Banned words in one line of text. Back quotes mark names, and braces mark format arguments.
 fn banned_words(path: &str, line: usize, text: &str) -> Vec<Finding> {
