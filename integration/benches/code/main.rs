@@ -49,7 +49,7 @@ fn main() {
 
 fn measure(name: &str, settings: &str, gangs: &[u8]) {
     let count = gangs.iter().max().copied().unwrap_or(1);
-    let hosts = Hosts::start_with(count, settings);
+    let hosts = Hosts::start_under(1, count, settings);
     for machine in (1..=count).map(|number| hosts.machine(number)).chain([COORDINATOR]) {
         hosts.network.limit(machine, MBIT);
     }
