@@ -204,10 +204,8 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_as_root_only_where_that_account_is_named() {
-        if !geteuid().is_root() {
-            return;
-        }
+    fn jobs_run_as_root_only_where_that_account_is_named_as_root() {
+        assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let error = resolve(Some("root"), &policy(false, &["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::Root { .. }), "{error}");
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);

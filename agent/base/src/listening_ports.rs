@@ -83,8 +83,7 @@ mod tests {
     fn what_this_process_listens_on_is_found() {
         let own = [std::process::id() as i32];
         for bind in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
-            // A machine without IPv6 has no such addresses.
-            let Ok(listener) = TcpListener::bind(bind) else { continue };
+            let listener = TcpListener::bind(bind).expect("this test needs IPv6 on loopback");
             let address = listener.local_addr().unwrap();
             assert!(of(&own).contains(&address), "{bind}");
             assert!(!of(&[1]).contains(&address), "it is not the first process's");

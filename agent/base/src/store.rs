@@ -428,11 +428,12 @@ mod tests {
 
     impl Disk {
         /// None if the test may not have one.
-        fn mount() -> Option<Disk> {
+        fn mount() -> Disk {
             use nix::mount::{MsFlags, mount};
             let (at, kind) = (tempfile::tempdir().unwrap(), Some("tmpfs"));
             let mounted = mount(kind, at.path(), kind, MsFlags::empty(), Some("size=4m"));
-            mounted.is_ok().then_some(Disk(at))
+            mounted.expect("this test needs root: run it with sudo");
+            Disk(at)
         }
 
         fn store(&self) -> PathBuf {
@@ -456,8 +457,8 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_changes_for_as_long_as_it_is_full() {
-        let Some(disk) = Disk::mount() else { return };
+    fn a_full_disk_takes_changes_for_as_long_as_it_is_full_as_root() {
+        let disk = Disk::mount();
         let path = disk.store();
         let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
         disk.fill();
@@ -490,8 +491,8 @@ mod tests {
     }
 
     #[test]
-    fn a_log_without_a_spare_opens_on_a_disk_that_is_nearly_full() {
-        let Some(disk) = Disk::mount() else { return };
+    fn a_log_without_a_spare_opens_on_a_disk_that_is_nearly_full_as_root() {
+        let disk = Disk::mount();
         let path = disk.store();
         let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
         persist(&mut store, &mut kept, &[obeyed(1), reported(1)]);
@@ -521,8 +522,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_a_full_disk_grows_with_the_log() {
-        let Some(disk) = Disk::mount() else { return };
+    fn what_is_kept_for_a_full_disk_grows_with_the_log_as_root() {
+        let disk = Disk::mount();
         let path = disk.store();
         let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
         let mut sequence = 0;

@@ -193,9 +193,7 @@ mod tests {
     #[test]
     fn what_lies_on_another_disk_goes_bit_by_bit() {
         let memory = Path::new("/dev/shm");
-        if !memory.is_dir() {
-            return;
-        }
+        assert!(memory.is_dir(), "this test needs a tmpfs at /dev/shm");
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in(memory).unwrap());
         let at = there.path().join("57-0");
         std::fs::create_dir(&at).unwrap();

@@ -90,7 +90,7 @@ impl Drop for Lab {
 }
 
 #[tokio::test]
-async fn a_directory_is_served_whatever_becomes_of_agent_and_server() {
+async fn a_directory_is_served_whatever_becomes_of_agent_and_server_as_root() {
     let mut lab = Lab::new();
     let (data, more) = (lab.export(7, "data"), lab.export(8, "more"));
     make_ready(Path::new(&*data.directory), lab.paths().root()).unwrap();
@@ -127,7 +127,7 @@ async fn a_directory_is_served_whatever_becomes_of_agent_and_server() {
 }
 
 #[tokio::test]
-async fn why_nothing_is_served_is_told() {
+async fn why_nothing_is_served_is_told_as_root() {
     let mut lab = Lab::new();
     let data = lab.export(7, "data");
     make_ready(Path::new(&*data.directory), lab.paths().root()).unwrap();

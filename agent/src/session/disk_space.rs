@@ -115,10 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn output_of_ended_jobs_goes_before_anything_is_said() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+    fn output_of_ended_jobs_goes_before_anything_is_said_as_root() {
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let folder = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(folder.path());
         let paths = Paths::new(folder.path());
@@ -139,10 +137,8 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_keeps_outputs_and_says_how_to_free_space() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+    fn a_full_disk_keeps_outputs_and_says_how_to_free_space_as_root() {
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let folder = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(folder.path());
         let paths = Paths::new(folder.path());
@@ -156,10 +152,8 @@ mod tests {
     }
 
     #[test]
-    fn many_tiny_outputs_make_room_for_others() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+    fn many_tiny_outputs_make_room_for_others_as_root() {
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let folder = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(folder.path());
         let paths = Paths::new(folder.path());
@@ -182,10 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_keeps_the_largest_setup_after_all_that_is_small() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+    fn a_full_disk_keeps_the_largest_setup_after_all_that_is_small_as_root() {
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let folder = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(folder.path());
         let node_files = NodeFiles::create(&folder.path().join("agent")).unwrap();

@@ -2,7 +2,7 @@
 //! lost.
 
 use crate::machine::world::{
-    Agent, HOST, Heard, LONG_MS, Node, Root, assignment, cgroups, eventually, id, lives, one,
+    Agent, HOST, Heard, LONG_MS, Node, Root, assignment, eventually, id, lives, need_cgroups, one,
     output, set, shim_directory, wanted,
 };
 use std::path::Path;
@@ -174,9 +174,10 @@ async fn a_planned_stop_touches_no_rank() {
 
 /// With control groups, and without any.
 #[test]
-fn a_shim_that_dies_leaves_nothing_behind() {
+fn a_shim_that_dies_leaves_nothing_behind_as_root() {
     for cgroup in [None, Some("none")] {
         let root = Root::new();
+        need_cgroups(root.path(), &[]);
         let name = crate::machine::world::group_name(root.path());
         let mut agent = Agent::with_cgroup(root.path(), cgroup.unwrap_or(&name));
         let yaml = "command: 'setsid sleep 1000 & echo $!; sleep 1000'\narray: 0-2";
@@ -204,7 +205,10 @@ fn a_shim_that_died_while_no_agent_ran_is_found() {
     let mut agent = Agent::start(root.path());
     let desired = set(1, vec![wanted(1, one(), DesiredPhase::Run)]);
     agent.lease(LONG_MS);
-    agent.desire(&desired, &[(id(1), assignment("command: setsid sleep 1000 & echo $!; sleep 9"))]);
+    agent.desire(
+        &desired,
+        &[(id(1), assignment("command: setsid sleep 1000 & echo $!; sleep 1000"))],
+    );
     let mut heard = Heard::default();
     agent.until(&mut heard, |heard| heard.started(id(1)) == 1);
     let out = || output(root.path(), 0, Writer::Rank(0), Kind::Out);
@@ -223,15 +227,12 @@ fn a_shim_that_died_while_no_agent_ran_is_found() {
 /// A directory that was put back to an earlier time does not know of them. The mark counts only
 /// where there is nothing better: anybody may carry it.
 #[test]
-fn what_no_directory_knows_of_ends_with_its_node() {
+fn what_no_directory_knows_of_ends_with_its_node_as_root() {
     let none = Support::none();
     for (is_grouped, command) in [(true, "exec env -i sleep 1000"), (false, "exec sleep 1000")] {
         let root = Root::new();
         let name = crate::machine::world::group_name(root.path());
-        let groups = if is_grouped { cgroups(root.path()) } else { none.clone() };
-        if is_grouped && groups == none {
-            continue;
-        }
+        let groups = if is_grouped { need_cgroups(root.path(), &[]) } else { none.clone() };
         let mut agent = Agent::with_cgroup(root.path(), if is_grouped { &name } else { "none" });
         agent.lease(LONG_MS);
         let detail = assignment(&format!("command: '{command}'"));

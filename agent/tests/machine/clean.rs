@@ -21,17 +21,15 @@ const LOOK: &str = "at=/proc/self/fd; for f in $at/*; do n=${f##*/}; [ -e $at/$n
                     echo sched $(cut -d' ' -f41 /proc/self/stat)";
 
 #[test]
-fn a_rank_inherits_nothing() {
-    let is_root = nix::unistd::geteuid().is_root();
-    let root = if is_root { Root::open_to_all() } else { Root::new() };
+fn a_rank_inherits_nothing_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    let root = Root::open_to_all();
     let group = group_name(root.path());
     let mut command = Command::new("/bin/sh");
     command.args(["-c", ODD, "sh", HOST, "agent"]).arg(root.path()).arg(group);
     let mut agent = Agent::run(&mut command);
     let mut detail = assignment(&format!("command: \"{}\"", LOOK.replace('"', "\\\"")));
-    if is_root {
-        detail.login = Some("nobody".into());
-    }
+    detail.login = Some("nobody".into());
     agent.lease(LONG_MS);
     agent.desire(&set(1, vec![wanted(1, one(), DesiredPhase::Run)]), &[(id(1), detail)]);
     let mut heard = Heard::default();
@@ -64,37 +62,34 @@ fn a_rank_inherits_nothing() {
         assert_eq!(value(name), expected, "{name}");
     }
     assert!(value("pwd").starts_with(&root.path().display().to_string()), "{}", value("pwd"));
-    if is_root {
-        let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
-        let (uid, gid) = (nobody.uid, nobody.gid);
-        assert_eq!(value("Uid:"), format!("{uid} {uid} {uid} {uid}"));
-        assert_eq!(value("Gid:"), format!("{gid} {gid} {gid} {gid}"));
-        assert_eq!(value("Groups:"), gid.to_string());
-        assert_eq!(value("CapBnd:"), none);
-    }
+    let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
+    let (uid, gid) = (nobody.uid, nobody.gid);
+    assert_eq!(value("Uid:"), format!("{uid} {uid} {uid} {uid}"));
+    assert_eq!(value("Gid:"), format!("{gid} {gid} {gid} {gid}"));
+    assert_eq!(value("Groups:"), gid.to_string());
+    assert_eq!(value("CapBnd:"), none);
     agent.kill();
 }
 
 /// What the agent holds in its keyring is not for jobs.
 #[tokio::test]
 async fn a_rank_has_a_keyring_of_its_own() {
-    const JOIN_OR_READ: &str = "import ctypes; print(ctypes.CDLL(None).syscall(250, 0, -3, 0))";
-    let ours = Command::new("python3").args(["-c", JOIN_OR_READ]).output().unwrap();
+    let keyctl = nix::libc::SYS_keyctl;
+    let script = format!("import ctypes; print(ctypes.CDLL(None).syscall({keyctl}, 0, -3, 0))");
+    let ours = Command::new("python3").args(["-c", &script]).output().unwrap();
     let ours = String::from_utf8(ours.stdout).unwrap();
     let mut node = Node::start().await;
-    let yaml = format!("command: [python3, -c, '{JOIN_OR_READ}']");
+    let yaml = format!("command: [python3, -c, '{script}']");
     assert_eq!(node.end_of(1, &yaml).await, ExitCause::Exited(0));
     let theirs = node.output(0, Writer::Rank(0), Kind::Out);
-    let has_keyrings = ours.trim() != "-1";
-    assert!(!has_keyrings || ours != theirs, "both have {ours}");
+    assert_ne!(ours.trim(), "-1", "this test needs keyctl: allow it in the seccomp profile");
+    assert_ne!(ours, theirs);
 }
 
 /// What an attempt leaves in places for temporary files goes with it, and no other sees it.
 #[tokio::test]
-async fn temporary_files_are_the_attempts_own() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn temporary_files_are_the_attempts_own_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     // A job needs the program, and keeps the machine's /tmp where a checkout below /tmp has it.
     let root = Root::open_to_all();
     let program = root.path().join("program");
@@ -126,10 +121,8 @@ async fn temporary_files_are_the_attempts_own() {
 
 /// What a job mounts or puts at a path is not what root opens there.
 #[tokio::test]
-async fn only_the_jobs_own_processes_are_where_it_mounts() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn only_the_jobs_own_processes_are_where_it_mounts_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let root = Root::open_to_all();
     let program = root.path().join("program");
     std::fs::copy(HOST, &program).unwrap();
@@ -170,10 +163,8 @@ while get(KEY, 0, 0) < 0:
 
 /// The ranks of an attempt share memory, and it goes with them.
 #[tokio::test]
-async fn shared_memory_is_the_attempts_own() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn shared_memory_is_the_attempts_own_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node = Node::start().await;
     // Somebody else must be able to pass.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
@@ -196,10 +187,8 @@ async fn shared_memory_is_the_attempts_own() {
 }
 
 #[tokio::test]
-async fn nobody_is_root_unless_the_node_says_so() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn nobody_is_root_unless_the_node_says_so_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node = Node::with(Root::new(), "n1", |options| options.root_logins.clear()).await;
     let cause = node.end_of(1, "command: id").await;
     let step = yard_common::cause::PrepareStep::Account;

@@ -2,7 +2,7 @@
 //! kills them right before the call, so that every step is cut from the one before it.
 
 use crate::machine::world::{
-    Agent, Heard, LONG_MS, Root, assignment, eventually, id, lives, one, set, wanted,
+    Agent, Heard, LONG_MS, Root, assignment, eventually, id, lives, need_cgroups, one, set, wanted,
 };
 use std::process::{Child, Command, Stdio};
 use yard_common::ExitCause;
@@ -75,6 +75,7 @@ fn run(
     nth: u32,
 ) -> (ExitCause, usize) {
     let root = Root::new();
+    need_cgroups(root.path(), &["memory"]);
     let log = root.path().join("ran");
     let mut detail = assignment(&format!("command: 'echo $$ >>{}; {command}'", log.display()));
     detail.amounts.memory_bytes = 32 << 20;
@@ -115,7 +116,7 @@ fn each(kinds: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
 }
 
 #[test]
-fn agents_may_die_between_any_two_steps() {
+fn agents_may_die_between_any_two_steps_as_root() {
     let kinds = [("fdatasync", 3), ("mkdir", 1), ("rename", 2), ("sendmsg", 1), ("write", 6)];
     for ((call, nth), (command, expected)) in each(&kinds).into_iter().zip(ENDS.iter().cycle()) {
         let driver = |agent: &Agent| threads(agent.pid(), "yard-driver");
@@ -125,7 +126,7 @@ fn agents_may_die_between_any_two_steps() {
 }
 
 #[test]
-fn shims_may_die_between_any_two_steps() {
+fn shims_may_die_between_any_two_steps_as_root() {
     let kinds = [
         ("read", 2),
         ("socket", 1),

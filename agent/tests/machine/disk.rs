@@ -66,10 +66,8 @@ impl Drop for Disk<'_> {
 }
 
 #[tokio::test]
-async fn nothing_new_starts_on_a_disk_that_is_nearly_full() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn nothing_new_starts_on_a_disk_that_is_nearly_full_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let place = tempfile::tempdir().unwrap();
     let _disk = Disk::mount(place.path());
     let root = Root::below(place.path());
@@ -103,10 +101,8 @@ async fn scratch_that_nobody_knows_any_more_is_removed() {
 }
 
 #[tokio::test]
-async fn output_is_bounded_where_files_get_no_holes() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn output_is_bounded_where_files_get_no_holes_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let place = tempfile::tempdir().unwrap();
     let _disk = Disk::without_holes(place.path());
     let mut node = Node::with(Root::below(place.path()), "n1", |_| {}).await;

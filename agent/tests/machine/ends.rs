@@ -1,6 +1,6 @@
 //! How ranks end, and that exactly this is reported.
 
-use crate::machine::world::{Node, assignment, id, one, wanted};
+use crate::machine::world::{Node, assignment, id, need_cgroups, one, wanted};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -152,41 +152,32 @@ async fn a_missing_working_directory_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn lack_of_memory_is_told_apart_from_a_kill() {
+async fn lack_of_memory_is_told_apart_from_a_kill_as_root() {
     let mut node = Node::start().await;
-    let cgroups = crate::machine::world::cgroups(node.root.path());
-    let limits = cgroups.v1.iter().any(|(name, _)| name == "memory")
-        || cgroups.controllers.iter().any(|name| name == "memory");
+    need_cgroups(node.root.path(), &["memory"]);
     let mut detail = assignment("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
     detail.amounts.memory_bytes = 32 << 20;
     node.desire(vec![wanted(1, one(), DesiredPhase::Run)], vec![(id(1), detail)]).await;
     node.until(|heard| heard.is_reaped(id(1))).await;
-    // Without a memory controller there is no limit, and nothing to tell apart.
-    let cause = if limits { ExitCause::OutOfMemory } else { ExitCause::Signaled(9) };
-    assert_eq!(node.heard.causes(id(1)), [cause]);
+    assert_eq!(node.heard.causes(id(1)), [ExitCause::OutOfMemory]);
     assert_eq!(node.end_of(2, "command: kill -KILL $$").await, ExitCause::Signaled(9));
     // As the loaders of PyTorch do: the worker is killed, and its parent tells of an error.
     let mut detail = assignment("command: 'head -c 200m /dev/zero | tail || exit 1'");
     detail.amounts.memory_bytes = 32 << 20;
     node.desire(vec![wanted(3, one(), DesiredPhase::Run)], vec![(id(3), detail)]).await;
     node.until(|heard| heard.is_reaped(id(3))).await;
-    let cause = if limits { ExitCause::OutOfMemory } else { ExitCause::Exited(1) };
-    assert_eq!(node.heard.causes(id(3)), [cause]);
+    assert_eq!(node.heard.causes(id(3)), [ExitCause::OutOfMemory]);
 }
 
 #[tokio::test]
-async fn lack_of_memory_of_the_machine_is_not_the_jobs() {
+async fn lack_of_memory_of_the_machine_is_not_the_jobs_as_root() {
     let mut node = Node::start().await;
-    let cgroups = crate::machine::world::cgroups(node.root.path());
+    let cgroups = need_cgroups(node.root.path(), &["memory"]);
     // The group of all jobs stands for a machine that is full: the job is far from its own limit.
     let v1 = cgroups.v1.iter().find(|(name, _)| name == "memory");
-    let limit = match (v1, &cgroups.v2) {
-        (Some((_, at)), _) => at.join("memory.limit_in_bytes"),
-        (None, Some(at)) if cgroups.controllers.iter().any(|name| name == "memory") => {
-            at.join("memory.max")
-        }
-        // Without a memory controller nobody counts who was killed.
-        _ => return,
+    let limit = match v1 {
+        Some((_, at)) => at.join("memory.limit_in_bytes"),
+        None => cgroups.v2.as_ref().unwrap().join("memory.max"),
     };
     std::fs::write(&limit, (48 << 20).to_string()).unwrap();
     let mut detail = assignment("command: head -c 200m /dev/zero | tail; kill -KILL $$");

@@ -104,17 +104,15 @@ fn a_disk_is_full(lack: Lack) {
 }
 
 #[test]
-fn what_runs_outlives_a_disk_without_bytes() {
-    if nix::unistd::geteuid().is_root() {
-        a_disk_is_full(Lack::Bytes);
-    }
+fn what_runs_outlives_a_disk_without_bytes_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    a_disk_is_full(Lack::Bytes);
 }
 
 #[test]
-fn what_runs_outlives_a_disk_without_files() {
-    if nix::unistd::geteuid().is_root() {
-        a_disk_is_full(Lack::Files);
-    }
+fn what_runs_outlives_a_disk_without_files_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    a_disk_is_full(Lack::Files);
 }
 
 /// Some file systems need room to write over what is there.

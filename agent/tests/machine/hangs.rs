@@ -4,7 +4,7 @@
 use crate::machine::adoption::shim_of;
 use crate::machine::world::{
     Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, eventually, group_name, id, lease,
-    lives, one, set, shim_directory, wanted,
+    lives, need_cgroups, one, set, shim_directory, wanted,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -37,21 +37,21 @@ struct Silence {
 }
 
 impl Silence {
-    /// None: this machine has no FUSE, or does not let us.
-    fn mount(takes: bool) -> Option<Silence> {
+    fn mount(takes: bool) -> Silence {
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let mut options = File::options();
         options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
-        let device = options.open("/dev/fuse").ok()?;
+        let device = options.open("/dev/fuse").expect("this test needs FUSE: modprobe fuse");
         let place = tempfile::tempdir().unwrap();
         let data = format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("silence"), place.path(), Some("fuse"), flags, Some(data.as_str())).ok()?;
+        mount(Some("silence"), place.path(), Some("fuse"), flags, Some(data.as_str())).unwrap();
         let (ends, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let server = {
             let (ends, asked) = (ends.clone(), asked.clone());
             std::thread::spawn(move || serve(device, takes, &ends, &asked))
         };
-        Some(Silence { place, ends, asked, server: Some(server) })
+        Silence { place, ends, asked, server: Some(server) }
     }
 
     fn path(&self) -> &Path {
@@ -106,8 +106,8 @@ fn serve(mut device: File, takes: bool, ends: &AtomicBool, asked: &AtomicBool) {
 }
 
 #[tokio::test]
-async fn what_does_not_end_is_told_of_and_keeps_what_it_holds() {
-    let Some(mut silence) = Silence::mount(true) else { return };
+async fn what_does_not_end_is_told_of_and_keeps_what_it_holds_as_root() {
+    let mut silence = Silence::mount(true);
     let mut node = Node::start().await;
     let yaml = format!("command: [cat, {}/x]", silence.path().display());
     node.run(1, &yaml).await;
@@ -203,8 +203,8 @@ fn what_a_stopped_shim_of_an_earlier_agent_watches_over_ends() {
 
 /// The shim itself looks at the directory of its job, and waits there.
 #[tokio::test]
-async fn a_shim_that_hangs_ends_when_its_job_is_cancelled() {
-    let Some(silence) = Silence::mount(false) else { return };
+async fn a_shim_that_hangs_ends_when_its_job_is_cancelled_as_root() {
+    let silence = Silence::mount(false);
     let mut node = Node::start().await;
     let mut detail = assignment("command: 'true'");
     detail.submit_dir = Some(silence.path().display().to_string());
@@ -237,8 +237,9 @@ async fn what_ended_while_its_shim_was_stopped_has_the_cause_of_the_stop() {
 
 /// What ran before an agent was given control groups, or others, is in none of them.
 #[test]
-fn what_is_in_no_group_of_todays_agent_ends_under_it() {
+fn what_is_in_no_group_of_todays_agent_ends_under_it_as_root() {
     let root = Root::new();
+    need_cgroups(root.path(), &[]);
     ends_under_another(&root, "none");
     let root = Root::new();
     let before = format!("{}-before", group_name(root.path()));

@@ -12,10 +12,8 @@ use yard_core::agent::{Chain, DesiredPhase};
 /// On a share of another machine root is nobody (`root_squash`), and may not look below a home that
 /// is its user's alone. Here it is root without the rights that let it look everywhere.
 #[tokio::test]
-async fn a_home_that_root_may_not_look_into_is_worked_in() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn a_home_that_root_may_not_look_into_is_worked_in_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let place = tempfile::tempdir().unwrap();
     fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();
     let home = place.path().join("ann");

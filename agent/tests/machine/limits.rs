@@ -1,17 +1,12 @@
 //! What a job may use, and that its neighbours keep what is theirs.
 
-use crate::machine::world::{Node, Root, assignment, cgroups, eventually, id, one, wanted};
+use crate::machine::world::{Node, Root, assignment, eventually, id, need_cgroups, one, wanted};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{GpuNodes, GrantedGpu, Support};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_shim::launch::Assignment;
 use yard_common::ExitCause;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
-
-fn has(support: &Support, controller: &str) -> bool {
-    let v1 = support.v1.iter().any(|(name, _)| name == controller);
-    v1 || support.controllers.iter().any(|name| name == controller)
-}
 
 /// The group of an assignment for a file of a controller, of whichever version has it.
 fn read(support: &Support, controller: &str, v2: &str, v1: &str) -> String {
@@ -35,13 +30,11 @@ fn job(yaml: &str, job: u64, cpu_milli: u64) -> Assignment {
 }
 
 #[tokio::test]
-async fn whole_cpus_are_a_jobs_own() {
+async fn whole_cpus_are_a_jobs_own_as_root() {
     let mut node = Node::start().await;
-    let support = cgroups(node.root.path());
+    need_cgroups(node.root.path(), &["cpuset"]);
     let all = std::thread::available_parallelism().unwrap().get();
-    if all < 2 || !has(&support, "cpuset") {
-        return;
-    }
+    assert!(all >= 2, "this test needs two CPUs");
     let yaml = "command: grep Cpus_allowed_list /proc/self/status; exec sleep 1000";
     let details = (1..=2).map(|number| (id(number), job(yaml, number, 1_000))).collect();
     node.desire(vec![run(1), run(2)], details).await;
@@ -64,12 +57,9 @@ async fn whole_cpus_are_a_jobs_own() {
 }
 
 #[tokio::test]
-async fn parts_of_a_cpu_are_so_much_time() {
+async fn parts_of_a_cpu_are_so_much_time_as_root() {
     let mut node = Node::start().await;
-    let support = cgroups(node.root.path());
-    if !has(&support, "cpu") {
-        return;
-    }
+    let support = need_cgroups(node.root.path(), &["cpu"]);
     node.desire(vec![run(1)], vec![(id(1), job("command: sleep 1000", 812, 500))]).await;
     node.until(|heard| heard.started(id(1)) == 1).await;
     let time = read(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
@@ -79,12 +69,9 @@ async fn parts_of_a_cpu_are_so_much_time() {
 }
 
 #[tokio::test]
-async fn memory_does_not_go_to_swap() {
+async fn memory_does_not_go_to_swap_as_root() {
     let mut node = Node::start().await;
-    let support = cgroups(node.root.path());
-    if !has(&support, "memory") {
-        return;
-    }
+    let support = need_cgroups(node.root.path(), &["memory"]);
     let mut detail = assignment("command: sleep 1000");
     detail.amounts.memory_bytes = 64 << 20;
     node.desire(vec![run(1)], vec![(id(1), detail)]).await;
@@ -93,22 +80,18 @@ async fn memory_does_not_go_to_swap() {
     assert_eq!(bytes, (64 << 20).to_string());
     let v1 = support.v1.iter().find(|(name, _)| name == "memory");
     let counted = v1.is_none_or(|(_, at)| at.join("memory.memsw.limit_in_bytes").exists());
-    if counted {
-        let swap = read(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
-        let expected = if v1.is_some() { bytes } else { "0".into() };
-        assert_eq!(swap, expected);
-    }
+    assert!(counted, "this test needs swap accounting: boot with swapaccount=1");
+    let swap = read(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
+    let expected = if v1.is_some() { bytes } else { "0".into() };
+    assert_eq!(swap, expected);
     node.desire(Vec::new(), Vec::new()).await;
     node.until(|heard| heard.is_reaped(id(1))).await;
 }
 
 #[tokio::test]
-async fn a_fork_bomb_ends_with_its_job() {
+async fn a_fork_bomb_ends_with_its_job_as_root() {
     let mut node = Node::start().await;
-    let support = cgroups(node.root.path());
-    if !has(&support, "pids") {
-        return;
-    }
+    let support = need_cgroups(node.root.path(), &["pids"]);
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
     node.desire(vec![run(1)], vec![(id(1), assignment(yaml))]).await;
@@ -128,7 +111,7 @@ async fn a_fork_bomb_ends_with_its_job() {
 
 /// Two devices that every machine has stand for two GPUs.
 #[tokio::test]
-async fn a_job_opens_its_own_gpus_and_no_others() {
+async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
     let drivers = tempfile::tempdir().unwrap();
     for (uuid, minor) in [("GPU-zero", 5), ("GPU-full", 7)] {
         std::fs::create_dir(drivers.path().join(uuid)).unwrap();
@@ -139,7 +122,8 @@ async fn a_job_opens_its_own_gpus_and_no_others() {
     // Of the memory devices: null, random and urandom are for everybody.
     let nodes = GpuNodes { directory, major: 1, common: vec![3, 8, 9] };
     let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = nodes).await;
-    let is_kept = !cgroups(node.root.path()).describe().contains("GPUs not kept apart");
+    let is_kept = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not kept apart");
+    assert!(is_kept, "this test needs the cgroup controller devices, or cgroup BPF programs");
     let yaml = "command: 'for d in zero full; do head -c 1 /dev/$d >/dev/null && echo $d; done; \
                 head -c 1 /dev/urandom >/dev/null && echo done'";
     for (allocation, granted, seen) in [
@@ -156,7 +140,6 @@ async fn a_job_opens_its_own_gpus_and_no_others() {
         let logs = node.root.path().join(format!("logs/{allocation}/0.1"));
         let out = std::fs::read_to_string(logs.join("0.out")).unwrap();
         let err = std::fs::read_to_string(logs.join("0.err")).unwrap_or_default();
-        let seen = if is_kept { seen } else { "zero\nfull\ndone\n" };
         assert_eq!(out, seen, "{err}");
     }
     node.handle.shutdown().await.unwrap();
@@ -165,45 +148,36 @@ async fn a_job_opens_its_own_gpus_and_no_others() {
 /// Addresses of this machine stand for the metadata services of clouds. All that the job tries to
 /// reach is ours.
 #[tokio::test]
-async fn a_job_does_not_reach_what_it_shall_not() {
+async fn a_job_does_not_reach_what_it_shall_not_as_root() {
+    let root = Root::new();
+    let mut support = need_cgroups(root.path(), &[]);
     let [there, refused] =
         ["127.0.0.78:0", "127.0.0.77:0"].map(|at| TcpListener::bind(at).unwrap());
     let datagrams = UdpSocket::bind("127.0.0.77:0").unwrap();
-    // Only root may answer for names, and only where nobody else does.
-    let names = UdpSocket::bind("127.0.0.77:53");
-    let (asks, answer) = match &names {
-        Ok(_) => ("reach udp 127.0.0.77 53; ", "udp 127.0.0.77\n"),
-        Err(_) => ("", ""),
-    };
+    let _names = UdpSocket::bind("127.0.0.77:53").expect("this test needs UDP port 53 to be free");
     let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
     let command = format!(
         "command: 'reach() {{ exec 3<>/dev/$1/$2/$3 && echo $1 $2 && exec 3>&-; }}; \
          reach tcp 127.0.0.78 {open}; reach tcp 127.0.0.77 {closed}; \
          reach tcp ::ffff:127.0.0.77 {closed}; reach udp 127.0.0.77 {datagrams}; \
-         {asks}echo done'",
+         reach udp 127.0.0.77 53; echo done'",
         open = port(&there),
         closed = port(&refused),
         datagrams = datagrams.local_addr().unwrap().port(),
     );
-    let root = Root::new();
-    let mut support = cgroups(root.path());
     support.refuse(&[refused.local_addr().unwrap().ip()]);
     // As after a restart of the agent with other settings, and back.
     let kept = support.clone();
     support.refuse(&[]);
     support.refuse(&[refused.local_addr().unwrap().ip()]);
     assert_eq!(kept, support);
-    let is_kept = support.refuses;
+    assert!(support.refuses, "this test needs cgroup v2 with BPF programs");
     let mut node = Node::with(root, "n1", |options| options.cgroups = support).await;
     assert_eq!(node.end_of(1, &command).await, ExitCause::Exited(0));
     let out = node.output(0, Writer::Rank(0), Kind::Out);
     let err = node.output(0, Writer::Rank(0), Kind::Err);
-    let reached = match is_kept {
-        true => "tcp 127.0.0.78\n",
-        false => "tcp 127.0.0.78\ntcp 127.0.0.77\ntcp ::ffff:127.0.0.77\nudp 127.0.0.77\n",
-    };
-    assert_eq!(out, format!("{reached}{answer}done\n"), "{err}");
-    assert!(!is_kept || err.contains("Operation not permitted"), "{err}");
+    assert_eq!(out, "tcp 127.0.0.78\nudp 127.0.0.77\ndone\n", "{err}");
+    assert!(err.contains("Operation not permitted"), "{err}");
     // It is for jobs alone.
     drop(TcpStream::connect(refused.local_addr().unwrap()).unwrap());
 }

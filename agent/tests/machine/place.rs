@@ -116,10 +116,14 @@ async fn a_rank_inherits_no_file_and_no_blocked_signal() {
 }
 
 #[tokio::test]
-async fn a_job_runs_as_its_owner() {
-    if !nix::unistd::geteuid().is_root() {
-        return cannot_be_somebody_else().await;
+async fn a_job_runs_as_its_owner_or_not_at_all() {
+    match nix::unistd::geteuid().is_root() {
+        true => becomes_somebody_else().await,
+        false => cannot_be_somebody_else().await,
     }
+}
+
+async fn becomes_somebody_else() {
     let mut node = Node::start().await;
     // Somebody else must be able to pass.
     let mode = Permissions::from_mode(0o711);

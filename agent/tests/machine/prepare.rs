@@ -1,8 +1,8 @@
 //! What there is before the ranks, and what is left of it: steps, and the job's own command.
 
 use crate::machine::world::{
-    Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, cgroups, eventually, id, lives, one,
-    set, shim_directory, wanted,
+    Agent, Heard, LONG_MS, Node, PATIENCE, Root, assignment, eventually, id, lives, need_cgroups,
+    one, set, shim_directory, wanted,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::logs::{Kind, Writer};
@@ -154,10 +154,8 @@ async fn a_directory_of_output_that_cannot_be_made_is_named_with_its_node() {
 }
 
 #[tokio::test]
-async fn the_directory_of_the_output_is_made_as_the_owner_of_the_job() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn the_directory_of_the_output_is_made_as_the_owner_of_the_job_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let mut node = Node::with(Root::open_to_all(), "n1", |_| {}).await;
     let folder = Root::open_to_all();
@@ -215,7 +213,7 @@ async fn a_step_that_takes_too_long_is_named() {
 
 /// What the agent that dies did not get to undo, the next one does.
 #[test]
-fn nothing_is_left_of_steps_whose_agent_was_killed() {
+fn nothing_is_left_of_steps_whose_agent_was_killed_as_root() {
     let root = Root::new();
     let mut agent = Agent::start(root.path());
     agent.lease(LONG_MS);
@@ -228,7 +226,7 @@ fn nothing_is_left_of_steps_whose_agent_was_killed() {
     agent.lease(LONG_MS);
     agent.desire(&set(2, Vec::new()), &[]);
     agent.until(&mut Heard::default(), |heard| heard.is_reaped(id(1)));
-    let support = cgroups(root.path());
+    let support = need_cgroups(root.path(), &[]);
     let groups = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
     let groups: Vec<_> = groups.map(|group| group.join("1-0")).collect();
     eventually("nothing is left", || {

@@ -1,8 +1,8 @@
 //! Processes that stand by to be shims: they serve the next jobs, and stay with nobody.
 
 use crate::machine::world::{
-    Agent, Heard, LONG_MS, Root, assignment, cgroups, eventually, id, lives, one, set,
-    shim_directory, wanted,
+    Agent, Heard, LONG_MS, Root, assignment, cgroups, eventually, id, lives, need_cgroups, one,
+    set, shim_directory, wanted,
 };
 use std::path::{Path, PathBuf};
 use yard_agent_base::cgroup::GroupLimits;
@@ -90,7 +90,7 @@ fn jobs_run_without_them() {
 }
 
 #[test]
-fn they_end_with_their_agent() {
+fn they_end_with_their_agent_as_root() {
     let root = Root::new();
     let agent = Agent::start(root.path());
     let pids = standing_by(&agent);
@@ -98,7 +98,7 @@ fn they_end_with_their_agent() {
     eventually("they are gone", || !pids.iter().any(|pid| lives(*pid)));
     let agent = Agent::start(root.path());
     standing_by(&agent);
-    let each = cgroups(root.path()).v1.len();
+    let each = need_cgroups(root.path(), &[]).v1.len();
     assert_eq!(groups(root.path()), STANDBY_SHIMS * each, "those of the first agent are removed");
     agent.leave();
     assert_eq!(groups(root.path()), 0);
@@ -115,12 +115,12 @@ fn groups_of_jobs(root: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn the_groups_of_a_job_go_when_its_shim_is_gone() {
+fn the_groups_of_a_job_go_when_its_shim_is_gone_as_root() {
     let root = Root::new();
     let mut agent = Agent::start(root.path());
     agent.lease(LONG_MS);
     let mut heard = Heard::default();
-    let support = cgroups(root.path());
+    let support = need_cgroups(root.path(), &[]);
     run(&mut agent, &mut heard, root.path(), 1);
     agent.desire(&set(2, Vec::new()), &[]);
     eventually("they are gone", || groups_of_jobs(root.path()).is_empty());

@@ -10,16 +10,15 @@ const OPENS: &str = "echo a; echo b > /dev/stdout; echo c | tee /dev/stderr; \
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
 #[tokio::test]
-async fn opened_anew_they_append_whoever_the_user_is() {
+async fn opened_anew_they_append_whoever_the_user_is_as_root() {
     let mut node = Node::start().await;
     // Somebody else must be able to pass.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
     std::fs::set_permissions(node.root.path(), mode).unwrap();
-    let own = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap().name;
-    let others = nix::unistd::geteuid().is_root().then(|| "nobody".to_string());
-    for (allocation, login) in (1..).zip([own].into_iter().chain(others)) {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    for (allocation, login) in (1..).zip(["root", "nobody"]) {
         let mut detail = assignment(&format!("prepare: {OPENS}\ncommand: {OPENS}"));
-        detail.login = Some(login.clone());
+        detail.login = Some(login.into());
         let job = yard_common::id::JobId(812);
         let logs =
             yard_agent_base::paths::Paths::new(node.root.path()).logs().join(job.to_string());

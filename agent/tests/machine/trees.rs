@@ -74,10 +74,8 @@ async fn others_run_while_much_is_removed() {
 /// Of a mount that a job left only people can say what is to become of it. One in the place of the
 /// scratch directory itself cannot even be moved.
 #[tokio::test]
-async fn a_mount_that_is_left_is_told_and_what_is_in_it_stays() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn a_mount_that_is_left_is_told_and_what_is_in_it_stays_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for place in ["jobs/812/1-0/m", "jobs/812/1-0"] {
         let mut node = Node::start().await;
         let (at, gate) = (node.root.path().join(place), node.root.path().join("gate"));

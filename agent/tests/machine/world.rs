@@ -169,6 +169,19 @@ pub(crate) fn cgroups(root: &Path) -> Support {
     Support::detect(&group_name(root))
 }
 
+/// The same for a test that needs these controllers, of either version.
+pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> Support {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    let support = cgroups(root);
+    assert_ne!(support, Support::none(), "this test needs a writable /sys/fs/cgroup");
+    for controller in controllers {
+        let mut found = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
+        let is_enabled = found.any(|name| name == controller);
+        assert!(is_enabled, "this test needs the cgroup controller {controller}: enable it");
+    }
+    support
+}
+
 pub(crate) fn group_name(root: &Path) -> String {
     let name = root.file_name().unwrap().to_string_lossy();
     format!("yard-test-{}", name.trim_start_matches('.'))

@@ -178,7 +178,7 @@ async fn what_was_written_in_a_moment_is_copied_to_two_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_are_read_and_nothing_leads_outside() {
+async fn files_are_read_and_nothing_leads_outside_as_root() {
     let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
     joined(&root, &cluster).await;
     let handle = started(&root).await;
@@ -233,9 +233,8 @@ async fn files_are_read_and_nothing_leads_outside() {
     cluster.reports(true, |report| report.what == ReportKind::Reaped).await;
     // Output that ranks of MPI open by themselves is theirs, in a directory that is not.
     let output = root.path().join("logs/812/57.1/0.out");
-    if nix::unistd::geteuid().is_root() {
-        std::os::unix::fs::chown(&output, Some(65_534), None).unwrap();
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    std::os::unix::fs::chown(&output, Some(65_534), None).unwrap();
     let all = cluster.ask(member, read("0.out", FileRoot::Logs.into(), 0, 0)).await;
     let Some(What::File(found)) = all[1].what.clone() else { panic!("{all:?}") };
     assert_eq!(found.data, "said\n");

@@ -33,10 +33,8 @@ fn writer() -> Option<BTreeMap<String, String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_writes_is_the_user_for_good_and_may_do_nothing_else() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn who_writes_is_the_user_for_good_and_may_do_nothing_else_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let (uid, gid) = (nobody.uid.as_raw(), nobody.gid.as_raw());
     let (root, mut cluster) = (Root::new(), Cluster::start(1).await);

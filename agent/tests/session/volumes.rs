@@ -80,10 +80,8 @@ fn mounted(root: &Root) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_finds_its_volumes_where_it_wants_them_and_nobody_else_does() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+async fn a_job_finds_its_volumes_and_nobody_else_does_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let (root, mut cluster, share) =
         (Root::open_to_all(), Cluster::start(1).await, open_directory());
     joined(&root, &cluster).await;

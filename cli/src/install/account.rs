@@ -165,11 +165,9 @@ mod tests {
     }
 
     #[test]
-    fn files_of_root_are_handed_over_and_nothing_that_lies_elsewhere() {
+    fn files_of_root_are_handed_over_and_nothing_that_lies_elsewhere_as_root() {
         let folder = tempfile::tempdir().unwrap();
-        if std::fs::metadata(folder.path()).unwrap().uid() != 0 {
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let at = |name: &str| folder.path().join(name);
         for name in ["key", "elsewhere"] {
             std::fs::write(at(name), "").unwrap();
@@ -185,11 +183,9 @@ mod tests {
     }
 
     #[test]
-    fn all_of_a_directory_is_handed_over_and_links_are_not_followed() {
+    fn all_of_a_directory_is_handed_over_and_links_are_not_followed_as_root() {
         let folder = tempfile::tempdir().unwrap();
-        if std::fs::metadata(folder.path()).unwrap().uid() != 0 {
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let closed = std::fs::Permissions::from_mode(0o700);
         std::fs::set_permissions(folder.path(), closed).unwrap();
         let outside = tempfile::NamedTempFile::new().unwrap();

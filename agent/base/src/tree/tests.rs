@@ -148,18 +148,14 @@ fn whatever_a_job_leaves_is_removed() {
 }
 
 #[test]
-fn devices_are_removed_and_not_opened() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn devices_are_removed_and_not_opened_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let place = Place::new();
     // The console may hang whoever opens it.
     let made =
         mknod(&place.at("tree/c"), SFlag::S_IFCHR, nix::sys::stat::Mode::S_IRWXU, makedev(5, 1));
-    // Some containers may not make any.
-    if made.is_ok() {
-        assert_eq!(remove(&place.at("tree"), &mut || true), Removed::All);
-    }
+    made.expect("this test needs CAP_MKNOD");
+    assert_eq!(remove(&place.at("tree"), &mut || true), Removed::All);
 }
 
 /// What is mounted, for as long as it is looked at.
@@ -180,10 +176,8 @@ impl Drop for Mounted<'_> {
 
 /// A directory and a file of the same disk: only the mount tells them apart.
 #[test]
-fn what_is_mounted_in_a_tree_is_reported_and_stays() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn what_is_mounted_in_a_tree_is_reported_and_stays_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for (from, to) in [("other", "tree/a/b"), ("other/kept", "tree/a/f"), ("other", "tree")] {
         let place = Place::new();
         fs::create_dir_all(place.at("tree/a/b")).unwrap();
@@ -271,10 +265,8 @@ fn a_directory_that_cannot_be_read_is_told() {
 
 /// The directory of a daemon, which may be a disk of its own, or have one in it.
 #[test]
-fn the_rest_of_a_whole_goes_when_something_stays() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn the_rest_of_a_whole_goes_when_something_stays_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let place = Place::new();
     let (tree, disk) = (place.at("tree"), place.at("tree/disk"));
     wide(&tree, 20);
@@ -293,14 +285,13 @@ fn the_rest_of_a_whole_goes_when_something_stays() {
 
 /// As on a kernel that lacks the call for it.
 #[test]
-fn mounts_are_told_apart_without_the_newer_call_too() {
+fn mounts_are_told_apart_without_the_newer_call_too_as_root() {
     let place = Place::new();
     let root = super::Root::of(&place.at("tree")).unwrap();
     assert!(root.entry().enter_by_mount().is_ok());
-    if nix::unistd::geteuid().is_root() {
-        let (at, other) = (place.at("tree"), place.at("other"));
-        let _mounted = Mounted::new(&other, &at);
-        let entered = root.entry().enter_by_mount();
-        assert_eq!(entered.unwrap_err(), rustix::io::Errno::XDEV);
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    let (at, other) = (place.at("tree"), place.at("other"));
+    let _mounted = Mounted::new(&other, &at);
+    let entered = root.entry().enter_by_mount();
+    assert_eq!(entered.unwrap_err(), rustix::io::Errno::XDEV);
 }

@@ -107,19 +107,16 @@ mod tests {
     struct Node(tempfile::TempDir);
 
     impl Node {
-        /// None: only root can do it.
-        fn new() -> Option<Node> {
+        fn new() -> Node {
+            assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
             let node = Node(tempfile::tempdir().unwrap());
             for path in ["volume/at/sets/deep", "cache", "home"] {
                 fs::create_dir_all(node.at(path)).unwrap();
             }
             fs::set_permissions(node.0.path(), Permissions::from_mode(0o755)).unwrap();
             fs::write(node.at("volume/at/sets/deep/one"), "1").unwrap();
-            let is_root = nix::unistd::geteuid().is_root();
-            is_root.then(|| {
-                chown(node.at("cache"), Some(EVERYBODY), Some(EVERYBODY)).unwrap();
-                node
-            })
+            chown(node.at("cache"), Some(EVERYBODY), Some(EVERYBODY)).unwrap();
+            node
         }
 
         fn at(&self, path: &str) -> PathBuf {
@@ -157,8 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_nobodys_and_everybody_reads_it() {
-        let Some(node) = Node::new() else { return };
+    fn a_copy_is_nobodys_and_everybody_reads_it_as_root() {
+        let node = Node::new();
         let key = node.copy("/sets").unwrap();
         let copied = node.at("cache").join(&key).join("sets/deep/one");
         assert_eq!(fs::read_to_string(&copied).unwrap(), "1");
@@ -173,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_copied_that_not_everybody_may_read_or_that_lies_elsewhere() {
-        let Some(node) = Node::new() else { return };
+    fn nothing_is_copied_that_not_everybody_may_read_or_that_lies_elsewhere_as_root() {
+        let node = Node::new();
         let closed = |node: &Node| node.copy("/sets").unwrap_err().is_closed;
         let secret = node.at("home/secret");
         fs::write(&secret, "mine").unwrap();

@@ -49,7 +49,7 @@ fn is_opaque(path: &Path) -> bool {
 }
 
 #[test]
-fn files_have_their_names_links_modes_and_times() {
+fn files_have_their_names_links_modes_and_times_as_root() {
     let long = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
     let (_folder, root, outcome) = unpacked(&[
         (EntryType::Directory, "./usr/", ""),
@@ -68,9 +68,8 @@ fn files_have_their_names_links_modes_and_times() {
     assert_eq!((file.mode() & 0o7777, file.nlink(), file.mtime()), (0o4750, 2, 1_000_000));
     let directory = directory.unwrap();
     assert_eq!((directory.mode() & 0o7077, directory.mtime()), (0o1050, 1_000_000));
-    if rustix::process::geteuid().is_root() {
-        assert_eq!((file.uid(), file.gid(), directory.uid()), (70, 80, 70));
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
+    assert_eq!((file.uid(), file.gid(), directory.uid()), (70, 80, 70));
     assert!(!root.join("dev/null").exists());
 }
 

@@ -187,10 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn root_opens_what_the_user_of_the_job_may_open() {
-        if !geteuid().is_root() {
-            return;
-        }
+    fn root_opens_what_the_user_of_the_job_may_open_as_root() {
+        assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody = 65_534;
         let (_directory, root) = root();
         let path = path_of(&root.directory);
@@ -212,10 +210,8 @@ mod tests {
     /// A kernel may forbid a user to make links to files of others; they are made as root here, as
     /// a user could on other kernels.
     #[test]
-    fn a_hard_link_to_a_file_of_somebody_else_is_not_read() {
-        if !geteuid().is_root() {
-            return;
-        }
+    fn a_hard_link_to_a_file_of_somebody_else_is_not_read_as_root() {
+        assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody = 65_534;
         let (directory, root) = root();
         let path = path_of(&root.directory);

@@ -115,10 +115,8 @@ fn wanted(sshd: &Sshd, path: &Path, host_key: &str) -> Task {
 const LET_GO: Task = Task::LetGo { is_forced: false };
 
 #[test]
-fn a_share_is_mounted_once_and_gone_with_its_last_user() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn a_share_is_mounted_once_and_gone_with_its_last_user_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let (sshd, share) = (Sshd::start(), tempfile::tempdir().unwrap());
     let node = Node { directory: tempfile::tempdir().unwrap() };
     let mount =
@@ -152,10 +150,8 @@ fn a_share_is_mounted_once_and_gone_with_its_last_user() {
 
 /// What waits for a mount can be made to fail, again and again, while a job has it.
 #[test]
-fn a_mount_stays_when_its_waits_are_ended() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn a_mount_stays_when_its_waits_are_ended_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let directory = tempfile::tempdir().unwrap();
     let [at, place] = ["at", "place"].map(|name| directory.path().join(name));
     for path in [&at, &place] {
@@ -184,10 +180,8 @@ fn a_mount_stays_when_its_waits_are_ended() {
 
 /// A server that stands still holds up whoever looks, and nobody who lets go of it.
 #[test]
-fn a_share_that_hangs_is_let_go() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+fn a_share_that_hangs_is_let_go_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let (sshd, share) = (Sshd::start(), tempfile::tempdir().unwrap());
     let node = Node { directory: tempfile::tempdir().unwrap() };
     node.touch("a", "57-0", wanted(&sshd, share.path(), &sshd.host_key())).unwrap();
