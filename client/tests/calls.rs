@@ -234,9 +234,11 @@ async fn a_refusal_of_a_former_life_is_not_believed() {
 #[tokio::test]
 async fn a_member_that_is_gone_is_passed_over_or_named() {
     let (authority, mut tasks) = (authority(), tasks());
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let gone = listener.local_addr().unwrap();
-    drop(listener);
+    // The socket stays bound without listening, so the kernel gives the port to nobody else.
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let gone = reserved.local_addr().unwrap();
     let (address, _) = member(&mut tasks, &authority, Script::default()).await;
     let reaches = client(&authority, &[gone, address], PATIENT);
     assert!(reaches.who_am_i(WhoAmIRequest {}).await.is_ok());

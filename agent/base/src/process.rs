@@ -318,7 +318,7 @@ mod tests {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(20);
         while !describe(&[pid, pid]).starts_with(&format!("sleep ({pid}) in state S")) {
             assert!(std::time::Instant::now() < end, "{}", describe(&[pid]));
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         assert!(describe(&[pid, 1, 2, 3, 4, 5]).ends_with("; and 2 more"));
         child.kill().unwrap();

@@ -206,7 +206,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(30);
         while at.exists() {
             assert!(Instant::now() < end, "{:?}", litter.borrow());
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 
@@ -225,7 +225,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(30);
         while left.exists() {
             assert!(Instant::now() < end, "it stays");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         drop(queue);
         thread.join().unwrap();

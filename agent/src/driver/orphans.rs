@@ -164,7 +164,7 @@ mod tests {
         while !orphans.kill() {
             assert!(Instant::now() < end);
             let _ = child.try_wait();
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(child.wait().unwrap().code(), None, "it was killed");
     }
@@ -183,14 +183,14 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(60);
         while !orphans.left.contains(&pid) {
             assert!(!orphans.kill() && Instant::now() < end);
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         assert!(matches!(child.try_wait(), Ok(None)), "it may be another's");
         process::simulate_hang(pid, false);
         while !orphans.kill() {
             assert!(Instant::now() < end);
             let _ = child.try_wait();
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(child.wait().unwrap().code(), None, "it was killed");
     }

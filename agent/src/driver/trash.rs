@@ -487,7 +487,7 @@ done
             let end = Instant::now() + Duration::from_secs(30);
             while self.names() != names {
                 assert!(Instant::now() < end, "{:?}, and not {names:?}", self.names());
-                std::thread::yield_now();
+                std::thread::sleep(Duration::from_millis(2));
             }
         }
     }
@@ -497,7 +497,7 @@ done
         let text = |litter: &Option<Litter>| litter.as_ref().map(|one| one.why.clone());
         while !is_it(&text(&litter.borrow()).unwrap_or_default()) {
             assert!(Instant::now() < end, "{:?}", litter.borrow());
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 
@@ -547,7 +547,7 @@ done
         let end = Instant::now() + Duration::from_secs(30);
         while !place.0.path().join("ended").exists() {
             assert!(Instant::now() < end, "it has not begun");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         place.until(&["1"]);
         assert_eq!(*litter.borrow(), None);

@@ -225,7 +225,7 @@ mod tests {
         assert_eq!([ask(10), ask(60_000)], [None, None], "the second one does not even wait");
         drop(hangs);
         while ask(10).is_none() {
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 }

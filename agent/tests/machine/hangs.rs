@@ -121,7 +121,7 @@ async fn what_does_not_end_is_told_of_and_keeps_what_it_holds_as_root() {
             let (_, shares) = node.handle.shares().await.unwrap();
             match shares.iter().find_map(|share| share.stuck.clone()) {
                 Some(stuck) => break stuck,
-                None => tokio::task::yield_now().await,
+                None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }
         }
     };

@@ -186,7 +186,7 @@ async fn a_step_that_takes_its_time_is_told() {
             let (_, shares) = node.handle.shares().await.unwrap();
             match shares.iter().find_map(|share| share.preparing.clone()) {
                 Some(step) => break step,
-                None => tokio::task::yield_now().await,
+                None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }
         }
     };
@@ -201,7 +201,7 @@ async fn a_step_that_takes_too_long_is_named() {
     let mut node = Node::start().await;
     node.run(1, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
     while node.handle.shares().await.unwrap().1.iter().all(|share| share.preparing.is_none()) {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };

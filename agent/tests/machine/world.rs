@@ -236,7 +236,7 @@ impl Drop for Root {
                             let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL);
                         }
                     }
-                    std::thread::yield_now();
+                    std::thread::sleep(Duration::from_millis(2));
                 }
             }
             let _ = std::fs::remove_dir(group);
@@ -401,7 +401,7 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let end = std::time::Instant::now() + PATIENCE;
     while !holds() {
         assert!(std::time::Instant::now() < end, "it never came about: {what}");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -61,7 +61,7 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     cluster.say(member, told(&set(3, &[]), Vec::new())).await;
     let shim = root.path().join("shims/57-0");
     while shim.exists() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     let all = cluster.ask(member, log_want(57, false, 7, 0)).await;
     let (found, end) = text(&all, 7);
@@ -135,7 +135,7 @@ async fn two_shares_of_a_gang_on_one_node_keep_their_ranks() {
         .await;
     cluster.say(member, told(&set(3, &[]), Vec::new())).await;
     while root.path().join("shims/57-0").exists() || root.path().join("shims/57-1").exists() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     for (group, expected) in [(0, "group 0\n"), (1, "group 1\n")] {
         let Want::Log(mut want) = log_want(57, false, 0, 0) else { panic!() };
@@ -193,7 +193,7 @@ async fn files_are_read_and_nothing_leads_outside_as_root() {
     cluster.reports(true, |report| matches!(report.what, ReportKind::Started(_))).await;
     let scratch = root.path().join("jobs/812/57-0");
     while !scratch.join("ready").exists() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     let temp: i32 = FileRoot::Temp.into();
     let list = |path: &str| {

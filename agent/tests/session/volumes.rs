@@ -66,7 +66,7 @@ async fn run(
     let said = read("prepare.err");
     let home = root.path().join(format!("shims/{allocation}-0"));
     while home.exists() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     (cause.unwrap(), read("0.out"), said)
 }

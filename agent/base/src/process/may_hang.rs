@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(count, 1, "it is not asked again while it hangs");
         drop(answer);
         while hanging(|hanging| hanging.contains(&PIDS[1])) {
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
         assert!(known(ask(&PIDS, question)).eq(PIDS));
     }

@@ -126,7 +126,7 @@ mod tests {
             if moved(&later, 3) >= moved(&seen, 3) + 50_000 {
                 break later;
             }
-            std::thread::yield_now();
+            std::thread::sleep(std::time::Duration::from_millis(2));
         };
         assert!(moved(&later, 4) < moved(&seen, 4) + 50_000, "{later:?}");
         drop(first.stdin.take());

@@ -38,7 +38,7 @@ impl Sshd {
         command.args(["-D", "-f", &at("config")]).stderr(Stdio::null());
         let process = command.spawn().expect("install openssh-server");
         while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
-            std::thread::yield_now();
+            std::thread::sleep(std::time::Duration::from_millis(2));
         }
         Sshd { directory, port, process }
     }

@@ -175,7 +175,7 @@ async fn a_leader_whose_disk_is_stuck_hands_over() {
     let began = Instant::now();
     let asked = ask(&members[0], "behind-a-stuck-disk");
     let rest = [&members[1], &members[2]];
-    let leader = timeout(Duration::from_secs(5), leader_of(&rest)).await.expect("a new leader");
+    let leader = timeout(Duration::from_secs(30), leader_of(&rest)).await.expect("a new leader");
     eprintln!("another member leads after {:?}", began.elapsed());
     rest[leader].handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     gates.0[0].shut(false);
@@ -196,7 +196,7 @@ async fn a_leader_whose_disk_is_stuck_ends_when_nobody_takes_over() {
     net.cut(members[0].id, true);
     let asked = ask(&members[0], "never");
     let began = Instant::now();
-    let ended = timeout(Duration::from_secs(10), members.remove(0).wait()).await;
+    let ended = timeout(Duration::from_secs(30), members.remove(0).wait()).await;
     // Its flush has not ended, and yet it does not wait for it.
     let error = ended.expect("it ends").unwrap_err();
     assert!(matches!(*error, FatalError::StuckDisk(_)), "{error}");

@@ -35,6 +35,17 @@ pub(crate) fn request_id() -> bytes::Bytes {
     u128::from(number).to_be_bytes().to_vec().into()
 }
 
+/// A loopback address that only this process uses, also while its member is stopped.
+pub(crate) fn reserve_address() -> SocketAddr {
+    // The socket stays bound without listening, so the kernel gives the port to nobody else.
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = reserved.local_addr().unwrap();
+    std::mem::forget(reserved);
+    address
+}
+
 /// A cluster of one member.
 pub(crate) struct Cluster {
     root: TempDir,
@@ -56,7 +67,7 @@ impl Cluster {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("member");
         // The address stands in the log, so that the port must be known before it is used.
-        let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let listen = reserve_address();
         let options = InitOptions {
             folder: folder.clone(),
             address: listen.to_string(),
@@ -110,7 +121,7 @@ impl Cluster {
         let copied =
             std::process::Command::new("cp").arg("-a").args([&self.folder, &folder]).status();
         assert!(copied.unwrap().success());
-        let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let listen = reserve_address();
         let (handle, running) = Cluster::run(&folder, listen, Build::CURRENT).await;
         let made = self.made.clone();
         Cluster { root, folder, listen, made, handle, running }

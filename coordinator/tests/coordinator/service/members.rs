@@ -1,7 +1,7 @@
 //! Members join, vote, take over, and leave: over real connections, in one process.
 
 use crate::service::agent::Agent;
-use crate::service::cluster::{Cluster, PATIENCE, User, request_id};
+use crate::service::cluster::{Cluster, PATIENCE, User, request_id, reserve_address};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -42,10 +42,6 @@ struct Other {
     running: Option<(Handle, JoinHandle<Result<(), ServeError>>)>,
 }
 
-fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
-
 pub(crate) async fn member_token(admin: &mut User) -> Token {
     let request = v1::CreateMemberTokenRequest { request_id: request_id(), life_ms: 0 };
     let answer = admin.cluster.create_member_token(request).await.unwrap().into_inner();
@@ -63,7 +59,7 @@ impl Other {
     }
 
     async fn join_in(cluster: &Cluster, root: TempDir) -> Other {
-        let address = free_address();
+        let address = reserve_address();
         let token = member_token(&mut cluster.admin()).await;
         let folder = root.path().join("member");
         let at = cluster.address();
@@ -434,8 +430,8 @@ async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
     // One that knows nothing of the token, with the same CAs: a copy of before.
     let former = cluster.copy_of_now().await;
     let token = member_token(&mut cluster.admin()).await;
-    let (folder, own) = (root.path().join("member"), free_address().to_string());
-    let nowhere = free_address().to_string();
+    let (folder, own) = (root.path().join("member"), reserve_address().to_string());
+    let nowhere = reserve_address().to_string();
     let join_at = |members: &[&str]| JoinOptions {
         patience: Duration::ZERO,
         members: members.iter().map(ToString::to_string).collect(),
@@ -457,7 +453,7 @@ async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
     let key_file = root.path().join(".other.join/request.key");
     let join_at = |members: &[&str]| JoinOptions {
         members: members.iter().map(ToString::to_string).collect(),
-        ..options(folder.clone(), &token, String::new(), free_address().to_string())
+        ..options(folder.clone(), &token, String::new(), reserve_address().to_string())
     };
     let refused = join(join_at(&[&nowhere, &former.address()])).await;
     assert!(matches!(refused, Err(JoinError::Refused(_))) && key_file.exists());
@@ -506,11 +502,11 @@ async fn a_folder_is_complete_or_not_there() {
     let (cluster, root) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let token = member_token(&mut cluster.admin()).await;
     let folder = root.path().join("member");
-    let own = free_address().to_string();
+    let own = reserve_address().to_string();
     // Nobody is there: the same key is kept for the next try.
     let nowhere = JoinOptions {
         patience: Duration::ZERO,
-        ..options(folder.clone(), &token, free_address().to_string(), own.clone())
+        ..options(folder.clone(), &token, reserve_address().to_string(), own.clone())
     };
     assert!(matches!(join(nowhere).await, Err(JoinError::Nobody { .. })));
     assert!(!folder.exists());
