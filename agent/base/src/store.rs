@@ -427,7 +427,6 @@ mod tests {
     struct Disk(tempfile::TempDir);
 
     impl Disk {
-        /// None if the test may not have one.
         fn mount() -> Disk {
             use nix::mount::{MsFlags, mount};
             let (at, kind) = (tempfile::tempdir().unwrap(), Some("tmpfs"));

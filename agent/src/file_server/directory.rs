@@ -210,7 +210,8 @@ mod tests {
     }
 
     #[test]
-    fn nobody_serves_the_system_or_what_others_can_exchange() {
+    fn nobody_serves_the_system_or_what_others_can_exchange_as_root() {
+        assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let own = Path::new(OWN);
         for system in ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
         {

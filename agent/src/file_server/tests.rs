@@ -3,6 +3,7 @@
 use super::*;
 use std::net::TcpListener;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -13,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 struct Lab {
     folder: TempDir,
     port: u16,
+    _reserved: TcpSocket,
     agent: Option<Agent>,
 }
 
@@ -27,8 +29,12 @@ impl Lab {
     fn new() -> Lab {
         // A test that cannot run here fails, and says what to do.
         assert_eq!(find_program().err(), None, "this test serves files");
-        let free = TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port();
-        Lab { folder: tempfile::tempdir().unwrap(), port: free, agent: None }
+        // The socket stays bound without listening, so the kernel gives the port to nobody else.
+        let reserved = TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind(([0, 0, 0, 0], 0).into()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        Lab { folder: tempfile::tempdir().unwrap(), port, _reserved: reserved, agent: None }
     }
 
     fn paths(&self) -> Paths {

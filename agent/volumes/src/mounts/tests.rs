@@ -2,10 +2,10 @@
 
 use super::{MountRequest, Order, Task, force, table};
 use std::fs::{self, Permissions};
-use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use tokio::net::TcpSocket;
 use yard_core::launch::MountSpec;
 
 /// A server of SSH for the account that runs the tests.
@@ -24,7 +24,11 @@ impl Sshd {
             keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &at(key)]);
             assert!(keygen.status().unwrap().success());
         }
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        // The socket stays bound without listening, so the kernel gives the port to nobody else.
+        let reserved = TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
         let text = format!(
             "ListenAddress 127.0.0.1\nPort {port}\nHostKey {}\nAuthorizedKeysFile {}\n\
              StrictModes no\nPermitRootLogin yes\nUsePAM no\nPidFile none\n\
