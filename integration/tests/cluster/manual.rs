@@ -5,7 +5,7 @@
 
 mod page;
 
-use crate::world::{Cluster, Home, installed, yard};
+use crate::world::{Cluster, Home, installed, need_python, yard};
 use page::{Script, Step};
 use std::collections::BTreeSet;
 use std::fs;
@@ -143,15 +143,6 @@ impl Reader {
     }
 }
 
-/// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
-fn require_python(modules: &[&str]) {
-    let check = "import importlib.util, sys; \
-                 sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
-    let status = Command::new("/usr/bin/python3").args(["-c", check]).args(modules).status();
-    let found = status.is_ok_and(|status| status.success());
-    assert!(found, "/usr/bin/python3 needs {modules:?}: run scripts/test");
-}
-
 /// The error of the argument parser for a command. `--help` keeps the command from running.
 fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
     let ran = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
@@ -160,13 +151,13 @@ fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
 
 #[test]
 fn readme() {
-    require_python(&["mpi4py", "numpy", "sklearn"]);
+    need_python(&["mpi4py", "numpy", "sklearn"]);
     Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow("README.md");
 }
 
 #[test]
 fn tutorial() {
-    require_python(&["torch"]);
+    need_python(&["torch"]);
     let reader = Reader::new(Cluster::start_with_short_lease(2));
     reader.follow("docs/tutorial.md");
     let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).ok();
@@ -175,7 +166,7 @@ fn tutorial() {
 
 #[test]
 fn pytorch() {
-    require_python(&["torch"]);
+    need_python(&["torch"]);
     Reader::with_two_nodes().with_examples().follow("docs/pytorch.md");
 }
 

@@ -4,7 +4,7 @@
 //! real PyTorch; the ignored ones run the examples with the other frameworks.
 
 use super::hosts::Hosts;
-use crate::world::{await_true, installed};
+use crate::world::{await_true, installed, need_python};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -112,16 +112,6 @@ fn shards_of_caffe2_meet_in_a_directory_that_they_share() {
     await_true("nothing stays on the share", is_empty);
 }
 
-/// Fails the test unless the system's Python has these modules, which Debian packages.
-fn need_modules(modules: &[&str]) {
-    for module in modules {
-        let script = format!("import importlib.util as u; exit(not u.find_spec('{module}'))");
-        let found = Command::new("/usr/bin/python3").args(["-c", &script]).status();
-        let fix = format!("apt-get install python3-{module}");
-        assert!(found.is_ok_and(|status| status.success()), "this test needs {module}: {fix}");
-    }
-}
-
 fn examples() -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").display().to_string()
 }
@@ -129,7 +119,7 @@ fn examples() -> String {
 #[test]
 #[ignore = "slow: needs JAX, TensorFlow and ChainerMN"]
 fn ranks_of_each_framework_add_up_their_numbers() {
-    need_modules(&["torch", "mpi4py"]);
+    need_python(&["torch", "mpi4py"]);
     let python = |name| installed(&format!("frameworks/{name}/bin/python")).display().to_string();
     let (python, chainer) = (python("today"), python("chainer"));
     let hosts = Hosts::start(2);
@@ -152,7 +142,7 @@ fn ranks_of_each_framework_add_up_their_numbers() {
 #[test]
 #[ignore = "slow: needs to import PyTorch on both hosts"]
 fn nodes_tell_how_fast_they_add_up_numbers() {
-    need_modules(&["torch"]);
+    need_python(&["torch"]);
     let hosts = Hosts::start(2);
     said(&hosts, "torch\npreflight: true", "'true'");
     let told = hosts.yard(&["logs", "0", "--prepare"]).ok().out;
@@ -171,7 +161,7 @@ fn train_digits(file: &str, flags: &[&str]) -> String {
 
 #[test]
 fn pytorch_ddp_trains_on_two_hosts() {
-    need_modules(&["torch", "sklearn"]);
+    need_python(&["torch", "sklearn"]);
     let out = train_digits("job-torch.yaml", &["--ranks-per-node", "1"]);
     assert_eq!(out.matches("replica is the same as on all 2").count(), 2, "{out}");
 }
@@ -179,7 +169,7 @@ fn pytorch_ddp_trains_on_two_hosts() {
 #[test]
 #[ignore = "slow: needs mpi4py"]
 fn the_digits_examples_train_with_two_ranks_on_each_host() {
-    need_modules(&["torch", "sklearn", "mpi4py"]);
+    need_python(&["torch", "sklearn", "mpi4py"]);
     for file in ["job.yaml", "job-torch.yaml"] {
         train_digits(file, &[]);
     }

@@ -23,6 +23,7 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use yard::{Ran, Yard};
 use yard_integration::NEXT_VERSION_MARK;
@@ -48,6 +49,15 @@ pub(crate) const SMALL: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
 /// Fails the test unless it runs as root.
 pub(crate) fn need_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
+}
+
+/// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
+pub(crate) fn need_python(modules: &[&str]) {
+    let check = "import importlib.util, sys; \
+                 sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
+    let status = Command::new("/usr/bin/python3").args(["-c", check]).args(modules).status();
+    let found = status.is_ok_and(|status| status.success());
+    assert!(found, "/usr/bin/python3 needs {modules:?}: run scripts/test");
 }
 
 /// The path of a tool that `scripts/test` installs in `target/`. Fails the test if it is missing.
