@@ -16,6 +16,15 @@ pub enum EntryKind {
     File,
 }
 
+/// What a directory holds, including its subdirectories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DirectorySize {
+    /// The total size of its regular files.
+    pub bytes: u64,
+    /// The number of its entries that are not directories.
+    pub files: u32,
+}
+
 /// Whether a directory is known to hold nothing but empty directories, or does not exist.
 pub fn is_empty(path: &Path) -> bool {
     let open = match Root::of(path).and_then(|root| root.entry().enter()) {
@@ -31,13 +40,13 @@ pub fn is_empty(path: &Path) -> bool {
 
 /// The bytes below a directory, and the number of its files and links. The count stops after
 /// `FILE_ENTRIES_SCAN_MAX` entries.
-pub fn size_of(path: &Path) -> (u64, u32) {
+pub fn size_of(path: &Path) -> DirectorySize {
     let (mut bytes, mut files) = (0u64, 0u32);
     visit_sizes(path, &mut |_, kind, size| {
         bytes = bytes.saturating_add(size);
         files += u32::from(kind != EntryKind::Directory);
     });
-    (bytes, files)
+    DirectorySize { bytes, files }
 }
 
 /// Visits each entry, depth first, with its name if it is at the top level, its kind and its size.

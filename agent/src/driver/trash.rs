@@ -156,7 +156,7 @@ impl Watcher {
             if self.running.is_none() && (self.wanted || self.again.is_some_and(is_past)) {
                 self.begin();
             }
-            self.tell();
+            self.publish();
             if !self.wait() {
                 return self.end();
             }
@@ -346,7 +346,7 @@ impl Watcher {
     }
 
     /// Tells what does not go, if that is news.
-    fn tell(&self) {
+    fn publish(&self) {
         let elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let all = elsewhere.iter().chain(&self.aside).chain(&self.refused);
         let why = all.clone().next().map(|(name, why)| {

@@ -56,12 +56,12 @@ pub(crate) fn make_ready(directory: &Path, own: &Path) -> Result<(), String> {
     }
     check_place(directory, own)?;
     check_way(directory)?;
-    make(directory).map_err(told("make", directory))?;
+    make(directory).map_err(io_message("make", directory))?;
     let mark = directory.join(MARK);
     // Whatever has the name: a link is not followed.
     match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&mark) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(told("write to", directory)(error))
+            Err(io_message("write to", directory)(error))
         }
         _ => Ok(()),
     }
@@ -116,7 +116,7 @@ fn open<T>(with: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T {
 }
 
 fn room(directory: &Path) -> Result<Room, String> {
-    let found = statvfs(directory).map_err(|errno| told("read", directory)(errno.into()))?;
+    let found = statvfs(directory).map_err(|errno| io_message("read", directory)(errno.into()))?;
     let size = |blocks: u64| blocks.saturating_mul(found.fragment_size());
     Ok(Room { bytes: size(found.blocks()), free: size(found.blocks_available()) })
 }
@@ -146,7 +146,7 @@ fn check_way(directory: &Path) -> Result<(), String> {
         let found = match fs::symlink_metadata(part) {
             Ok(found) => found,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(told("read", part)(error)),
+            Err(error) => return Err(io_message("read", part)(error)),
         };
         if found.is_symlink() {
             return Err(format!("{shown} is a link: name the directory that it leads to"));
@@ -176,7 +176,7 @@ fn make(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o1777))
 }
 
-fn told(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+fn io_message(what: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {what} {}: {error}", path.display())
 }

@@ -284,7 +284,7 @@ impl Keeper {
     async fn end(&mut self) {
         self.end_server().await;
         (self.ended, self.exports, self.waits) = (None, Vec::new(), false);
-        self.tell(Vec::new());
+        self.publish(Vec::new());
     }
 
     async fn end_server(&mut self) {
@@ -310,7 +310,7 @@ impl Keeper {
         }
         let mut found = Vec::new();
         for export in &wanted.exports {
-            found.push(self.look(export, pid.is_some()).await);
+            found.push(self.check_export(export, pid.is_some()).await);
         }
         if self.port > 0
             && let Err(error) = self.serve(wanted, &found, pid).await
@@ -320,12 +320,12 @@ impl Keeper {
         let told = wanted.exports.iter().zip(&found);
         let told: Vec<_> = told.map(|(export, found)| self.describe(export, found)).collect();
         let is_settled = told.iter().all(|one| !one.starts);
-        self.tell(told);
+        self.publish(told);
         is_settled
     }
 
     /// What is served stays, whatever becomes of its directory: only what begins is looked at.
-    async fn look(&mut self, export: &Export, is_running: bool) -> ExportState {
+    async fn check_export(&mut self, export: &Export, is_running: bool) -> ExportState {
         if let Some(why) = &self.lacks {
             return ExportState::Unfit(why.clone());
         }
@@ -422,7 +422,7 @@ impl Keeper {
     }
 
     /// Tells how it is, if that is news.
-    fn tell(&self, mut all: Vec<v1::ServedDirectory>) {
+    fn publish(&self, mut all: Vec<v1::ServedDirectory>) {
         self.told.send_if_modified(|told| {
             for one in &mut all {
                 let before = told.iter().find(|old| old.name == one.name);

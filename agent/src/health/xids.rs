@@ -186,7 +186,7 @@ impl Listener {
         if let (Some(gpu), Some(number)) = (gpu, number) {
             let xid = Xid { gpu, number };
             if heard.echoes.is_news(&xid, Teller::Nvml, Instant::now()) {
-                self.tell(xid);
+                self.report(xid);
             }
         }
     }
@@ -202,7 +202,7 @@ impl Listener {
             let Some((_, gpu)) = gpu else { continue };
             let xid = Xid { gpu: gpu.clone(), number };
             if heard.echoes.is_news(&xid, Teller::Kernel, Instant::now()) {
-                self.tell(xid);
+                self.report(xid);
             }
         }
         if is_news {
@@ -219,7 +219,7 @@ impl Listener {
         }
     }
 
-    fn tell(&self, xid: Xid) {
+    fn report(&self, xid: Xid) {
         let (gpu, number) = (xid.gpu.clone(), xid.number);
         tracing::warn!(gpu, xid = number, "the driver reports an error");
         if self.sender.try_send(xid).is_err() {

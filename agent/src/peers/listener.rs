@@ -78,7 +78,8 @@ impl Listener {
     pub(crate) async fn run(
         self,
         paths: Paths,
-        (trees, images): (Arc<Trees>, Arc<Images>),
+        trees: Arc<Trees>,
+        images: Arc<Images>,
         arbiter: Arbiter,
         (folder, replaced): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,

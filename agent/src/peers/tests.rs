@@ -187,7 +187,8 @@ async fn start(authority: &Authority, count: u32, stop: &CancellationToken) -> V
         let trees = Arc::new(Trees::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
-            (trees, images(&paths)),
+            trees,
+            images(&paths),
             arbiter(&paths),
             certificate,
             stop.clone(),
@@ -248,7 +249,8 @@ async fn giver(
     let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
-        (trees, images(&paths)),
+        trees,
+        images(&paths),
         arbiter(&paths),
         certificate,
         stop.clone(),

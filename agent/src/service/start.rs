@@ -415,7 +415,8 @@ impl Startup {
         if let Some(Ok(listener)) = self.listener.take() {
             let serving = listener.run(
                 shared.paths.clone(),
-                (trees, shared.images.clone()),
+                trees,
+                shared.images.clone(),
                 shared.arbiter.clone(),
                 (self.node_files.folder().to_path_buf(), self.certificates.subscribe()),
                 stop.clone(),

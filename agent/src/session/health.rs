@@ -164,7 +164,7 @@ impl Observer {
                 }
                 () = self.probe.changed() => Ok(()),
                 _ = looks.tick() => {
-                    self.look().await;
+                    self.rescan().await;
                     Ok(())
                 }
             };
@@ -174,7 +174,7 @@ impl Observer {
     }
 
     /// Looks at the rest of the machine, and again at what failed.
-    async fn look(&mut self) {
+    async fn rescan(&mut self) {
         let gpu_nodes = self.probe.now().found.numa_nodes();
         match scan(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
             Ok(facts) => {

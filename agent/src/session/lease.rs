@@ -123,7 +123,7 @@ impl LeaseRenewer {
                         ticks = self::ticks(&new_lease.times);
                     }
                 }
-                Some(said) = said.recv() => self.hear(said),
+                Some(said) = said.recv() => self.on_answer(said),
                 Some(Ok(won)) = polls.open.join_next() => self.on_poll(won, &mut polls),
                 Ok(()) = self.terms.changed() => {
                     self.terms.borrow_and_update().iter().for_each(|new| self.holder.on_terms(new));
@@ -180,7 +180,7 @@ impl LeaseRenewer {
         }
     }
 
-    fn hear(&mut self, said: RenewalAnswer) {
+    fn on_answer(&mut self, said: RenewalAnswer) {
         match said.answer {
             Ok(ack) if ack.member != said.member => {
                 tracing::warn!(member = %said.member, "it answers in another's name");

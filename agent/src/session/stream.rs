@@ -274,7 +274,7 @@ impl Stream<'_> {
                     let message = message.map_err(|s| StreamError::Status(Box::new(s)))?;
                     let what = message.ok_or(StreamError::Closed)?.what;
                     let what = what.ok_or(StreamError::Protocol("a message without content"))?;
-                    obeying = self.hear(what, welcomed).await?;
+                    obeying = self.on_message(what, welcomed).await?;
                     // Not before: a slow disk here must not pass for a silent leader.
                     heard = Instant::now();
                 }
@@ -287,7 +287,7 @@ impl Stream<'_> {
                         self.sent += 1;
                         let known = batch.into_iter().map(|report| report.at_level(self.level));
                         let payload = known.collect::<Vec<Report>>().to_payload()?;
-                        room.send(told(Out::Reports(Reports { nth: self.sent, payload })));
+                        room.send(agent_message(Out::Reports(Reports { nth: self.sent, payload })));
                     }
                 }
                 batch = next_batch(&mut self.reports), if self.batch.is_none() => {
@@ -307,12 +307,12 @@ impl Stream<'_> {
                     changed.map_err(|_| StreamError::Closed)?;
                     let facts = Some(news.facts.borrow_and_update().clone());
                     // Where there is no room, the next ones do.
-                    let _ = out.try_send(told(Out::Facts(internal::Facts { facts })));
+                    let _ = out.try_send(agent_message(Out::Facts(internal::Facts { facts })));
                 }
                 changed = news.kept.changed(), if welcomed.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let payload = news.kept.borrow_and_update().to_payload()?;
-                    let kept = told(Out::Kept(internal::KeptThings { payload }));
+                    let kept = agent_message(Out::Kept(internal::KeptThings { payload }));
                     out.send(kept).await.map_err(|_| StreamError::Closed)?;
                 }
                 changed = news.certificate.changed() => {
@@ -323,7 +323,7 @@ impl Stream<'_> {
     }
 
     /// Takes one message. A set is obeyed by what is returned.
-    async fn hear(
+    async fn on_message(
         &mut self,
         what: In,
         welcomed: &mut Option<Instant>,
@@ -367,7 +367,7 @@ impl Stream<'_> {
                 let receipt = self.shared.arbiter.learn(&terms).await.map_err(Fatal::from)?;
                 let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
                 self.out
-                    .send(told(Out::Receipt(receipt)))
+                    .send(agent_message(Out::Receipt(receipt)))
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
@@ -503,7 +503,7 @@ impl Stream<'_> {
 
     fn hello(&self) -> Result<AgentMessage, StreamError> {
         let inventory = self.shared.inventory.borrow().clone();
-        Ok(told(Out::Hello(Hello {
+        Ok(agent_message(Out::Hello(Hello {
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
             held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),
@@ -529,14 +529,14 @@ impl Stream<'_> {
             sent: self.sent,
             fence: self.shared.fence.borrow().to_payload()?,
         };
-        match self.out.try_send(told(Out::Ping(ping))) {
+        match self.out.try_send(agent_message(Out::Ping(ping))) {
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(StreamError::Closed),
         }
     }
 }
 
-fn told(what: Out) -> AgentMessage {
+fn agent_message(what: Out) -> AgentMessage {
     AgentMessage { what: Some(what) }
 }
 

@@ -122,7 +122,9 @@ impl Run<'_> {
         }
         let failure = match ended {
             Some(Ok(Ok(status))) if status.success() => None,
-            Some(Ok(Ok(status))) => Some(Failure { how: told(status), why: output.last_line() }),
+            Some(Ok(Ok(status))) => {
+                Some(Failure { how: describe_exit(status), why: output.last_line() })
+            }
             Some(Ok(Err(error))) => Some(Failure::of(format!("no end: {error}"))),
             Some(Err(_)) => {
                 let how = format!("no end within {} s", self.setup.timeout_ms / 1_000);
@@ -236,7 +238,7 @@ fn kill_group(group: Pid) {
     }
 }
 
-fn told(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

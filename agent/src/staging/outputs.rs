@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use yard_agent_base::output_record::{KeptOutput, Record};
-use yard_agent_base::output_size::size_of;
+use yard_agent_base::output_size::{DirectorySize, size_of};
 use yard_agent_data::outputs::kept;
 use yard_common::id::MemberId;
 use yard_common::limits::{
@@ -165,7 +165,8 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
 /// Whether an output has files, and is within the limits for copies.
 async fn is_copied(directory: &Path) -> bool {
     let directory = directory.to_path_buf();
-    let (bytes, files) = spawn_blocking(move || size_of(&directory)).await.unwrap_or((0, 1));
+    let size = spawn_blocking(move || size_of(&directory)).await;
+    let DirectorySize { bytes, files } = size.unwrap_or(DirectorySize { bytes: 0, files: 1 });
     bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
 }
 

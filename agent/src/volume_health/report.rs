@@ -32,8 +32,10 @@ pub(super) type Uses = Vec<(AssignmentId, String)>;
 
 /// Facts of a volume, which has a problem or none since then.
 pub(super) fn facts(
-    (spec, uses): (&MountSpec, &Uses),
-    (server, since_wall_ms): (&Server, u64),
+    spec: &MountSpec,
+    uses: &Uses,
+    server: &Server,
+    since_wall_ms: u64,
     node: &str,
     job_of: impl Fn(AssignmentId) -> u64,
 ) -> v1::MountFacts {
@@ -156,7 +158,7 @@ mod tests {
             public: false,
         };
         let uses = vec![(id, "/data".to_string())];
-        let facts = facts((&spec, &uses), (&Server::new(), 3), "n1", |_| 8);
+        let facts = facts(&spec, &uses, &Server::new(), 3, "n1", |_| 8);
         assert_eq!((&*facts.source, &*facts.problem, facts.since_wall_ms), ("nas:/a", "", 3));
         assert_eq!((facts.uses[0].job_id, facts.uses[0].allocation_id), (8, 57));
     }

@@ -353,9 +353,8 @@ impl Volume {
         node: &str,
         job_of: impl Fn(AssignmentId) -> u64,
     ) -> VolumeStatus {
-        let seen = (&self.server, self.since_wall_ms);
         VolumeStatus {
-            facts: facts((&self.spec, &self.uses), seen, node, job_of),
+            facts: facts(&self.spec, &self.uses, &self.server, self.since_wall_ms, node, job_of),
             directory: directory.into(),
             answers: self.spec.answers.clone(),
             is_silent: self.server.is_silent(),

@@ -18,7 +18,9 @@ pub enum VolumeSource {
 /// # Errors
 /// For people: why this node has no such thing.
 pub fn volume_for(
-    (paths, cgroups, programs): (&Paths, &Support, &[(String, String)]),
+    paths: &Paths,
+    cgroups: &Support,
+    programs: &[(String, String)],
     spec: &MountSpec,
     owner: (u32, u32),
     credentials: Option<String>,

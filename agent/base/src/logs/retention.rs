@@ -245,8 +245,8 @@ impl Retention {
     pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
         let of_job = |job: &PathBuf| {
             let all = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
-            let sizes = all.map(|output| size_of(&output)).filter(|(_, files)| *files > 0);
-            Some((job_of(job)?, sizes.map(|(bytes, _)| bytes).reduce(u64::saturating_add)?))
+            let sizes = all.map(|output| size_of(&output)).filter(|size| size.files > 0);
+            Some((job_of(job)?, sizes.map(|size| size.bytes).reduce(u64::saturating_add)?))
         };
         let mut jobs: Vec<_> = self.ended_jobs().iter().flatten().filter_map(of_job).collect();
         jobs.sort_by_key(|(job, bytes)| (Reverse(*bytes), *job));

@@ -142,7 +142,7 @@ impl Pass<'_> {
             // Somebody was quicker; or it holds what did not go, and that was told.
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::EXIST) => {}
             Err(errno) => {
-                self.why.get_or_insert_with(|| told(errno));
+                self.why.get_or_insert_with(|| describe_errno(errno));
             }
         }
     }
@@ -163,11 +163,11 @@ fn make_passable(entry: Entry<'_>) {
 }
 
 fn refused(errno: Errno) -> Removed {
-    Removed::Refused(told(errno))
+    Removed::Refused(describe_errno(errno))
 }
 
 /// The names of what users had are theirs: others read this too.
-fn told(errno: Errno) -> String {
+fn describe_errno(errno: Errno) -> String {
     match errno {
         Errno::XDEV | Errno::BUSY => "something is mounted in it".into(),
         errno => io::Error::from(errno).to_string(),

@@ -88,12 +88,12 @@ fn take(root: &Path, part: Part, visit: &Visit<'_>) -> io::Result<Vec<Part>> {
         Part::Names(names) => {
             for name in names {
                 let path = root.join(&name);
-                let metadata = fs::metadata(&path).map_err(|error| told(&path, &error))?;
+                let metadata = fs::metadata(&path).map_err(|error| with_path(&path, &error))?;
                 if metadata.is_dir() && leads_up(root, &name) {
                     let why = io::Error::other("it is a link to a directory above it");
-                    return Err(told(&path, &why));
+                    return Err(with_path(&path, &why));
                 }
-                visit(&name, &metadata).map_err(|error| told(&path, &error))?;
+                visit(&name, &metadata).map_err(|error| with_path(&path, &error))?;
                 if metadata.is_dir() {
                     found.push(Part::Directory(name));
                 }
@@ -111,7 +111,7 @@ fn leads_up(root: &Path, name: &Path) -> bool {
     is_link && above().is_none_or(|(to, above)| above.starts_with(to))
 }
 
-fn told(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

@@ -73,13 +73,13 @@ fn lack(path: &Path) -> Option<Lack> {
             {
                 let is_bare = above.parent().is_some() && is_empty(above);
                 return Some(match is_bare {
-                    true => told(&format!("{}/", above.display()), "is empty"),
-                    false => told(&part.to_string_lossy(), "is not there"),
+                    true => lack_at(&format!("{}/", above.display()), "is empty"),
+                    false => lack_at(&part.to_string_lossy(), "is not there"),
                 });
             }
             // What this user may not see is no question of this machine.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
-            Err(error) => return Some(told(&part.to_string_lossy(), &cannot_be_read(&error))),
+            Err(error) => return Some(lack_at(&part.to_string_lossy(), &cannot_be_read(&error))),
         }
     }
     None
@@ -92,11 +92,11 @@ fn is_empty(directory: &Path) -> bool {
 /// What is missing of a mount.
 fn mount_lack(mounts: &str, path: &str) -> Option<Lack> {
     if !mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|at| plain(at) == path) {
-        return Some(told(path, "has nothing mounted"));
+        return Some(lack_at(path, "has nothing mounted"));
     }
     // Only its server knows: what is known here says nothing of whether it is still there.
     let asked = nix::sys::statvfs::statvfs(path).map_err(io::Error::from);
-    asked.err().map(|error| told(path, &cannot_be_read(&error)))
+    asked.err().map(|error| lack_at(path, &cannot_be_read(&error)))
 }
 
 /// A path as the kernel writes it: spaces and the like by their numbers.
@@ -116,7 +116,7 @@ fn plain(text: &str) -> String {
 fn program_lack(directories: &str, name: &str) -> Option<Lack> {
     let mut places = directories.split(':').map(|at| PathBuf::from(at).join(name));
     let is_there = places.any(|place| place.metadata().is_ok_and(|found| found.is_file()));
-    (!is_there).then(|| told(name, "is in no directory of programs"))
+    (!is_there).then(|| lack_at(name, "is in no directory of programs"))
 }
 
 fn cannot_be_read(error: &io::Error) -> String {
@@ -124,7 +124,7 @@ fn cannot_be_read(error: &io::Error) -> String {
     format!("cannot be read: {}", errno.desc())
 }
 
-fn told(from: &str, why: &str) -> Lack {
+fn lack_at(from: &str, why: &str) -> Lack {
     Lack { from: from.into(), why: why.into() }
 }
 

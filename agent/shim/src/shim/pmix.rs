@@ -124,7 +124,7 @@ impl PmixServer {
     pub(super) fn serve(&mut self) {
         let Some(wire) = &mut self.wire else { return };
         match wire.flush().and_then(|()| wire.receive::<FromServer>()) {
-            Ok(messages) => messages.into_iter().for_each(|message| self.hear(message)),
+            Ok(messages) => messages.into_iter().for_each(|message| self.on_message(message)),
             // How it ended is seen when it is reaped.
             Err(WireError::Closed) => self.wire = None,
             Err(error) => self.hang_up(&error.to_string()),
@@ -138,7 +138,7 @@ impl PmixServer {
         }
     }
 
-    fn hear(&mut self, message: FromServer) {
+    fn on_message(&mut self, message: FromServer) {
         let acts = match message {
             FromServer::Ready(variables) => return self.is_now(State::Ready(variables)),
             FromServer::Failed(why) => return self.is_now(State::Failed(why)),

@@ -94,7 +94,7 @@ impl Following {
                 return Err(DataError::not_found("there is no such attempt on this node").into());
             }
             let last_look = !unknown && (!self.follow || progress == Progress::Over);
-            let moved = self.look(progress, answers).await?;
+            let moved = self.poll_streams(progress, answers).await?;
             if last_look && !moved {
                 return self.end(progress, answers).await;
             }
@@ -109,7 +109,7 @@ impl Following {
     }
 
     /// Sends what was written next. Returns whether there was anything.
-    async fn look(&mut self, progress: Progress, answers: &Answers) -> Result<bool, Cut> {
+    async fn poll_streams(&mut self, progress: Progress, answers: &Answers) -> Result<bool, Cut> {
         for at in 0..self.sources.len() {
             if self.sources[at].reader.is_none() {
                 self.open(at, progress == Progress::Over).await?;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use yard_agent_base::logs::Retention;
 use yard_agent_base::output_record::Record;
-use yard_agent_base::output_size::{EntryKind, is_empty, size_of, visit_sizes};
+use yard_agent_base::output_size::{DirectorySize, EntryKind, is_empty, size_of, visit_sizes};
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX};
@@ -57,7 +57,7 @@ fn rows(
         names.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.sort();
     let row = |name: &str, note: &str| {
-        let (size_bytes, files) = size_of(&root.join(name));
+        let DirectorySize { bytes: size_bytes, files } = size_of(&root.join(name));
         let (name, note, task_index, attempt) = (name.into(), note.into(), task, attempt.0);
         OutputSize { name, size_bytes, files, note, task_index, attempt, ..OutputSize::default() }
     };
@@ -113,7 +113,7 @@ mod tests {
         for (name, len) in [("out/a/w", 5_000), ("out/b", 7), ("log", 20)] {
             fs::write(place.path().join(name), vec![0; len]).unwrap();
         }
-        assert_eq!(size_of(place.path()), (5_027, 3));
+        assert_eq!(size_of(place.path()), DirectorySize { bytes: 5_027, files: 3 });
         fs::create_dir_all(place.path().join("none/a")).unwrap();
         assert!(is_empty(&place.path().join("none")) && !is_empty(place.path()));
         fs::remove_dir_all(place.path().join("none")).unwrap();

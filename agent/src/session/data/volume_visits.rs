@@ -144,8 +144,8 @@ pub(super) async fn visit(
     let credentials = credentials.transpose();
     let credentials = credentials.map_err(|_| DataError::not_allowed("its secret is no text"))?;
     let owner = (account.uid, account.gid);
-    let node = (&shared.paths, &shared.visits.cgroups, &*shared.visits.programs);
-    let source = volume_for(node, &spec, owner, credentials);
+    let Visits { cgroups, programs, .. } = &shared.visits;
+    let source = volume_for(&shared.paths, cgroups, programs, &spec, owner, credentials);
     let uploads_late = kind_of(&spec.kind).is_ok_and(|kind| kind.uploads_late(spec.read_only));
     let (place, question) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {

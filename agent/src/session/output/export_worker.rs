@@ -122,7 +122,7 @@ impl ExportWorker {
                     Ok(false) => drop(moving.remove(&item.attempt)),
                     Err(trouble) => {
                         moving.remove(&item.attempt);
-                        failed.insert(item.attempt, self.told(&trouble));
+                        failed.insert(item.attempt, self.describe(&trouble));
                     }
                 }
             }
@@ -135,7 +135,7 @@ impl ExportWorker {
         for item in ended {
             match self.finish(item).await {
                 Ok(()) => whole.push(item.attempt),
-                Err(trouble) => drop(failed.insert(item.attempt, self.told(&trouble))),
+                Err(trouble) => drop(failed.insert(item.attempt, self.describe(&trouble))),
             }
         }
         let moved = items.iter().map(|item| item.attempt);
@@ -306,7 +306,7 @@ impl ExportWorker {
     }
 
     /// What is wrong, for people.
-    fn told(&self, trouble: &Trouble) -> String {
+    fn describe(&self, trouble: &Trouble) -> String {
         let dir = &self.target.dir;
         match trouble {
             // What the system says of links and pipes helps nobody.

@@ -223,7 +223,7 @@ impl<'a> Volume<'a> {
         let _own = self.lock()?;
         if self.is_mounted()? {
             // One whose client died is a mount that answers with an error.
-            if self.look().is_ok() {
+            if self.probe().is_ok() {
                 return Ok(());
             }
             self.unmount(true)?;
@@ -261,7 +261,7 @@ impl<'a> Volume<'a> {
             match process.try_wait().map_err(failed)? {
                 // A custom one may do either.
                 Some(status) => break status.success() && (!call.stays() || self.is_mounted()?),
-                None if call.stays() && self.is_mounted()? && self.look().is_ok() => break true,
+                None if call.stays() && self.is_mounted()? && self.probe().is_ok() => break true,
                 None => std::thread::sleep(LOOK),
             }
         };
@@ -310,7 +310,7 @@ impl<'a> Volume<'a> {
     }
 
     /// Whether its client lives.
-    fn look(self) -> Result<(), String> {
+    fn probe(self) -> Result<(), String> {
         self.shorten_said();
         let found = nix::sys::statvfs::statvfs(&self.at());
         found.map(drop).map_err(|errno| format!("its server is gone: {}", errno.desc()))
