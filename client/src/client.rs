@@ -179,7 +179,7 @@ impl Client {
                     Some(life) => former_life(life),
                     None => status,
                 },
-                Err(_) => Status::unavailable("no answer"),
+                Err(_) => Status::unavailable("no response"),
             };
             let next = match judge(&status) {
                 RetryDecision::Final => return Err(status.into()),
@@ -267,7 +267,7 @@ impl Client {
     fn follow(&self, leader: &str) {
         match tls::endpoint(leader) {
             Ok(_) => self.members().route.prefer(leader),
-            Err(_) => tracing::debug!(leader, "a hint that is no address"),
+            Err(_) => tracing::debug!(leader, "ignoring a leader hint with an invalid address"),
         }
     }
 
@@ -284,7 +284,9 @@ fn asked_to_wait(status: &Status) -> Duration {
 }
 
 fn former_life(life: u32) -> Status {
-    Status::unavailable(format!("is of life {life} of the cluster, which was restored since"))
+    Status::unavailable(format!(
+        "belongs to incarnation {life} of the cluster, which has since been restored"
+    ))
 }
 
 fn give_up(tries: RetryState) -> ClientError {

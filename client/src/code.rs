@@ -82,7 +82,7 @@ impl Upload {
                 Ok(Upload { missing, inputs: UploadInputs(inputs), answers })
             }
             Some(upload_response::What::Stored(_)) | None => {
-                Err(Status::internal("the cluster does not say which files it lacks"))
+                Err(Status::internal("the coordinator did not report which files to upload"))
             }
         }
     }

@@ -14,22 +14,22 @@ pub(crate) const LEADER: &str = "leader";
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// There is nobody to ask.
-    #[error("no address of a coordinator is known")]
+    #[error("no coordinator address is configured")]
     NoAddress,
     /// An address cannot be used.
-    #[error("an address cannot be used")]
+    #[error("invalid coordinator address")]
     Address(#[source] ConnectError),
     /// The identity cannot be used.
-    #[error("the identity cannot be used")]
+    #[error("cannot use the client certificate")]
     Tls(#[from] TlsError),
     /// No member answered.
     #[error("no coordinator is reachable: {}", tried(.0))]
     Unreachable(Vec<(String, String)>),
     /// Somebody answered who cannot prove to be of the cluster that was meant.
-    #[error("this is not the cluster that the token is for: {0}")]
+    #[error("this is not the cluster that issued the token: {0}")]
     Distrusted(String),
     /// Members answered, but none could do it in time, as while there is no leader.
-    #[error("no answer in time; last: {0}")]
+    #[error("the request timed out; last error: {0}")]
     TimedOut(String),
     /// The caller may not do this.
     #[error("{0}")]
@@ -46,13 +46,13 @@ pub enum ClientError {
         problems: ProblemList,
     },
     /// The token cannot be read.
-    #[error("the token cannot be used")]
+    #[error("cannot use the token")]
     Token(#[from] TokenError),
     /// What the server sent makes no identity.
-    #[error("the certificate that the server sent cannot be used")]
+    #[error("cannot use the certificate that the coordinator sent")]
     Identity(#[from] IdentityError),
     /// The answer is not complete.
-    #[error("the answer lacks its {0}")]
+    #[error("the coordinator's response is missing the {0}")]
     Incomplete(&'static str),
 }
 

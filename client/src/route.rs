@@ -93,7 +93,7 @@ impl RetryState {
     /// A hint was given.
     pub(crate) fn hinted(&mut self, at: &str) -> Next {
         self.answered = true;
-        self.last.insert(at.to_string(), "does not lead".into());
+        self.last.insert(at.to_string(), "not the leader".into());
         self.hints += 1;
         self.next(self.hints > VOTERS_MAX)
     }

@@ -30,7 +30,7 @@ pub enum WriteError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// It cannot be read here.
-    #[error("it cannot be read")]
+    #[error("cannot read the source file")]
     Source(#[source] io::Error),
 }
 
@@ -183,7 +183,7 @@ fn is_private(mode: u32) -> bool {
 }
 
 fn strange() -> Failed {
-    Failed::Final(WriteError::Client(ClientError::Incomplete("word on the file")))
+    Failed::Final(WriteError::Client(ClientError::Incomplete("file status")))
 }
 
 async fn open(client: &Client, directory: &FilePlace) -> Result<Stream, ClientError> {
@@ -213,7 +213,11 @@ impl Stream {
                 Some(WriteFilesResponse { what: Some(what) }) => return Ok(what),
                 // Something of a newer version.
                 Some(WriteFilesResponse { what: None }) => {}
-                None => return Err(Failed::Broken(Status::unavailable("the answer broke off"))),
+                None => {
+                    return Err(Failed::Broken(Status::unavailable(
+                        "the response stream closed early",
+                    )));
+                }
             }
         }
     }

@@ -53,8 +53,9 @@ pub(crate) fn page(code: &str) -> Result<&'static str, Failure> {
     match PAGES.iter().find(|(code, _)| *code == wanted) {
         Some((_, page)) => Ok(page),
         None => {
-            let hint = "codes stand behind `error`, such as error[Y2001]";
-            Err(Failure::new(exit::NOT_FOUND, format!("there is no error {code:?}"), hint))
+            let hint =
+                "use the code in brackets in an error message, such as Y2001 in error[Y2001]";
+            Err(Failure::new(exit::NOT_FOUND, format!("unknown error code {code:?}"), hint))
         }
     }
 }

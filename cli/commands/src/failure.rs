@@ -119,8 +119,8 @@ mod tests {
         assert_eq!(
             failure.render(),
             "error: no coordinator is reachable: 10.0.0.1:7100: Connection refused\n  \
-             fix: is the coordinator running? `yard dev` starts your own; \
-             `yard doctor` looks closer; if it has a new address, say it once: \
+             fix: is the coordinator running? Diagnose with `yard doctor`, or start a local \
+             cluster with `yard dev`; if the address changed, give it once: \
              `yard --address HOST:PORT cluster status`\n"
         );
     }
@@ -132,7 +132,7 @@ mod tests {
             let refusal = Refusal { status, code, message };
             Failure::from(ClientError::Denied(refusal)).hint
         };
-        assert!(hint(yard_client::UNAUTHENTICATED).starts_with("log in anew"));
+        assert!(hint(yard_client::UNAUTHENTICATED).starts_with("log in again"));
         // The answer to `yard user invite ann` must not be that very command.
         let of_another = hint(yard_client::NOT_FOUND);
         assert!(of_another.contains("yard user enable") && !of_another.contains("invite"));

@@ -47,13 +47,16 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
 /// # Errors
 /// If it cannot be read, is too short, or is repeated differently.
 pub fn new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let first = passphrase(file, "a passphrase for the keys of secrets")?;
+    let first = passphrase(file, "a passphrase for the secret encryption keys")?;
     if first.len() < PASSPHRASE_BYTES_MIN {
-        let message = format!("a passphrase has at least {PASSPHRASE_BYTES_MIN} bytes");
-        return Err(Failure::usage(message, "take several words"));
+        let message = format!("the passphrase must have at least {PASSPHRASE_BYTES_MIN} bytes");
+        return Err(Failure::usage(message, "use several words"));
     }
-    if file.is_none() && passphrase(None, "the same once more")? != first {
-        return Err(Failure::usage("these were two passphrases", "nothing was written"));
+    if file.is_none() && passphrase(None, "the passphrase again")? != first {
+        return Err(Failure::usage(
+            "the passphrases do not match",
+            "run the command again; nothing was written",
+        ));
     }
     Ok(first)
 }
@@ -66,11 +69,11 @@ pub fn passphrase(file: Option<&Path>, what: &str) -> Result<Zeroizing<Vec<u8>>,
     let mut line = match file {
         // What is asked on a terminal is not shown, and from nowhere else is anything read unasked.
         None if !io::stdin().is_terminal() => {
-            let message = format!("{what} is needed, and nobody is there to answer");
-            return Err(Failure::usage(message, "name a file with it: --passphrase-file FILE"));
+            let message = format!("cannot prompt for {what}: standard input is not a terminal");
+            return Err(Failure::usage(message, "pass it in a file: --passphrase-file FILE"));
         }
         None => {
-            say(&format!("{what}, which is not shown:"));
+            say(&format!("enter {what} (input is hidden):"));
             let _silent = Silent::take();
             let mut line = Zeroizing::new(Vec::new());
             let read = io::stdin().lock().read_until(b'\n', &mut line);
@@ -104,9 +107,12 @@ pub fn confirm_word(question: &str, word: &str, yes: bool) -> Result<(), Failure
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{question} Nobody is there to answer"), "add --yes"));
+        return Err(Failure::usage(
+            format!("{question} Cannot confirm without a terminal"),
+            "add --yes",
+        ));
     }
-    say(&format!("{question} Type {word} to go on:"));
+    say(&format!("{question} Type {word} to continue:"));
     let mut answer = String::new();
     let read = io::stdin().lock().read_line(&mut answer);
     match read.is_ok() && answer.trim() == word {
@@ -124,7 +130,10 @@ pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{question} Nobody is there to answer"), "add --yes"));
+        return Err(Failure::usage(
+            format!("{question} Cannot confirm without a terminal"),
+            "add --yes",
+        ));
     }
     say(&format!("{question} [y/N]"));
     let mut answer = String::new();

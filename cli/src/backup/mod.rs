@@ -42,13 +42,13 @@ async fn save(
     with_code: bool,
     passphrase: Option<Zeroizing<Vec<u8>>>,
 ) -> Result<u8, Failure> {
-    let hint = "name a file that is not there yet, in a folder that is";
+    let hint = "give the path of a new file in an existing directory";
     let failed = |error: files::FileError| Failure::local(&error, hint);
     if file.file_name().is_none() {
-        return Err(Failure::usage("this names no file", hint));
+        return Err(Failure::usage("the backup path has no file name", hint));
     }
     if file.symlink_metadata().is_ok() {
-        let message = format!("{} is there already", file.display());
+        let message = format!("{} already exists", file.display());
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -66,10 +66,13 @@ async fn save(
     };
     fresh.put(file).map_err(failed)?;
     say(&view::line(&head, file));
-    say("it holds the keys of the cluster's CAs: whoever can read it can be anybody there");
+    say("the backup contains the cluster's CA keys: anyone who can read it can impersonate \
+         any user or node");
     if passphrase.is_some() && !head.has_secret_keys {
-        let hint = "upgrade the coordinators; until then copy their keys: docs/secrets.md";
-        let message = "the backup is there, without the keys of secrets: this cluster cannot do it";
+        let hint =
+            "upgrade the coordinators; until then, copy their keys manually: docs/secrets.md";
+        let message = "the backup was saved without the secret encryption keys: this cluster \
+                       cannot export them";
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     Ok(0)
@@ -87,13 +90,13 @@ fn request(with_code: bool, passphrase: Option<&[u8]>) -> Result<v1::SaveSnapsho
 
 /// Waits for a signal that ends the process.
 async fn stopped() -> Failure {
-    let hint = "run it again; nothing was kept";
+    let hint = "run the command again; no backup was saved";
     let mut signals = match Signals::install() {
         Ok(signals) => signals,
         Err(error) => return Failure::local(&error, hint),
     };
     while signals.next().await != Signal::Stop {}
-    Failure::new(exit::REFUSED, "it was stopped by a signal", hint)
+    Failure::new(exit::REFUSED, "the backup was interrupted by a signal", hint)
 }
 
 async fn receive(
@@ -101,7 +104,7 @@ async fn receive(
     written: &mut File,
     request: v1::SaveSnapshotRequest,
 ) -> Result<BackupHead, Failure> {
-    let hint = "run it again; nothing was kept";
+    let hint = "run the command again; no backup was saved";
     let failed = |error: &dyn std::error::Error| Failure::local(error, hint);
     let mut pieces = session.client.save_snapshot(request).await?;
     let mut reader = Reader::default();

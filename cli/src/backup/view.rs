@@ -11,7 +11,7 @@ use yard_present::view::facts;
 pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
     let (jobs, live) = (head.jobs, head.jobs_live);
     let (cluster, file) = (head.cluster, file.display());
-    format!("{file}: cluster {cluster}, {jobs} jobs of which {live} are live")
+    format!("{file}: cluster {cluster}, {jobs} jobs, of which {live} are unfinished")
 }
 
 /// A backup: one row, with its text.
@@ -29,7 +29,8 @@ pub(crate) fn backup(head: &BackupHead) -> Item {
         ("members", places.join(", ")),
         (
             "secrets",
-            if head.has_secret_keys { "with their keys, under a passphrase" } else { "" }.into(),
+            if head.has_secret_keys { "with their keys, encrypted with a passphrase" } else { "" }
+                .into(),
         ),
         ("version", format!("{}, feature level {}", head.version, head.feature_level)),
     ]);

@@ -18,13 +18,14 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
     let new = args.addresses.iter().map(|(id, at)| (id.map(MemberId), at.clone()));
     let new: BTreeMap<Option<MemberId>, String> = new.collect();
     if new.len() != args.addresses.len() {
-        return Err(Failure::usage("a coordinator is named twice", "name each one once"));
+        return Err(Failure::usage("a coordinator is listed twice", "list each coordinator once"));
     }
     let known = yard_coordinator::readdress(&options.folder, &new, Arc::new(SystemEnv), build);
     let known = known.await.map_err(|error| {
         let hint = match &error {
             OfflineError::Runs => {
-                "stop it first; while there is a leader, `yard cluster status` shows the addresses"
+                "stop the coordinator first; while there is a leader, `yard cluster status` \
+                 shows the addresses"
             }
             OfflineError::Address(..) => "write HOST:PORT",
             _ => "",
@@ -32,9 +33,9 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         Failure::new(exit::REFUSED, chain(&error), hint)
     })?;
     for (id, address) in &known.members {
-        let this = if *id == known.own { ", this one," } else { "" };
+        let this = if *id == known.own { " (this one)" } else { "" };
         match known.moved.get(id) {
-            Some(new) => say(&format!("coordinator {id}{this} was at {address}, and is at {new}")),
+            Some(new) => say(&format!("coordinator {id}{this} moved from {address} to {new}")),
             None => say(&format!("coordinator {id}{this} is at {address}")),
         }
     }
@@ -42,13 +43,17 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         && is_deaf(options.listen, own)
     {
         say(&format!(
-            "note: its settings say that it listens at {}; set `listen` there",
+            "note: this coordinator is configured to listen on {}; update `listen` in its \
+             configuration file",
             options.listen
         ));
     }
     if !new.is_empty() {
         let next = super::next(UNIT, "yard coordinator run");
-        say(&format!("next: {next}, and the others; the cluster takes over what is new"));
+        say(&format!(
+            "next: {next}, and start the other coordinators; the cluster then adopts the new \
+             addresses"
+        ));
     }
     Ok(0)
 }

@@ -66,7 +66,7 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     let folder = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&folder)?;
     if contexts.contexts.contains_key(&args.name) {
-        let message = format!("there is a context {:?} already", args.name);
+        let message = format!("context {:?} already exists", args.name);
         let hint = "give the cluster another name: --name NAME";
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
@@ -76,11 +76,14 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     })
     .await?;
     hand_over(&options.folder, heir)?;
-    say(&format!("made the cluster in {}", options.folder.display()));
+    say(&format!("created the cluster in {}", options.folder.display()));
     say(&format!("you are its administrator {}; the context is {}", args.admin, args.name));
     if args.unix.is_none() {
         let user = &args.admin;
-        say(&format!("note: {user} has no login; `yard user set {user} --unix LOGIN` gives one"));
+        say(&format!(
+            "note: {user} has no Unix account; set one with `yard user set {user} --unix \
+             LOGIN`"
+        ));
     }
     let next = super::next(UNIT, "yard coordinator run");
     say(&format!("next: {next}; then `yard node invite` for each machine"));
@@ -120,9 +123,12 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8,
     let joined = enter(&options.folder, &token, members, &address, patience, build).await?;
     hand_over(&options.folder, heir)?;
     let (member, cluster) = (joined.member, joined.cluster);
-    say(&format!("this machine is member {member} of cluster {cluster}, at {address}"));
+    say(&format!("this machine is coordinator {member} of cluster {cluster}, at {address}"));
     let next = super::next(UNIT, "yard coordinator run");
-    say(&format!("next: {next}; it votes once it has caught up, if that leaves an odd number"));
+    say(&format!(
+        "next: {next}; it becomes a voter once it has caught up, if the number of voters is \
+         then odd"
+    ));
     Ok(0)
 }
 
@@ -148,15 +154,18 @@ pub(crate) async fn enter(
             JoinError::Refused(refused)
                 if refused.reason == ErrorCode::VersionTooOld.to_string() =>
             {
-                (exit::REFUSED, "the token is as good as before")
+                (exit::REFUSED, "the token is still valid")
             }
             JoinError::Refused(_) => (exit::DENIED, hint),
-            JoinError::Foreign(_) => {
-                (exit::DENIED, "is the address right? Tokens are good at their own cluster alone")
-            }
-            JoinError::Nobody { .. } => {
-                (exit::UNREACHABLE, "name coordinators that run, or wait longer: --patience")
-            }
+            JoinError::Foreign(_) => (
+                exit::DENIED,
+                "check the address: a token is valid only for the cluster that issued it",
+            ),
+            JoinError::Nobody { .. } => (
+                exit::UNREACHABLE,
+                "give the addresses of running coordinators, or wait longer with \
+                     --patience",
+            ),
             _ => (exit::REFUSED, ""),
         };
         Failure::new(code, chain(&error), hint)
@@ -170,23 +179,24 @@ pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
     let failed = |error: yard_coordinator::ResetError| Failure::local(&error, "");
     let found = yard_coordinator::resident(folder).map_err(failed)?;
     let who = match (found.member, found.cluster) {
-        (Some(member), Some(cluster)) => format!("member {member} of cluster {cluster}"),
+        (Some(member), Some(cluster)) => format!("coordinator {member} of cluster {cluster}"),
         _ => "a coordinator whose certificate cannot be read".into(),
     };
-    say(&format!("{} is the folder of {who}:", folder.display()));
-    say("  its certificate: it comes back only by `yard coordinator join`, as another member");
-    say("  its copy of the log: if no other voting member has it, all jobs are gone for good");
-    say("  its copy of the keys of the cluster's CAs");
-    say(&format!("  its copy of the keys that open secrets, in {}", options.keys.display()));
-    say("if the cluster is to come back from a backup here, copy the keys of secrets first");
+    say(&format!("{} is the data directory of {who}. A reset deletes:", folder.display()));
+    say("  its certificate: it can rejoin only with `yard coordinator join`, under a new id");
+    say("  its copy of the Raft log: if no other voter has one, all jobs are lost permanently");
+    say("  its copy of the cluster's CA keys");
+    say(&format!("  its copy of the secret encryption keys, in {}", options.keys.display()));
+    say("if you plan to restore a backup here, copy the secret encryption keys first");
     if let Some(member) = found.member {
         say(&format!(
-            "unless the cluster is to end, remove it there first: yard cluster remove {member}"
+            "unless you are deleting the cluster, remove this coordinator first: yard \
+             cluster remove {member}"
         ));
     }
-    confirm("Remove all of that?", args.yes)?;
+    confirm("Delete this data?", args.yes)?;
     yard_coordinator::reset(folder, &options.keys).map_err(failed)?;
-    say(&format!("{} is removed", folder.display()));
+    say(&format!("{} removed", folder.display()));
     Ok(0)
 }
 
@@ -200,7 +210,7 @@ pub(super) fn heir(options: &Options) -> Result<Option<Account>, Failure> {
     let found = account::find(name)?;
     let missing = || {
         let message = format!("there is no account {name} on this machine");
-        Failure::new(exit::REFUSED, message, "yard coordinator install makes it")
+        Failure::new(exit::REFUSED, message, "create it with `yard coordinator install`")
     };
     found.ok_or_else(missing).map(Some)
 }
@@ -227,7 +237,7 @@ fn check_account(user: Option<&str>) -> Result<(), Failure> {
     let own = rustix::process::geteuid().as_raw();
     match account::find(name) {
         Ok(found) if found.is_none_or(|account| account.uid != own) => {
-            let message = format!("its settings say that it runs as {name}");
+            let message = format!("the coordinator is configured to run as {name}");
             let hint = format!("systemctl start {UNIT}; or sudo -u {name} yard coordinator run");
             Err(Failure::new(exit::REFUSED, message, hint))
         }
@@ -238,7 +248,7 @@ fn check_account(user: Option<&str>) -> Result<(), Failure> {
 
 /// Makes the folder above a new one.
 pub(super) fn above(folder: &Path) -> Result<(), Failure> {
-    let hint = "make the folder above it, or run as root";
+    let hint = "create the parent directory, or run as root";
     match folder.parent() {
         Some(parent) => {
             std::fs::create_dir_all(parent).map_err(|error| Failure::local(&error, hint))
@@ -291,7 +301,7 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
                 }
                 Signal::Reload => {
                     if let Err(error) = handle.reload() {
-                        tracing::warn!(%error, "the certificate is not read again");
+                        tracing::warn!(%error, "cannot reload the certificate");
                     }
                 }
             },
@@ -308,13 +318,15 @@ fn failure(error: &ServeError) -> Failure {
     };
     let hint = match error {
         ServeError::Identity(_) => {
-            "make the cluster first: yard coordinator init HOST:PORT; or join one: yard \
+            "create the cluster first: yard coordinator init HOST:PORT; or join one: yard \
              coordinator join"
         }
-        ServeError::Listen(..) => "name another address with --listen, or stop what uses this one",
+        ServeError::Listen(..) => {
+            "choose another address with --listen, or stop the process that uses this one"
+        }
         _ if error.is_of_version() => {
-            "install it on this machine and start the coordinator again; its folder is well, and \
-             nothing is lost"
+            "install that version on this machine and restart the coordinator; its data \
+             directory is intact, and nothing is lost"
         }
         _ if error.is_of_folder() => {
             "remove this coordinator with `yard cluster remove ID` on another one, run `yard \

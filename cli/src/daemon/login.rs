@@ -31,8 +31,8 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     let (identity, user) = match find(&options.folder, &address, args.user.as_deref()).await? {
         Some((identity, user)) => (identity, Some(user)),
         None if args.user.is_some() => {
-            let message = format!("nobody answers at {address}, who would know that user");
-            let hint = "leave --user out for the first administrator, or wait for a leader";
+            let message = format!("cannot look up the user: no leader responds at {address}");
+            let hint = "omit --user to log in as the first administrator, or wait for a leader";
             return Err(Failure::new(exit::UNREACHABLE, message, hint));
         }
         // Without a leader nobody says who is one now; the first one made the cluster.
@@ -47,18 +47,18 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
             args.name
         )),
         None => say(&format!(
-            "nobody answers at {address}; the context {} is of the first administrator, and good \
-             once there is a leader",
+            "no leader responds at {address}; the context {} belongs to the first \
+             administrator, and works once there is a leader",
             args.name
         )),
     }
-    say("next: yard user invite NAME gives somebody else a login");
+    say("next: to let another user log in, run yard user invite NAME");
     Ok(0)
 }
 
 fn certify(folder: &Path, user: PrincipalId, from_wall_ms: u64) -> Result<Identity, Failure> {
-    let hint =
-        "run it as root, on a machine with a coordinator that has joined or made the cluster";
+    let hint = "run this command as root, on a machine whose coordinator has created or joined the \
+         cluster";
     yard_coordinator::user_identity(folder, user, from_wall_ms, &SystemEnv)
         .map_err(|error| Failure::new(exit::DENIED, chain(&error), hint))
 }
@@ -94,9 +94,11 @@ async fn find(
             return Ok(Some((identity, found.name)));
         }
     }
-    let who = name.map_or("no administrator".into(), |name| format!("no administrator {name}"));
-    let message = format!("there is {who} among the first {USERS_MAX} users who is enabled");
-    Err(Failure::new(exit::REFUSED, message, "leave --user out"))
+    let who = name.map_or("no enabled administrator".into(), |name| {
+        format!("no enabled administrator {name}")
+    });
+    let message = format!("there is {who} among the first {USERS_MAX} users");
+    Err(Failure::new(exit::REFUSED, message, "omit --user"))
 }
 
 async fn who_is(address: &str, identity: &Identity) -> Result<v1::WhoAmIResponse, ClientError> {

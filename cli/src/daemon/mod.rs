@@ -34,5 +34,5 @@ fn next(unit: &str, command: &str) -> String {
 
 /// A path as the process sees it wherever it is started.
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path).map_err(|error| Failure::local(&error, "name an absolute path"))
+    std::path::absolute(path).map_err(|error| Failure::local(&error, "give an absolute path"))
 }

@@ -32,24 +32,28 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     let (folder, keys) = (options.folder, options.keys);
     explain(&backup, &address);
     let cluster = backup.head.cluster.to_string();
-    confirm_word("Begin a new life of this cluster?", &cluster, args.yes)?;
+    confirm_word("Restore this cluster from the backup?", &cluster, args.yes)?;
     let secret_keys = secret_keys(&backup, args)?;
     above(&folder)?;
     let options = RestoreOptions { folder: folder.clone(), address: address.clone(), build };
     let restored = yard_coordinator::restore(options, backup, Arc::new(SystemEnv)).await;
     let restored = restored.map_err(|error| failure(&error))?;
     if !secret_keys.is_empty() {
-        let hint = "the cluster is restored; put the keys back by hand: docs/secrets.md";
+        let hint = "the cluster is restored; restore the secret encryption keys manually: \
+             docs/secrets.md";
         let put = yard_coordinator::put_keys(&keys, &secret_keys);
         put.map_err(|error| Failure::local(&error, hint))?;
-        say(&format!("the keys of secrets are in {}", keys.display()));
+        say(&format!("the secret encryption keys are in {}", keys.display()));
     }
     hand_over(&folder, heir)?;
     hand_over_keys(&keys, heir)?;
     let (member, life) = (restored.member, restored.incarnation);
-    say(&format!("restored in {}: life {life}, member {member}, at {address}", folder.display()));
+    say(&format!(
+        "restored in {}: incarnation {life}, coordinator {member}, at {address}",
+        folder.display()
+    ));
     let next = super::next("yard-coordinator", "yard coordinator run");
-    say(&format!("next: {next}; then `yard cluster token` for each further coordinator"));
+    say(&format!("next: {next}; then `yard cluster token` for each additional coordinator"));
     Ok(0)
 }
 
@@ -61,7 +65,7 @@ fn secret_keys(
     if !backup.head.has_secret_keys || args.no_keys {
         return Ok(Vec::new());
     }
-    let hint = "--no-keys restores all but the keys of secrets";
+    let hint = "--no-keys restores everything except the secret encryption keys";
     let what = "the passphrase of the backup";
     let passphrase = passphrase(args.passphrase_file.as_deref(), what)
         .map_err(|failure| Failure { hint: format!("{}; {hint}", failure.hint), ..failure })?;
@@ -73,7 +77,7 @@ fn secret_keys(
 async fn left_by_a_member(folder: &Path, build: Build) -> Result<Contents, Failure> {
     let found = yard_coordinator::contents_of(folder, Arc::new(SystemEnv), build).await;
     found.map_err(|error| {
-        let hint = "name a backup, or the folder of a coordinator that is stopped";
+        let hint = "give a backup file, or the data directory of a stopped coordinator";
         Failure::new(exit::REFUSED, chain(&error), hint)
     })
 }
@@ -90,18 +94,21 @@ fn explain(backup: &Contents, address: &str) {
         let more = if count > running.len() { ", and others" } else { "" };
         say(&format!("{count} jobs had running tasks: {}{more}", running.join(", ")));
     }
-    say(&format!("what was answered after it, {} ago, is lost", text::duration(age_ms)));
-    say("what runs on the nodes is stopped; tasks that had not ended run again");
-    say("coordinators of before must not run any more: stop them, and reset them");
+    say(&format!("all changes since the backup, {} ago, will be lost", text::duration(age_ms)));
+    say("running jobs will be stopped, and unfinished tasks will run again");
+    say("the previous coordinators must not run again: stop and reset them");
     if !head.members.iter().any(|(_, at)| at == address) {
-        say(&format!("note: none of them was at {address}; agents ask where one of them was"));
+        say(&format!(
+            "note: no previous coordinator was at {address}; agents connect only to the \
+             previous addresses"
+        ));
     }
 }
 
 fn failure(error: &RestoreError) -> Failure {
     let hint = match error {
         RestoreError::Address(_) => "write --address HOST:PORT",
-        RestoreError::AtomicDir(_) => "name a folder that is empty or not there: --folder",
+        RestoreError::AtomicDir(_) => "give an empty or new directory with `--folder`",
         _ => "",
     };
     Failure::new(exit::REFUSED, chain(error), hint)

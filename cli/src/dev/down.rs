@@ -34,7 +34,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     let coordinators = parts.iter().filter_map(|part| process::find(&layout.pid(part)));
     try_join_all(coordinators.map(|running| async move { running.stop(PATIENCE).await })).await?;
     if ended > 0 {
-        say(&format!("{ended} running attempts were ended; `yard dev` starts their jobs again"));
+        say(&format!("stopped {ended} running attempts; `yard dev` restarts their jobs"));
     }
     say("the development cluster is stopped");
     Ok(())
@@ -48,7 +48,7 @@ fn groups(layout: &Layout, node: &str) -> Support {
 
 /// Removes its folder, and its context.
 pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
-    let hint = "remove the folder as the user who owns it";
+    let hint = "remove the directory as the user who owns it";
     for node in layout.nodes() {
         groups(layout, &node).remove();
     }

@@ -37,7 +37,8 @@ impl Layout {
         let home = || environment.home.as_ref().map(|home| home.join(".local/share"));
         let hint = "set HOME, or XDG_DATA_HOME";
         let base = base.or_else(home);
-        let base = base.ok_or_else(|| Failure::usage("there is no home directory", hint))?;
+        let base =
+            base.ok_or_else(|| Failure::usage("cannot determine the home directory", hint))?;
         Ok(Layout(base.join("yard/dev")))
     }
 

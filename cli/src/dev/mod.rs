@@ -93,7 +93,7 @@ fn tell_ended(layout: &Layout, told: &mut Vec<String>) {
             None => {
                 let log = layout.log(&part);
                 let fix = format!("see {}; `yard dev` starts it again", log.display());
-                say(&format!("the process of {part} has ended: {fix}"));
+                say(&format!("the {part} process exited: {fix}"));
                 told.push(part);
             }
         }

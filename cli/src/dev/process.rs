@@ -45,7 +45,7 @@ pub(super) fn start(layout: &Layout, part: &str, words: &[&str]) -> Result<Runni
     command.process_group(0).current_dir("/");
     let child = command.spawn().map_err(failed)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-    let gone = || Failure::local(&io::Error::other(format!("{part} ended at once")), "");
+    let gone = || Failure::local(&io::Error::other(format!("{part} exited immediately")), "");
     let pid = pid.ok_or_else(gone)?;
     let started = stat(pid).ok_or_else(gone)?.started;
     let boot = boot_id().map_err(failed)?;
@@ -91,8 +91,8 @@ impl Running {
         if self.ends_within(patience).await {
             return Ok(());
         }
-        let error = io::Error::other(format!("process {} does not end", self.pid));
-        Err(Failure::local(&error, "it may hang in a file system"))
+        let error = io::Error::other(format!("process {} did not exit after SIGKILL", self.pid));
+        Err(Failure::local(&error, "check whether it is blocked on a file system"))
     }
 
     fn signal(&self, signal: Signal) -> Result<(), Failure> {

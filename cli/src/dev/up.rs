@@ -104,10 +104,13 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
 /// Says what was wished and is not done to a cluster that is there.
 fn tell_unchanged(args: &DevArgs, nodes: usize, running: usize) {
     if args.nodes.is_some_and(|wanted| usize::from(wanted) < nodes) {
-        say(&format!("note: there are {nodes} nodes; `yard dev reset` makes room for fewer"));
+        say(&format!(
+            "note: the cluster already has {nodes} nodes; to have fewer, run `yard dev \
+             reset` first"
+        ));
     }
     if args.gpus_fake.is_some() && running > 0 {
-        say("note: the GPUs of nodes that run stay as they are; `yard dev stop` stops them first");
+        say("note: running nodes keep their GPUs; to change them, run `yard dev stop` first");
     }
 }
 
@@ -282,7 +285,7 @@ fn check(layout: &Layout, part: &str, end: Instant) -> Result<(), Failure> {
         return Ok(());
     }
     let what = match ended {
-        true => format!("{part} ended when it started"),
+        true => format!("{part} exited during startup"),
         false => format!("{part} is not up after {} s", PATIENCE.as_secs()),
     };
     let message = format!("{what}; its log ends with\n{}", layout.last_lines(part, 8));
@@ -302,5 +305,5 @@ fn free_port(wish: u64, taken: &[String]) -> Result<SocketAddr, Failure> {
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?.local_addr().ok())
         // Whoever has it may not listen yet.
         .find(|address| !taken.contains(&address.to_string()));
-    listener.ok_or_else(|| Failure::new(exit::REFUSED, "no port of 127.0.0.1 is free", ""))
+    listener.ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))
 }

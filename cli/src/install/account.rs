@@ -26,8 +26,8 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     match begins && name.len() <= NAME_BYTES_MAX && name.chars().all(legal) {
         true => Ok(()),
         false => {
-            let hint = "write small letters, digits, - and _, a letter first";
-            Err(Failure::usage(format!("{name:?} is no name of an account"), hint))
+            let hint = "use lower-case letters, digits, - and _, and begin with a letter";
+            Err(Failure::usage(format!("invalid account name {name:?}"), hint))
         }
     }
 }
@@ -74,13 +74,13 @@ pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, 
         return Ok(StepOutcome::Changed);
     }
     let said = String::from_utf8_lossy(&ran.stderr).trim().to_string();
-    let hint = "make it by hand, and name it: --user NAME";
-    Err(Failure::new(exit::REFUSED, format!("the account {name} cannot be made: {said}"), hint))
+    let hint = "create the account manually, and pass it with --user NAME";
+    Err(Failure::new(exit::REFUSED, format!("cannot create the account {name}: {said}"), hint))
 }
 
 fn missing(program: &str, error: &io::Error) -> Failure {
-    let hint = "install it, or put the directory that it is in on PATH";
-    Failure::new(exit::REFUSED, format!("{program} cannot be run: {error}"), hint)
+    let hint = "install the program, or add its directory to PATH";
+    Failure::new(exit::REFUSED, format!("cannot run {program}: {error}"), hint)
 }
 
 /// Hands a directory that this process made, with all that is in it, to an account.
@@ -93,7 +93,7 @@ pub(crate) fn hand_over(directory: &Path, to: Account) -> io::Result<()> {
         return Ok(());
     }
     if found.mode() & 0o077 != 0 {
-        let text = format!("{} is open to others", directory.display());
+        let text = format!("{} is accessible to other users", directory.display());
         return Err(io::Error::other(text));
     }
     below(directory, to)

@@ -79,7 +79,11 @@ fn settings_in(root: &Path, named: Option<&PathBuf>, usual: &str) -> (PathBuf, P
 fn check_root(root: &Path) -> Result<(), Failure> {
     match root != Path::new("/") || rustix::process::geteuid().is_root() {
         true => Ok(()),
-        false => Err(Failure::new(exit::DENIED, "only root installs daemons", "run it by sudo")),
+        false => Err(Failure::new(
+            exit::DENIED,
+            "installing or removing a daemon requires root",
+            "run the command with sudo",
+        )),
     }
 }
 
@@ -90,8 +94,8 @@ pub(crate) fn agent(args: &InstallArgs) -> Result<u8, Failure> {
     let program = Path::new(PROGRAM);
     let words =
         UnitPaths { program, settings: &settings, directory: &options.directory, keys: None };
-    let head = "Settings of the agent of this machine. Each is here with its default: take the # \
-                away to change one, and run: systemctl restart yard-agent";
+    let head = "Agent configuration. Each setting is shown with its default. To change one, \
+         uncomment it and run: systemctl restart yard-agent";
     let text = template(head, &yard_agent::service::Options::settings(), &[]);
     let steps = vec![
         Step::Program(program.into()),
@@ -112,8 +116,9 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
     let options = coordinator::options_at(&here)?;
     let user = match (user, &options.user) {
         (Some(named), Some(set)) if named != set => {
-            let message = format!("{} says user = {set:?}", settings.display());
-            return Err(Failure::usage(message, "change it there"));
+            let message =
+                format!("--user conflicts with {}, which sets user = {set:?}", settings.display());
+            return Err(Failure::usage(message, "omit --user, or change the setting in that file"));
         }
         (named, set) => named.or(set.as_deref()).unwrap_or(USER).to_string(),
     };
@@ -121,8 +126,8 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
     let program = Path::new(PROGRAM);
     let (directory, keys) = (&options.folder, Some(options.keys.as_path()));
     let words = UnitPaths { program, settings: &settings, directory, keys };
-    let head = "Settings of the coordinator of this machine. Each is here with its default: take \
-                the # away to change one, and run: systemctl restart yard-coordinator";
+    let head = "Coordinator configuration. Each setting is shown with its default. To change one, \
+         uncomment it and run: systemctl restart yard-coordinator";
     let given = [("user", user.as_str())];
     let text = template(head, &yard_coordinator::Options::settings(), &given);
     let above = options.folder.parent().unwrap_or(Path::new("/")).to_path_buf();
@@ -143,7 +148,8 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
     if !is_new && options.user.is_none() {
         let settings = settings.display();
         say(&format!(
-            "note: add user = {user:?} to {settings}, so that what root makes is its own"
+            "note: add user = {user:?} to {settings}, so that this account owns the files \
+             that root creates"
         ));
     }
     Ok(code)
@@ -188,12 +194,12 @@ fn install(
     }
     let runs = systemd::is_active(unit);
     match (args.start, runs) {
-        (true, true) if !came.contains(&StepOutcome::Changed) => say(&format!("{unit} runs")),
+        (true, true) if !came.contains(&StepOutcome::Changed) => say(&format!("{unit} is running")),
         (true, _) => {
             systemd::ask(&["restart", unit])?;
-            say(&format!("{unit} is {}", if runs { "started again" } else { "started" }));
+            say(&format!("{unit} is {}", if runs { "restarted" } else { "started" }));
         }
-        (false, true) => say(&format!("next: systemctl restart {unit}, if something has changed")),
+        (false, true) => say(&format!("next: systemctl restart {unit}, to apply any changes")),
         (false, false) => say(&format!("next: systemctl start {unit}")),
     }
     Ok(0)
@@ -268,7 +274,7 @@ mod tests {
         assert!(unit.contains("ConditionPathExists=/srv/yard/identity/node"), "{unit}");
         fs::write(&settings, "directory = \"/srv/a b\"\n").unwrap();
         let refused = agent(&args(root)).unwrap_err();
-        assert!(refused.message.contains("cannot stand in a unit"), "{refused:?}");
+        assert!(refused.message.contains("in a systemd unit"), "{refused:?}");
     }
 
     #[test]
@@ -292,8 +298,8 @@ mod tests {
         assert!(unit.contains("\nUser=yard\n"), "{unit}");
         assert!(read(root, "etc/yard/coordinator.toml").contains("\nuser = \"yard\"\n"));
         let refused = coordinator(&args(root), Some("other")).unwrap_err();
-        assert!(refused.message.contains("says user = \"yard\""), "{refused:?}");
-        assert!(coordinator(&args(root), Some("no name")).is_err());
+        assert!(refused.message.contains("sets user = \"yard\""), "{refused:?}");
+        assert!(coordinator(&args(root), Some("invalid account name")).is_err());
     }
 
     #[test]

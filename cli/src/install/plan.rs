@@ -93,13 +93,13 @@ impl Plan {
             // A string takes everything, so writing cannot fail.
             let _ = match step {
                 Step::Account { name, home } => {
-                    writeln!(text, "account {name}, of the system, with home {}", home.display())
+                    writeln!(text, "system account {name}, with home {}", home.display())
                 }
                 Step::Directory { path, mode } => {
                     writeln!(text, "directory {}, mode {mode:04o}", path.display())
                 }
                 Step::Owner { path, name } => {
-                    writeln!(text, "owner of {}, if it is there: {name}", path.display())
+                    writeln!(text, "owner of {}, if it exists: {name}", path.display())
                 }
                 Step::Program(path) => {
                     writeln!(text, "program {}: a copy of this one", path.display())
@@ -109,7 +109,7 @@ impl Plan {
                 }
                 Step::File { path, text: inner, keeps } => {
                     let there = *keeps && self.at(path).exists();
-                    let stays = if there { ": is there, and stays as it is" } else { "" };
+                    let stays = if there { ": already exists, and is kept" } else { "" };
                     let _ = writeln!(text, "file {}{stays}", path.display());
                     let shown = if there { "" } else { inner.as_str() };
                     shown.lines().try_for_each(|line| writeln!(text, "    {line}"))
@@ -142,9 +142,9 @@ impl Plan {
             Step::Link { path, to } => (link(&self.at(path), to)?, path.display().to_string()),
         };
         say(&match came {
-            StepOutcome::Same => format!("  as it was  {what}"),
+            StepOutcome::Same => format!("  unchanged  {what}"),
             StepOutcome::Changed => format!("  done       {what}"),
-            StepOutcome::Kept => format!("  kept       {what}, which somebody may have edited"),
+            StepOutcome::Kept => format!("  kept       {what}, which may have local edits"),
         });
         Ok(came)
     }
@@ -157,19 +157,19 @@ impl Plan {
             return Ok(StepOutcome::Same);
         }
         let Some(account) = account::find(name)? else { return Ok(StepOutcome::Same) };
-        let own = fs::metadata(path).map_err(|error| failed("look at", path, &error))?.uid();
+        let own = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?.uid();
         if own == account.uid {
             return Ok(StepOutcome::Same);
         }
         let given = account::hand_over(path, account);
-        given.map_err(|error| failed("hand over", path, &error))?;
+        given.map_err(|error| failed("change the owner of", path, &error))?;
         Ok(StepOutcome::Changed)
     }
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
-        io::ErrorKind::PermissionDenied => "run it as root",
+        io::ErrorKind::PermissionDenied => "run the command as root",
         _ => "",
     };
     Failure::local(&io::Error::other(format!("cannot {what} {}: {error}", path.display())), hint)
@@ -181,10 +181,10 @@ fn directory(path: &Path, mode: u32) -> Result<StepOutcome, Failure> {
         return Ok(StepOutcome::Same);
     }
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("make", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
     let made = fs::DirBuilder::new().mode(mode).create(path);
-    made.map_err(|error| failed("make", path, &error))?;
+    made.map_err(|error| failed("create", path, &error))?;
     // The umask may have taken bits away that were asked for.
     let set = fs::set_permissions(path, fs::Permissions::from_mode(mode));
     set.map_err(|error| failed("set the mode of", path, &error))?;
@@ -193,7 +193,7 @@ fn directory(path: &Path, mode: u32) -> Result<StepOutcome, Failure> {
 
 fn file(path: &Path, text: &str, keeps: bool) -> Result<StepOutcome, Failure> {
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("make", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
     match fs::read(path) {
         Ok(found) if found == text.as_bytes() => return Ok(StepOutcome::Same),
@@ -212,9 +212,9 @@ fn link(path: &Path, to: &Path) -> Result<StepOutcome, Failure> {
         return Ok(StepOutcome::Same);
     }
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("make", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
-    std::os::unix::fs::symlink(to, path).map_err(|error| failed("make", path, &error))?;
+    std::os::unix::fs::symlink(to, path).map_err(|error| failed("create", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
@@ -228,7 +228,7 @@ fn program(path: &Path) -> Result<StepOutcome, Failure> {
         return Ok(StepOutcome::Same);
     }
     let parent = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(parent).map_err(|error| failed("make", parent, &error))?;
+    fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     let beside = parent.join(format!(".yard.{}", std::process::id()));
     let placed = copy(&source, &beside).and_then(|()| fs::rename(&beside, path));
     if let Err(error) = placed {

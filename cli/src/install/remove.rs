@@ -19,9 +19,9 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     let options = agent::options_at(&settings)?;
     let directory = &options.directory;
     let refuse = |count: usize| {
-        let message = format!("{count} assignments run on this node");
-        let hint = "yard node drain NAME, and wait until yard node show NAME has none; --force \
-                    ends them";
+        let message =
+            format!("cannot uninstall the agent: {count} assignments are running on this node");
+        let hint = "run yard node drain NAME --wait first, or kill them with --force";
         Failure::new(exit::REFUSED, message, hint)
     };
     let running = living(directory)?;
@@ -30,19 +30,20 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     }
     let node = yard_agent::join::joined(directory).ok().flatten();
     let unit = Daemon::Agent.unit_file();
-    say(&format!("{} is stopped and removed", unit.display()));
+    say(&format!("{} will be stopped and removed", unit.display()));
     if let Some(node) = &node {
         let (name, cluster) = (&node.name, node.cluster);
         say(&format!(
-            "this machine is node {name} of cluster {cluster}; unless it is to come back,"
+            "this machine is node {name} of cluster {cluster}; unless you plan to reinstall \
+             it,"
         ));
-        say(&format!("remove it there first: yard node drain {name}; yard node rm {name}"));
+        say(&format!("remove the node first: yard node drain {name}; yard node rm {name}"));
     }
     if running > 0 {
-        say(&format!("{running} assignments that run here are ended"));
+        say(&format!("{running} running assignments will be killed"));
     }
-    tell_purge(args, &settings, directory, "its certificate, and the output of jobs");
-    confirm("Go on?", args.yes)?;
+    tell_purge(args, &settings, directory, "the node's certificate, and job logs and outputs");
+    confirm("Continue?", args.yes)?;
     let ran = systemd::is_active(Daemon::Agent.unit());
     disable(Daemon::Agent)?;
     // What was granted meanwhile has started before the agent ended.
@@ -73,27 +74,31 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     let options = coordinator::options_at(&settings)?;
     let folder = &options.folder;
     let unit = Daemon::Coordinator.unit_file();
-    say(&format!("{} is stopped and removed", unit.display()));
+    say(&format!("{} will be stopped and removed", unit.display()));
     if let Ok(found) = yard_coordinator::resident(folder)
         && let (Some(member), Some(cluster)) = (found.member, found.cluster)
     {
-        say(&format!("this machine is member {member} of cluster {cluster}; unless it is to come"));
         say(&format!(
-            "back or the cluster is to end, remove it there first: yard cluster remove {member}"
+            "this machine is coordinator {member} of cluster {cluster}; unless you plan to"
+        ));
+        say(&format!(
+            "reinstall it or delete the cluster, remove it first: yard cluster remove \
+             {member}"
         ));
     }
     let keys = options.keys.display();
     let what = format!(
-        "its certificate, its copy of the log, of the keys of the cluster's CAs, and of those that \
-         open secrets ({keys})"
+        "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys})"
     );
     tell_purge(args, &settings, folder, &what);
-    confirm("Go on?", args.yes)?;
+    confirm("Continue?", args.yes)?;
     disable(Daemon::Coordinator)?;
     remove_unit(Daemon::Coordinator)?;
     if args.purge && folder.exists() {
         let reset = yard_coordinator::reset(folder, &options.keys);
-        reset.map_err(|error| Failure::local(&error, "remove it by hand if that is meant"))?;
+        reset.map_err(|error| {
+            Failure::local(&error, "if you are sure, remove the directory manually")
+        })?;
     }
     purge(args, &settings, folder)
 }
@@ -102,20 +107,24 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
 fn tell_purge(args: &UninstallArgs, settings: &Path, directory: &Path, what: &str) {
     let (settings, directory) = (settings.display(), directory.display());
     match args.purge {
-        true => say(&format!("{settings} and {directory} are removed for good, with {what}")),
-        false => {
-            say(&format!("{settings} and {directory} stay; --purge removes them, with {what}"))
-        }
+        true => say(&format!(
+            "{settings} and {directory} will be deleted permanently, including {what}"
+        )),
+        false => say(&format!(
+            "{settings} and {directory} are kept; --purge deletes them, including {what}"
+        )),
     }
 }
 
 fn purge(args: &UninstallArgs, settings: &Path, directory: &Path) -> Result<u8, Failure> {
     if args.purge {
         let removed = yard_agent_base::tree::remove_whole(directory);
-        removed.map_err(|error| Failure::local(&error, "mend that, and run it again"))?;
+        removed.map_err(|error| {
+            Failure::local(&error, "fix the problem, and run the command again")
+        })?;
         remove_file(settings)?;
     }
-    say(&format!("removed; {} stays, remove it if nothing else needs it", super::PROGRAM));
+    say(&format!("uninstalled; {} is kept, so remove it if nothing else needs it", super::PROGRAM));
     Ok(0)
 }
 
@@ -149,7 +158,7 @@ fn gone(path: &Path, removed: io::Result<()>) -> Result<(), Failure> {
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let text = format!("cannot remove {}: {error}", path.display());
-            Err(Failure::local(&io::Error::other(text), "run it as root"))
+            Err(Failure::local(&io::Error::other(text), "run the command as root"))
         }
         _ => Ok(()),
     }

@@ -12,9 +12,9 @@ pub(super) fn check() -> Result<(), Failure> {
     match Path::new(RUNS).is_dir() {
         true => Ok(()),
         false => {
-            let hint = "run `yard coordinator run` or `yard agent run` by whatever starts services \
-                        here; --root DIR installs into an image";
-            Err(Failure::new(exit::REFUSED, "systemd does not run this machine", hint))
+            let hint = "start `yard coordinator run` or `yard agent run` with this machine's \
+                 service manager; --root DIR installs into an image";
+            Err(Failure::new(exit::REFUSED, "systemd is not running on this machine", hint))
         }
     }
 }
@@ -33,7 +33,7 @@ pub(super) fn ask(words: &[&str]) -> Result<(), Failure> {
     let shown = format!("systemctl {}", words.join(" "));
     let ran = Command::new("systemctl").args(words).stdin(Stdio::null()).output();
     let ran = ran.map_err(|error| {
-        Failure::new(exit::REFUSED, format!("systemctl cannot be run: {error}"), "")
+        Failure::new(exit::REFUSED, format!("cannot run systemctl: {error}"), "")
     })?;
     if ran.status.success() {
         return Ok(());
@@ -41,7 +41,7 @@ pub(super) fn ask(words: &[&str]) -> Result<(), Failure> {
     let said = String::from_utf8_lossy(&ran.stderr).trim().to_string();
     let hint = match words.last() {
         Some(unit) if matches!(words.first(), Some(&"start" | &"restart")) => {
-            format!("look at its log: journalctl -u {unit} -n 20")
+            format!("check the service's log: journalctl -u {unit} -n 20")
         }
         _ => String::new(),
     };

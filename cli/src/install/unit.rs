@@ -29,8 +29,11 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
     match path.to_str().is_some_and(|text| text.starts_with('/') && text.chars().all(legal)) {
         true => Ok(()),
         false => {
-            let hint = "write an absolute path of letters, digits and the signs . _ - + @";
-            Err(Failure::usage(format!("{} cannot stand in a unit", path.display()), hint))
+            let hint = "use an absolute path with only letters, digits and . _ - + @";
+            Err(Failure::usage(
+                format!("cannot use the path {} in a systemd unit", path.display()),
+                hint,
+            ))
         }
     }
 }

@@ -62,11 +62,12 @@ pub struct Column {
     title: Cow<'static, str>,
     wide: bool,
     right: bool,
+    cause: bool,
 }
 
 /// A column that is always shown.
 pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
-    Column { title: title.into(), wide: false, right: false }
+    Column { title: title.into(), wide: false, right: false, cause: false }
 }
 
 impl Column {
@@ -78,6 +79,16 @@ impl Column {
     /// Numbers, which end at one place.
     pub fn right(self) -> Column {
         Column { right: true, ..self }
+    }
+
+    /// Exit causes: tables show signals by name, while CSV keeps their numbers.
+    pub fn cause(self) -> Column {
+        Column { cause: true, ..self }
+    }
+
+    /// A cell of this column as a table shows it.
+    fn display(&self, cell: &str) -> String {
+        if self.cause { one_line(&crate::text::with_signal_name(cell)) } else { one_line(cell) }
     }
 }
 
@@ -134,7 +145,10 @@ impl Listing {
             (0..self.columns.len()).filter(|at| wide || !self.columns[*at].wide).collect();
         let width = |at: &usize| {
             let cells = self.rows.iter().filter_map(|row| row.cells.get(*at));
-            let widest = cells.map(|cell| one_line(cell).chars().count()).max().unwrap_or(0);
+            let widest = cells
+                .map(|cell| self.columns[*at].display(cell).chars().count())
+                .max()
+                .unwrap_or(0);
             widest.max(one_line(&self.columns[*at].title).chars().count())
         };
         let widths: Vec<usize> = shown.iter().map(width).collect();
@@ -144,7 +158,8 @@ impl Listing {
         for row in &self.rows {
             let cell = |at: usize| {
                 let tone = row.tones.iter().find(|(column, _)| *column == at);
-                let text = row.cells.get(at).map_or(String::new(), |text| one_line(text));
+                let text =
+                    row.cells.get(at).map_or(String::new(), |text| self.columns[at].display(text));
                 (text, tone.map_or(Tone::Plain, |(_, tone)| *tone))
             };
             self.line(&mut out, &shown, &widths, cell);
@@ -317,6 +332,15 @@ pub(crate) fn plain(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tables_name_signals_and_csv_keeps_their_numbers() {
+        let row = Row { cells: vec!["Signaled(9)".into(); 2], ..Row::default() };
+        let columns = vec![column("CAUSE").cause(), column("NOTE")];
+        let listing = Listing { kind: "Task", columns, rows: vec![row] };
+        assert!(listing.render(Format::Table).ends_with("\nSignaled(SIGKILL)  Signaled(9)\n"));
+        assert_eq!(listing.render(Format::Csv).lines().nth(1), Some("Signaled(9),Signaled(9)"));
+    }
 
     fn listing() -> Listing {
         let row = |id: u64, name: &str, state: &str, tone| Row {

@@ -163,8 +163,37 @@ words! {
     lost_reason(LostReason, "LOST_REASON_");
 }
 
-/// A cause with its number or step: `Exited(1)`, `PrepareFailed(Workdir)`.
+/// The names of Linux signals 1 to 31, without `SIG`.
+const SIGNALS: [&str; 31] = [
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
+    "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
+    "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
+];
+
+/// The name of a Linux signal, such as `SIGSEGV`. Real-time signals have none.
+pub fn signal_name(number: u8) -> Option<String> {
+    let name = SIGNALS.get(usize::from(number).checked_sub(1)?)?;
+    Some(format!("SIG{name}"))
+}
+
+/// Names the signal in a text that ends with a [`cause_code`]: `Signaled(11)` becomes
+/// `Signaled(SIGSEGV)`. Tables and events share their texts with CSV and JSON, which keep the
+/// number.
+pub(crate) fn with_signal_name(text: &str) -> String {
+    let named = text.rsplit_once("Signaled(").and_then(|(head, tail)| {
+        let name = signal_name(tail.strip_suffix(')')?.parse().ok()?)?;
+        Some(format!("{head}Signaled({name})"))
+    });
+    named.unwrap_or_else(|| text.to_string())
+}
+
+/// A cause for people: `Exited(1)`, `Signaled(SIGSEGV)`, `PrepareFailed(Workdir)`.
 pub fn cause(cause: &v1::ExitCause) -> String {
+    with_signal_name(&cause_code(cause))
+}
+
+/// A cause as JSON and CSV have it: `Exited(1)`, `Signaled(11)`, `PrepareFailed(Workdir)`.
+pub fn cause_code(cause: &v1::ExitCause) -> String {
     let kind = exit_kind(cause.kind);
     match v1::ExitKind::try_from(cause.kind) {
         Ok(v1::ExitKind::Exited | v1::ExitKind::Signaled | v1::ExitKind::GpuFault) => {
@@ -185,18 +214,18 @@ pub fn cause(cause: &v1::ExitCause) -> String {
 /// Whose fault an end was, for people.
 pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
-        return "that of what it waited for";
+        return "a dependency's";
     }
     match v1::Fault::try_from(cause.fault) {
-        Ok(v1::Fault::None) => "nobody's: it did what was asked",
-        Ok(v1::Fault::User) => "yours: the code, or a limit that it ran into",
+        Ok(v1::Fault::None) => "none: the job succeeded",
+        Ok(v1::Fault::User) => "yours: the code failed, or exceeded a limit",
         Ok(v1::Fault::Infra) => match ExitCause::try_from(cause) {
-            Ok(cause) if cause.blames_machine() => "the machine's",
-            Ok(_) | Err(_) => "not yours: the cluster could not run it, or lost it",
+            Ok(cause) if cause.blames_machine() => "the node's",
+            Ok(_) | Err(_) => "the cluster's: it could not run the job, or lost it",
         },
-        Ok(v1::Fault::Reclaim) => "nobody's: the cluster took the resources back",
-        Ok(v1::Fault::Request) => "nobody's: somebody asked for the end",
-        Ok(v1::Fault::Unspecified) | Err(_) => "not known",
+        Ok(v1::Fault::Reclaim) => "none: the cluster reclaimed the resources",
+        Ok(v1::Fault::Request) => "none: the job was stopped on request",
+        Ok(v1::Fault::Unspecified) | Err(_) => "unknown",
     }
 }
 
@@ -251,6 +280,19 @@ mod tests {
         assert_eq!(job_state(v1::JobState::Running.into()), "Running");
         assert_eq!(reason(v1::PendingReason::NodesInDoubt.into()), "NodesInDoubt");
         assert_eq!(job_state(99), "Unknown(99)");
+    }
+
+    #[test]
+    fn signals_are_named_for_people_and_numbered_for_programs() {
+        let kind = v1::ExitKind::Signaled.into();
+        for (number, shown) in
+            [(1, "SIGHUP"), (11, "SIGSEGV"), (31, "SIGSYS"), (0, "0"), (34, "34"), (300, "300")]
+        {
+            let signaled = v1::ExitCause { kind, number, ..Default::default() };
+            assert_eq!(cause(&signaled), format!("Signaled({shown})"));
+            let code = format!("Signaled({number})");
+            assert_eq!(crate::view::cause(Some(&signaled))["text"], code);
+        }
     }
 
     #[test]

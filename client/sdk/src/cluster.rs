@@ -40,7 +40,7 @@ impl Default for ConnectOptions {
             on_notice: Arc::new(|_| {}),
             on_wait: |_| {},
             job_list: || {
-                Err(Error::invalid("\"-\" names no job", "write an id, `last`, or a name"))
+                Err(Error::invalid("invalid job reference \"-\"", "write an id, `last`, or a name"))
             },
         }
     }
@@ -96,7 +96,7 @@ impl Cluster {
         let mut login = Login { client: client.clone(), context, identity };
         if let Err(error) = login.renew_if_due().await {
             // The old certificate is still valid, or the next call reports that it is not.
-            let note = format!("the certificate could not be renewed: {}", error.message);
+            let note = format!("cannot renew the certificate: {}", error.message);
             (options.on_notice)(Notice::Note(note));
         }
         // A connection may be open for weeks.
@@ -115,7 +115,7 @@ impl Cluster {
     pub fn remember_members(&self) {
         let (Some(folder), Some(roster)) = (&self.members, self.client.learnt()) else { return };
         if let Err(error) = members::save(folder, &roster) {
-            self.note(format!("the members cannot be kept: {}", error.message));
+            self.note(format!("cannot cache the coordinator addresses: {}", error.message));
         }
     }
 
@@ -164,7 +164,8 @@ impl Login {
         let trust = self.identity.trust().clone();
         let renewed = key.complete(leaf, trust).map_err(|error| failed(&error))?;
         if !renewed.peer().may_follow(self.identity.peer(), now_wall_ms()) {
-            let message = "the new one is not valid now: the clock here or there is wrong";
+            let message = "the new certificate is not valid now: the clock is wrong here \
+                           or on the coordinator";
             return Err(Error::invalid(message, "compare `date` here and on the coordinators"));
         }
         renewed.save(folder).map_err(|error| failed(&error))?;

@@ -53,7 +53,9 @@ impl Environment {
         let base = self.config_home.clone();
         let base = base.or_else(|| self.home.as_ref().map(|home| home.join(".config")));
         let fix = "set HOME, or XDG_CONFIG_HOME";
-        Ok(base.ok_or_else(|| Error::invalid("there is no home directory", fix))?.join("yard"))
+        Ok(base
+            .ok_or_else(|| Error::invalid("cannot determine the home directory", fix))?
+            .join("yard"))
     }
 }
 
@@ -74,7 +76,7 @@ impl Context {
     /// # Errors
     /// If the certificate, the key or the CAs cannot be read.
     pub fn load_identity(&self) -> Result<Identity, Error> {
-        let fix = "log in again: an administrator makes a token with `yard user invite`";
+        let fix = "log in again: an administrator creates a token with `yard user invite`";
         Identity::load_files(&self.ca, &self.identity).map_err(|error| Error::local(&error, fix))
     }
 
@@ -126,8 +128,8 @@ impl Contexts {
             let current = text.optional("current", "the name of a context, in quotes");
             let contexts = text.named("contexts", CONTEXTS_MAX, |name, section| {
                 let addresses = section.list("addresses", VOTERS_MAX, "\"HOST:PORT\"");
-                let ca = section.required("ca", "the path of the CAs");
-                let identity = section.required("identity", "the path of certificate and key");
+                let ca = section.required("ca", "the path of the CA certificates");
+                let identity = section.required("identity", "the path of the certificate and key");
                 Some((name.to_string(), Context { addresses, ca: ca?, identity: identity? }))
             });
             let contexts: Option<BTreeMap<String, Context>> = contexts.into_iter().collect();
@@ -168,7 +170,8 @@ impl Contexts {
         let name = flag.or(environment.context.as_deref()).or(self.current.as_deref());
         let fix = "log in with `yard login HOST:PORT TOKEN`, or start a cluster of your own with \
                     `yard dev`";
-        let nowhere = || Error::new(ErrorKind::Unreachable, "this machine knows no cluster", fix);
+        let nowhere =
+            || Error::new(ErrorKind::Unreachable, "no cluster is configured on this machine", fix);
         let name = name.ok_or_else(nowhere)?;
         let mut context = self.contexts.get(name).cloned().ok_or_else(|| self.unknown(name))?;
         let addresses = address_flag.or(environment.address.as_deref());
@@ -215,7 +218,7 @@ impl Contexts {
         let nearest = yard_common::spec::nearest(name, known.iter().copied());
         let fix = match (nearest, known.is_empty()) {
             (Some(nearest), _) => format!("did you mean {nearest}?"),
-            (None, false) => format!("there are {}", known.join(", ")),
+            (None, false) => format!("available contexts: {}", known.join(", ")),
             (None, true) => "log in with `yard login HOST:PORT TOKEN`".into(),
         };
         Error::new(ErrorKind::NotFound, format!("there is no context {name:?}"), fix)
@@ -231,7 +234,7 @@ pub fn check_name(name: &str) -> Result<(), Error> {
         return Ok(());
     }
     let fix = "use lower-case letters, digits, - and _, and begin with a letter or digit";
-    Err(Error::invalid(format!("{name:?} is no name of a context"), fix))
+    Err(Error::invalid(format!("invalid context name {name:?}"), fix))
 }
 
 #[cfg(test)]

@@ -202,7 +202,7 @@ fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> 
     let standard = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new("-"));
     if standard(&source.file) && standard(&source.each) {
         let message = "the job and its parameters cannot both come from standard input";
-        return Err(Error::invalid(message, "put one of them into a file"));
+        return Err(Error::invalid(message, "put one of them in a file"));
     }
     let named = || {
         let beside = source.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));

@@ -88,28 +88,28 @@ impl From<ClientError> for Error {
         let message = chain(&error);
         match error {
             ClientError::Unreachable(_) | ClientError::NoAddress => {
-                let fix = "is the coordinator running? `yard dev` starts your own; \
-                            `yard doctor` looks closer; if it has a new address, say it once: \
-                            `yard --address HOST:PORT cluster status`";
+                let fix = "is the coordinator running? Diagnose with `yard doctor`, or start a \
+                     local cluster with `yard dev`; if the address changed, give it once: \
+                     `yard --address HOST:PORT cluster status`";
                 Error::new(ErrorKind::Unreachable, message, fix)
             }
             ClientError::Distrusted(_) => {
-                let fix = "is the address right? Tokens are good at their own cluster alone: \
-                            an administrator there makes one with `yard user invite`";
+                let fix = "check the address: a token is valid only for the cluster that issued \
+                     it; an administrator creates one with `yard user invite`";
                 Error::new(ErrorKind::Denied, message, fix)
             }
             ClientError::TimedOut(_) => {
-                let fix = "the coordinators may be electing a leader; `yard cluster status`";
+                let fix = "the coordinators may be electing a leader; check `yard cluster status`";
                 Error::new(ErrorKind::Unreachable, message, fix)
             }
             ClientError::Denied(refusal) => {
                 let fix = match refusal.code.as_deref() {
                     Some("Y2015") if refusal.status == yard_client::UNAUTHENTICATED => {
-                        "log in anew: an administrator makes a token with `yard user invite`, \
-                         after `yard user enable` if you were disabled"
+                        "log in again: an administrator creates a token with `yard user \
+                         invite`, after `yard user enable` if you were disabled"
                     }
-                    Some("Y2015") => "an administrator enables a user with `yard user enable`",
-                    _ => "`yard user show` says who you are and what you may do",
+                    Some("Y2015") => "ask an administrator to run `yard user enable`",
+                    _ => "`yard user show` shows your user and roles",
                 };
                 let error = Error::new(ErrorKind::Denied, message, fix);
                 Error { code: refusal.code, ..error }
@@ -130,7 +130,7 @@ impl From<ClientError> for Error {
             ClientError::Token(_) => Error::invalid(message, "ask for a new token"),
             ClientError::Address(_) => Error::invalid(message, "write HOST:PORT"),
             ClientError::Tls(_) => {
-                let fix = "log in again: an administrator makes a token with `yard user invite`";
+                let fix = "log in again: an administrator creates a token with `yard user invite`";
                 Error::new(ErrorKind::Denied, message, fix)
             }
             ClientError::Identity(_) | ClientError::Incomplete(_) => {

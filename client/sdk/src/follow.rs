@@ -11,7 +11,7 @@ use yard_proto::v1;
 pub const QUIET: Duration = Duration::from_secs(1);
 
 /// The note for a job that has not ended although its ranks have.
-pub const SAVING: &str = "its ranks have ended; what they left is being saved";
+pub const SAVING: &str = "its ranks have exited; their outputs are being saved";
 
 /// Waits for an attempt later than `after` that has output; `None` if the task ends without one.
 ///
@@ -47,9 +47,9 @@ pub async fn next_attempt(
         });
         let note = match (is_saved, after) {
             (true, _) => SAVING.into(),
-            (false, 0) => format!("waiting until it runs; `yard why {job_id}` says more"),
+            (false, 0) => format!("waiting for the job to start; see `yard why {job_id}`"),
             (false, _) => {
-                format!("waiting until its next attempt; `yard why {job_id}` says more")
+                format!("waiting for the next attempt; see `yard why {job_id}`")
             }
         };
         if note != last_note {
@@ -144,7 +144,7 @@ impl LogFollower {
                 Some(LogItem::Chunk(chunk)) => return Ok(Some(chunk)),
                 Some(LogItem::Gap(gap)) => {
                     self.cluster
-                        .note(format!("output of rank {} is missing: {}", gap.rank, gap.reason));
+                        .note(format!("logs of rank {} are missing: {}", gap.rank, gap.reason));
                 }
                 Some(LogItem::Head(_) | LogItem::End(_)) => {}
                 None => self.stream = None,

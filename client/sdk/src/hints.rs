@@ -69,8 +69,10 @@ fn has_code(spec: &JobSpec) -> bool {
 fn about_files(spec: &JobSpec, explanation: &v1::Explanation, job: &v1::Job) -> Option<String> {
     let waits = explanation.outlook() == v1::Outlook::Waits;
     Some(match has_code(spec) {
-        true if waits => "it runs the code that was uploaded at submission".into(),
-        false if waits => "it runs the files in its directory as they are when it starts".into(),
+        true if waits => "the job runs the code that was uploaded at submission".into(),
+        false if waits => {
+            "the job runs the files in its directory as they are when it starts".into()
+        }
         true if explanation.state() == v1::TaskState::Running && !job.is_array => {
             format!("to edit its code while it runs: {}", edit_command(job.id))
         }

@@ -7,7 +7,7 @@ use yard_common::decode::{self, NoText};
 use yard_runtime::files::{self, FileError};
 
 /// The fix for an input that exceeds its limit.
-pub const TOO_LARGE_FIX: &str = "put data into files of their own, and name them in the job";
+pub const TOO_LARGE_FIX: &str = "put data in separate files, and refer to them in the job";
 
 /// The content of a file.
 ///
@@ -16,7 +16,7 @@ pub const TOO_LARGE_FIX: &str = "put data into files of their own, and name them
 pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     files::read(path, bytes_max).map_err(|error| match error {
         FileError::TooLarge(..) => Error::invalid(error.to_string(), TOO_LARGE_FIX),
-        error => Error::new(ErrorKind::NotFound, chain(&error), "is the path right?"),
+        error => Error::new(ErrorKind::NotFound, chain(&error), "check the path"),
     })
 }
 

@@ -42,7 +42,7 @@ impl Cluster {
     pub async fn job(&self, selector: &str) -> Result<Job, Error> {
         let selected = resolve_one(self, selector).await?;
         if !selected.tasks.is_empty() {
-            let message = format!("{selected} names tasks, not a job");
+            let message = format!("{selected} selects tasks, not a job");
             return Err(Error::invalid(message, format!("name {}", selected.job)));
         }
         Ok(Job { cluster: self.clone(), id: selected.job })

@@ -57,7 +57,7 @@ impl fmt::Display for Notice {
             Notice::Note(text) => write!(f, "note: {text}"),
             Notice::Warning(text) => write!(f, "warning: {text}"),
             Notice::Uploading { bytes, root } => {
-                write!(f, "note: uploads {} of {}", text::bytes(*bytes), root.display())
+                write!(f, "note: uploading {} from {}", text::bytes(*bytes), root.display())
             }
             Notice::FileDownloaded { path, bytes } => {
                 write!(f, "{}: {}", path.display(), text::bytes(*bytes))

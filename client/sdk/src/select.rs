@@ -76,7 +76,9 @@ impl SelectedJob {
         match self.tasks.as_slice() {
             [] => Ok(None),
             [range] if range.len == 1 => Ok(Some(range.first)),
-            _ => Err(Error::invalid(format!("{self} are many tasks"), "name one of them")),
+            _ => {
+                Err(Error::invalid(format!("{self} selects more than one task"), "select one task"))
+            }
         }
     }
 }
@@ -88,7 +90,7 @@ impl SelectedJob {
 pub fn parse(text: &str) -> Result<Selector, Error> {
     let bad = || {
         let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
-        Error::invalid(format!("{text:?} names no job"), fix)
+        Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
     let (head, tasks) = match text.split_once('[') {
         Some((head, rest)) => {
@@ -150,7 +152,10 @@ pub fn parse_all(
         }
     }
     if found.len() > JOBS_MAX {
-        return Err(Error::invalid(format!("more than {JOBS_MAX} jobs"), "take fewer at a time"));
+        return Err(Error::invalid(
+            format!("cannot select more than {JOBS_MAX} jobs"),
+            "select fewer jobs at a time",
+        ));
     }
     Ok(found)
 }
@@ -191,7 +196,7 @@ pub async fn resolve_one(cluster: &Cluster, text: &str) -> Result<SelectedJob, E
     let mut chosen = resolve(cluster, &[text.to_string()]).await?;
     match (chosen.pop(), chosen.is_empty()) {
         (Some(one), true) => Ok(one),
-        _ => Err(Error::invalid("one job is wanted here", "name it")),
+        _ => Err(Error::invalid("this command takes exactly one job", "give one job id or name")),
     }
 }
 
@@ -205,8 +210,8 @@ async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
     let jobs = cluster.client.jobs(request).await?.jobs;
     let found = usize::try_from(count).ok().and_then(|count| jobs.get(count - 1));
     let missing = || {
-        let message = format!("you have submitted {} jobs that are still known", jobs.len());
-        Error::new(ErrorKind::NotFound, message, "`yard ls --all` lists them")
+        let message = format!("job not found: only {} of your jobs are on record", jobs.len());
+        Error::new(ErrorKind::NotFound, message, "list them: yard ls --all")
     };
     found.map(|job| job.id).ok_or_else(missing)
 }
@@ -225,7 +230,7 @@ async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
             return Ok(job.id);
         }
     }
-    let fix = "`yard ls --all` lists the jobs that are known";
+    let fix = "list the jobs: yard ls --all";
     Err(Error::new(ErrorKind::NotFound, format!("there is no job with the name {name}"), fix))
 }
 

@@ -57,7 +57,7 @@ async fn resolve_dependencies(cluster: &Cluster, names: Vec<&mut String>) -> Res
     for name in names {
         let selected = resolve_one(cluster, name).await?;
         if !selected.tasks.is_empty() {
-            let message = format!("a job waits for whole jobs, not for {selected}");
+            let message = format!("a job can depend only on whole jobs, not on {selected}");
             return Err(Error::invalid(message, format!("name {}", selected.job)));
         }
         *name = selected.job.to_string();
@@ -180,7 +180,8 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
         }
         _ if file.starts_with(|c: char| c.is_ascii_digit()) => {
-            "name a package list, such as requirements.txt; the version goes into .python-version"
+            "give a package list, such as requirements.txt; set the version in \
+             .python-version"
                 .into()
         }
         Some(near) => format!("did you mean {near}?"),
@@ -220,7 +221,7 @@ pub fn report_warnings(
     let count = warnings.len();
     warnings.into_iter().map(Notice::Warning).for_each(notify);
     if strict && count > 0 {
-        let message = format!("{count} warnings, and --strict takes them as errors");
+        let message = format!("{count} warnings, which --strict treats as errors");
         return Err(Error::invalid(message, "nothing was submitted"));
     }
     Ok(())

@@ -55,9 +55,9 @@ impl SubmitContext {
             (None, Some(directory)) => Ok(directory),
             (lacks, _) => {
                 let lacks = lacks.unwrap_or("has a name that is not UTF-8");
-                let message =
-                    format!("the directory that you are in {lacks}: no job can start there");
-                let fix = "go to another one, or name the one to start in: --workdir /path";
+                let message = format!("cannot start a job in the current directory: it {lacks}");
+                let fix = "change to another directory, or set the working directory: --workdir \
+                     /path";
                 Err(Error::invalid(message, fix))
             }
         }

@@ -15,9 +15,9 @@ use yard_sdk::pages::Rows;
 /// Whose volumes are meant that are named without a workspace.
 const DEFAULT_WORKSPACE: &str = "default";
 
-/// Shows the one thing of a list.
-pub(super) fn show_one(session: &Session, listing: Listing) -> Result<(), Failure> {
-    let text = listing.render(Format::Wide);
+/// Shows the only row of a list, followed by its quota lines in the table formats.
+pub(super) fn show_one(session: &Session, listing: Listing, quotas: &str) -> Result<(), Failure> {
+    let text = listing.render(Format::Wide) + quotas;
     let kind = listing.kind;
     let row = listing.rows.into_iter().next().unwrap_or_default();
     session.one(kind, &row, &text)
@@ -53,7 +53,7 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
             };
             session.client.create_pool(request).await?;
             setup::change(session, args).await?;
-            say(&format!("pool {} is added", args.pool));
+            say(&format!("pool {} created", args.pool));
         }
         PoolCommand::Set(args) => {
             let present = get_pool(session, &args.pool).await?.settings.unwrap_or_default();
@@ -68,12 +68,12 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
                 session.client.set_pool(request).await?;
             }
             setup::change(session, args).await?;
-            say(&format!("pool {} is changed", args.pool));
+            say(&format!("pool {} updated", args.pool));
         }
         PoolCommand::Rm { pool } => {
             let request = v1::RemovePoolRequest { pool: pool.clone(), ..Default::default() };
             session.client.remove_pool(request).await?;
-            say(&format!("pool {pool} is removed"));
+            say(&format!("pool {pool} removed"));
         }
     }
     Ok(0)
@@ -114,7 +114,7 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
 /// A volume and where jobs find it: `sets:/data`.
 fn pool_mount(text: &str) -> Result<v1::PoolMount, Failure> {
     let (volume, path) = text.split_once(':').ok_or_else(|| {
-        Failure::usage(format!("{text:?} names no place"), "write VOLUME:PATH, such as sets:/data")
+        Failure::usage(format!("invalid mount {text:?}"), "write VOLUME:PATH, such as sets:/data")
     })?;
     let (workspace, name) = volume.split_once('/').unwrap_or((DEFAULT_WORKSPACE, volume));
     Ok(v1::PoolMount { workspace: workspace.into(), name: name.into(), path: path.into() })
@@ -134,7 +134,10 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
         }
         QueueCommand::Show { queue } => {
             let found = get_queue(session, queue).await?;
-            show_one(session, view::admin::queues(&[found]))?;
+            let per_user =
+                view::admin::quota_line("per-user quota", found.limit_each_owner.as_ref());
+            let quotas = view::admin::quota_line("quota", found.limit.as_ref()) + &per_user;
+            show_one(session, view::admin::queues(&[found]), &quotas)?;
         }
         QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
@@ -143,7 +146,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 ..v1::CreateQueueRequest::default()
             };
             session.client.create_queue(request).await?;
-            say(&format!("queue {} is added", args.queue));
+            say(&format!("queue {} created", args.queue));
         }
         QueueCommand::Set { queue: args, limits, each_user } => {
             let queue = get_queue(session, &args.queue).await?;
@@ -160,12 +163,12 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 false => (What::Queue(name), queue.limit),
             };
             limits::change(session, what, limit, limits).await?;
-            say(&format!("queue {} is changed", args.queue));
+            say(&format!("queue {} updated", args.queue));
         }
         QueueCommand::Rm { queue } => {
             let request = v1::RemoveQueueRequest { queue: queue.clone(), ..Default::default() };
             session.client.remove_queue(request).await?;
-            say(&format!("queue {queue} is removed"));
+            say(&format!("queue {queue} removed"));
         }
     }
     Ok(0)
@@ -188,25 +191,26 @@ pub(crate) async fn workspace(
         }
         WorkspaceCommand::Show { workspace } => {
             let found = get_workspace(session, workspace).await?;
-            show_one(session, view::admin::workspaces(&[found]))?;
+            let quotas = view::admin::quota_line("quota", found.limit.as_ref());
+            show_one(session, view::admin::workspaces(&[found]), &quotas)?;
         }
         WorkspaceCommand::Create { workspace } => {
             let name = workspace.clone();
             let request = v1::CreateWorkspaceRequest { workspace: name, ..Default::default() };
             session.client.create_workspace(request).await?;
-            say(&format!("workspace {workspace} is added"));
+            say(&format!("workspace {workspace} created"));
         }
         WorkspaceCommand::Set { workspace, limits } => {
             let present = get_workspace(session, workspace).await?.limit;
             let what = What::Workspace(workspace.clone());
             limits::change(session, what, present, limits).await?;
-            say(&format!("workspace {workspace} is changed"));
+            say(&format!("workspace {workspace} updated"));
         }
         WorkspaceCommand::Rm { workspace } => {
             let name = workspace.clone();
             let request = v1::RemoveWorkspaceRequest { workspace: name, ..Default::default() };
             session.client.remove_workspace(request).await?;
-            say(&format!("workspace {workspace} is removed"));
+            say(&format!("workspace {workspace} removed"));
         }
     }
     Ok(0)
@@ -263,7 +267,10 @@ fn limit(text: Option<&str>, present: Option<u64>) -> Result<Option<u64>, Failur
         Some("none") => Ok(None),
         Some(text) => match text.parse::<DurationMs>() {
             Ok(limit) => Ok(Some(limit.ms())),
-            Err(why) => Err(Failure::usage(format!("{text:?}: {why}"), "or write none")),
+            Err(why) => Err(Failure::usage(
+                format!("{text:?}: {why}"),
+                "give a duration such as 2d, or none",
+            )),
         },
     }
 }

@@ -72,11 +72,18 @@ pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8,
             count => format!("{count} {what}s"),
         };
         match ranks {
-            0 => say(&format!("{one}: nothing of it that could be asked runs")),
-            ranks => say(&format!("{one}: asked {} on {}", of(ranks, "rank"), of(nodes, "node"))),
+            0 => say(&format!("{one}: no running rank can receive a checkpoint request")),
+            ranks => say(&format!(
+                "{one}: requested a checkpoint from {} on {}",
+                of(ranks, "rank"),
+                of(nodes, "node")
+            )),
         }
         if !missing.is_empty() {
-            say(&format!("{one}: not asked on {}: {problem}", missing.join(", ")));
+            say(&format!(
+                "{one}: cannot request a checkpoint on {}: {problem}",
+                missing.join(", ")
+            ));
         }
         Ok(u8::from(ranks == 0 || !missing.is_empty()))
     })
@@ -104,7 +111,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, F
 
 fn affected(tasks: u32) -> String {
     match tasks {
-        0 => "nothing was left to do".into(),
+        0 => "no tasks affected".into(),
         1 => "1 task".into(),
         tasks => format!("{tasks} tasks"),
     }
@@ -146,7 +153,7 @@ pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Fa
             ..v1::SuspendRequest::default()
         };
         session.client.suspend(request).await?;
-        say(&format!("{one}: suspended; it goes on with `yard resume {one}`"));
+        say(&format!("{one}: suspended; resume it with `yard resume {one}`"));
         Ok(0)
     })
     .await
@@ -175,8 +182,8 @@ pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Fa
             tasks += answer.map_err(|failure| hint_retry(failure, one))?.tasks;
         }
         match tasks {
-            0 => say(&format!("{one}: nothing of it runs")),
-            tasks => say(&format!("{one}: {} stopped and queued again", affected(tasks))),
+            0 => say(&format!("{one}: no running tasks to requeue")),
+            tasks => say(&format!("{one}: {} stopped and requeued", affected(tasks))),
         }
         Ok(0)
     })
@@ -186,7 +193,7 @@ pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Fa
 /// In Slurm the same word starts a job again that has ended.
 fn hint_retry(mut failure: Failure, job: &SelectedJob) -> Failure {
     if failure.code == Some(ErrorCode::WrongState.to_string()) {
-        failure.hint = format!("it has ended; this submits it once more: yard retry {}", job.job);
+        failure.hint = format!("the job has finished; to submit it again: yard retry {}", job.job);
     }
     failure
 }
@@ -215,8 +222,10 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     if after.deadline_cluster_ms.is_some() && before.time_limit_ms != after.time_limit_ms {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
         let (job, now) = (answer.job.unwrap_or_default(), answer.now.unwrap_or_default());
-        changes
-            .extend(view::job::left(&job, &now).map(|left| format!("what runs has {left} left\n")));
+        changes.extend(
+            view::job::left(&job, &now)
+                .map(|left| format!("the running attempt has {left} left\n")),
+        );
     }
     session.show(&view::job_details::adjusted(job_id, &before, &after, changes))?;
     Ok(0)
@@ -233,18 +242,19 @@ fn new_limit(text: &str, present: Option<u64>) -> Result<u64, Failure> {
     };
     let Some(sign) = sign else { return Ok(read(text)?.ms()) };
     let change = read(&text[1..])?.ms();
-    let hint = "give the limit itself, such as 2d";
-    let present = present.ok_or_else(|| Failure::usage("the job has no limit to change", hint))?;
+    let hint = "give an absolute limit, such as 2d";
+    let present =
+        present.ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
     let new = if sign == '+' { present.checked_add(change) } else { present.checked_sub(change) };
     let new = new.filter(|new| *new > 0 && DurationMs::new(*new).is_some());
-    let message = format!("{} {text} is no limit", text::duration(present));
+    let message = format!("{} {text} is not a valid time limit", text::duration(present));
     new.ok_or_else(|| Failure::usage(message, hint))
 }
 
 /// Lines `field: old -> new` of what changed.
 fn differences(before: &v1::Job, after: &v1::Job) -> String {
     let limit = |ms: Option<u64>| ms.map_or("none".into(), text::duration);
-    let running = |max: Option<u32>| max.map_or("no bound".into(), |max| max.to_string());
+    let running = |max: Option<u32>| max.map_or("no limit".into(), |max| max.to_string());
     let fields = [
         ("priority", before.priority.to_string(), after.priority.to_string()),
         ("time limit", limit(before.time_limit_ms), limit(after.time_limit_ms)),
@@ -253,7 +263,11 @@ fn differences(before: &v1::Job, after: &v1::Job) -> String {
     let changed = fields.iter().filter(|(_, old, new)| old != new);
     let lines: String =
         changed.map(|(field, old, new)| format!("{field}: {old} -> {new}\n")).collect();
-    if lines.is_empty() { "nothing changed: it was so already\n".into() } else { lines }
+    if lines.is_empty() {
+        "nothing changed: the job already has these settings\n".into()
+    } else {
+        lines
+    }
 }
 
 #[cfg(test)]

@@ -23,22 +23,27 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
         ClusterCommand::Add { member } => {
             let request = v1::AddMemberRequest { member_id: *member };
             session.client.add_member(request).await?;
-            say(&format!("member {member} votes"));
+            say(&format!("coordinator {member} is now a voter"));
         }
         ClusterCommand::Remove { member, yes } => {
-            let question = format!("Member {member} cannot come back. Remove it for good?");
+            let question =
+                format!("Coordinator {member} cannot rejoin under this id. Remove it permanently?");
             confirm(&question, *yes)?;
             let request = v1::RemoveMemberRequest { member_id: *member };
             session.client.remove_member(request).await?;
-            say(&format!("member {member} is removed"));
-            say("on its machine: stop it, and `yard coordinator reset` removes what it kept");
+            say(&format!("coordinator {member} removed"));
+            say("next: stop it, and run `yard coordinator reset` on its machine to delete \
+                 its data");
         }
         // The package `yard` runs these: they need the backup format of the coordinator.
         ClusterCommand::Snapshot(_) => {}
         ClusterCommand::TransferLeader { member } => {
             let request = v1::TransferLeaderRequest { member_id: member.unwrap_or(0) };
             let answer = session.client.transfer_leader(request).await?;
-            say(&format!("member {} leads", answer.leader.unwrap_or_default().member_id));
+            say(&format!(
+                "coordinator {} is now the leader",
+                answer.leader.unwrap_or_default().member_id
+            ));
         }
         ClusterCommand::RaiseLevel { level, yes } => raise_level(session, *level, *yes).await?,
     }
@@ -55,7 +60,8 @@ async fn raise_level(session: &Session, level: Option<u32>, yes: bool) -> Result
         }
     };
     let question = format!(
-        "At feature level {level} no coordinator can go back to an earlier version. Raise it?"
+        "At feature level {level}, coordinators cannot be rolled back to an earlier version. \
+         Raise the level?"
     );
     confirm(&question, yes)?;
     let request = v1::RaiseFeatureLevelRequest { level, ..Default::default() };

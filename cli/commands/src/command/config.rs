@@ -32,7 +32,7 @@ pub(crate) async fn config(
         }
         ConfigCommand::Unset { name } => {
             set_setting(session, name, None).await?;
-            say(&format!("{name} has its default"));
+            say(&format!("{name} reset to its default"));
         }
         // Of this machine; answered before a cluster is asked.
         ConfigCommand::Contexts | ConfigCommand::Use { .. } => {}

@@ -15,7 +15,10 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
         [] => None,
         [to] => Some(Path::new(to)),
         [_, more, ..] => {
-            return Err(Failure::usage(format!("{more:?} is one word too many"), "name one place"));
+            return Err(Failure::usage(
+                format!("unexpected argument {more:?}"),
+                "give only one destination",
+            ));
         }
     };
     Ok(exit_code(&download::get(session, &place, &args.spot.scope(), to, args.per_node).await?))
@@ -24,15 +27,18 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
 /// Refuses `--fetch` for a job without outputs, and where it would overwrite files.
 pub(super) fn check_fetch(prepared: &PreparedJob, to: &Path) -> Result<(), Failure> {
     if prepared.spec.outputs.0.is_empty() {
-        let hint = "write outputs: [model] in the job file, and have the job write into \
-                    $YARD_OUTPUT_MODEL";
+        let hint = "add outputs: [model] to the job file, and have the job write into \
+             $YARD_OUTPUT_MODEL";
         return Err(Failure::usage("--fetch: the job has no outputs", hint));
     }
     let is_taken = |at: &PathBuf| at.read_dir().is_ok_and(|mut found| found.next().is_some());
     let places = prepared.spec.outputs.0.keys().map(|name| to.join(name.as_str()));
     if let Some(taken) = places.into_iter().find(is_taken) {
-        let message = format!("--fetch: {} is there already, with files in it", taken.display());
-        return Err(Failure::usage(message, "move it away, or name another place: --fetch=DIR"));
+        let message = format!("--fetch: {} already exists and is not empty", taken.display());
+        return Err(Failure::usage(
+            message,
+            "move it away, or choose another directory: --fetch=DIR",
+        ));
     }
     Ok(())
 }

@@ -30,13 +30,16 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         };
         session.client.drain(request).await?;
         if let Some(gpu) = &args.gpu {
-            say(&format!("{node}: takes no new work on {gpu}"));
+            say(&format!("{node}: accepts no new jobs on {gpu}"));
             continue;
         }
         let when = if in_ms == 0 { "now".into() } else { format!("in {}", text::duration(in_ms)) };
-        say(&format!("{node}: takes no new work, from {when} on"));
+        say(&format!("{node}: accepts no new jobs, starting {when}"));
         if in_ms > 0 {
-            say(&format!("{node}: until then it takes what ends before, by its time limit"));
+            say(&format!(
+                "{node}: until then, accepts only jobs whose time limit expires before the \
+                 drain"
+            ));
         }
         let jobs = get(session, node).await?.node.unwrap_or_default().job_ids;
         if !jobs.is_empty() {
@@ -44,7 +47,10 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         }
         let served = file_servers::of_node(session, node).await;
         if !served.is_empty() {
-            say(&format!("note: it goes on serving {} to jobs on other nodes", served.join(", ")));
+            say(&format!(
+                "note: the node keeps serving {} to jobs on other nodes",
+                served.join(", ")
+            ));
         }
     }
     for node in args.nodes.iter().filter(|_| args.wait) {
@@ -67,7 +73,7 @@ pub(super) async fn undrain(
         let now = get(session, node).await?;
         match now.node.unwrap_or_default().conditions.contains(&v1::NodeCondition::Notice.into()) {
             true => say(&format!("{node}: undrained, but {}", view::lines_of(&now.leaving).trim())),
-            false => say(&format!("{node}: takes work again{what}")),
+            false => say(&format!("{node}: accepts jobs again{what}")),
         }
     }
     Ok(())
@@ -81,16 +87,21 @@ async fn get(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failu
 fn until(at_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     at_ms.checked_sub(now.wall_ms).ok_or_else(|| {
         let (at, now) = (text::moment(at_ms), text::moment(now.wall_ms));
-        Failure::usage(format!("--at: {at} is over; it is {now}"), "without --at it is drained now")
+        Failure::usage(
+            format!("--at: {at} is in the past; the time is now {now}"),
+            "omit --at to drain now",
+        )
     })
 }
 
 /// What becomes of jobs that run there.
 fn fate(in_ms: u64, deadline_ms: Option<u64>) -> String {
     match deadline_ms.map(|deadline_ms| in_ms.saturating_add(deadline_ms)) {
-        None => "left to run to the end; --evict stops and queues again".into(),
-        Some(0) => "stopped and queued again".into(),
-        Some(ms) => format!("stopped and queued again in {}, unless ended", text::duration(ms)),
+        None => "left to finish; use --evict to stop and requeue".into(),
+        Some(0) => "stopped and requeued".into(),
+        Some(ms) => {
+            format!("will be stopped and requeued in {} if still running", text::duration(ms))
+        }
     }
 }
 
@@ -111,7 +122,11 @@ async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
         let answer = get(session, name).await?;
         let (node, now) = (answer.node.unwrap_or_default(), answer.now.unwrap_or_default());
         let Some(drain) = &node.drain else {
-            return Err(Failure::new(exit::REFUSED, format!("{name} was undrained meanwhile"), ""));
+            return Err(Failure::new(
+                exit::REFUSED,
+                format!("{name} was undrained before it became empty"),
+                "",
+            ));
         };
         let is_empty = node.shares.is_empty() && node.leftovers.is_empty();
         if is_empty && drain.at_cluster_ms <= now.cluster_ms {
@@ -119,8 +134,8 @@ async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
             return Ok(());
         }
         if !is_empty && node.state() == v1::NodeState::Lost {
-            let message = format!("{name} is lost, and what ran there may live on");
-            let hint = format!("if the machine is off: yard node confirm-dead {name}");
+            let message = format!("{name} is lost, and its job processes may still be running");
+            let hint = format!("if the machine is powered off: yard node confirm-dead {name}");
             return Err(Failure::new(exit::REFUSED, message, &hint));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -39,7 +39,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
             }
             WatchItem::Compacted { first_index } => {
                 let hint = format!("yard events --from {first_index}");
-                let message = format!("events before index {first_index} are not kept any more");
+                let message = format!("events before index {first_index} are no longer retained");
                 return Err(Failure::new(crate::failure::exit::REFUSED, message, hint));
             }
         }

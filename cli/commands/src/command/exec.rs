@@ -124,7 +124,7 @@ async fn receive_output(
         let what = match next {
             Ok(Some(what)) => what,
             Ok(None) => {
-                let message = "the connection ended before the program did";
+                let message = "the connection closed before the program exited";
                 return Err(Failure::new(exit::NO_STATUS, message, ""));
             }
             // It ran, and nobody will know how it ends.
@@ -168,7 +168,9 @@ async fn obey(
             return Ok(());
         }
         TerminalSignal::End(signal) => {
-            let message = format!("signal {signal} ended this, and the program with it");
+            let name = yard_present::text::signal_name(signal);
+            let name = name.unwrap_or_else(|| format!("signal {signal}"));
+            let message = format!("received {name}; the remote program is terminated too");
             return Err(Failure::new(128 + signal, message, ""));
         }
     }
@@ -209,7 +211,7 @@ pub(crate) async fn run_on_terminal(
     source: &SubmissionArgs,
 ) -> Result<u8, Failure> {
     if !terminal::is_there() {
-        let hint = "leave --pty out: `yard run` shows the output as it comes";
+        let hint = "omit --pty: `yard run` streams the logs without it";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
     let (prepared, program) = prepare_holder(global, source).await?;
@@ -235,7 +237,7 @@ pub(crate) async fn run_on_terminal(
     let place = v1::RankPlace { job_id: job, ..v1::RankPlace::default() };
     let ended = beside(&session.client, place, words, true).await;
     if ended.is_err() {
-        let reason = "its terminal could not be opened, or was lost".to_string();
+        let reason = "the job's terminal could not be opened, or was disconnected".to_string();
         let request = v1::CancelRequest { job_id: job, reason, ..v1::CancelRequest::default() };
         let _ = session.client.cancel(request).await;
     }
@@ -255,8 +257,11 @@ async fn prepare_holder(
     let mut held = source.clone();
     let is_launcher = |set: &String| set.starts_with("launch=");
     if held.fields.launch.is_some() || held.set.iter().any(is_launcher) {
-        let hint = "leave --launch out; start the others from the terminal, with YARD_HOSTS";
-        return Err(Failure::usage("--pty is of one process, on the first node", hint));
+        let hint = "omit --launch, and start the other ranks from the terminal, using YARD_HOSTS";
+        return Err(Failure::usage(
+            "cannot use a launcher with --pty, which runs one process on the first node",
+            hint,
+        ));
     }
     let (None, [program, ..]) = (&source.file, &source.words[..]) else {
         let mut read = super::submit::read(source)?;
@@ -313,8 +318,11 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     let mut bound = Vec::new();
     for port in &args.ports {
         let listener = TcpListener::bind(("127.0.0.1", port.here)).await.map_err(|error| {
-            let message = format!("port {} of this machine cannot be used: {error}", port.here);
-            let hint = format!("choose another one: yard forward {} 0:{}", args.job, port.there);
+            let message = format!("cannot listen on local port {}: {error}", port.here);
+            let hint = format!(
+                "let the system choose a free port: yard forward {} 0:{}",
+                args.job, port.there
+            );
             Failure::usage(message, hint)
         })?;
         let port = port.there.into();
@@ -403,7 +411,7 @@ async fn listen(client: Client, start: v1::ForwardStart, listener: TcpListener) 
                     if !passes(failure.exit) {
                         return failure;
                     }
-                    say(&format!("note: a connection failed: {}", failure.message));
+                    say(&format!("note: a forwarded connection failed: {}", failure.message));
                 }
             }
             accepted = listener.accept(), if !full => {

@@ -42,7 +42,9 @@ pub(crate) async fn file_server(
                 let request = v1::RemoveVolumeRequest { workspace, name, ..Default::default() };
                 session.client.remove_volume(request).await?;
                 let v1::FileServer { name, node, directory, .. } = server;
-                say(&format!("{name} is served no more; its files stay on {node}, in {directory}"));
+                say(&format!(
+                    "file server {name} removed; its files remain on {node}, in {directory}"
+                ));
             }
         }
     }
@@ -69,16 +71,16 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
     if !server.problem.is_empty() {
         let message = format!("{node} does not serve {path} yet: {}", server.problem);
         let hint = format!(
-            "it does once that is mended: yard fileserver ls. Or remove it: yard fileserver rm \
-             {name}"
+            "serving starts once the problem is fixed; check with `yard fileserver ls`, or \
+             remove the server: yard fileserver rm {name}"
         );
         return Err(Failure::new(exit::REFUSED, message, &hint));
     }
     let free = text::bytes(server.free_bytes);
-    say(&format!("{node} serves {path}, {free} free; jobs name it so:"));
+    say(&format!("{node} serves {path}, {free} free; to mount it in a job:"));
     say(&format!("  mounts: [{{name: {name}, path: /{name}}}]"));
     if !args.read_only {
-        say(&format!("and this copies files there: yard files put FILE mount:{name}/"));
+        say(&format!("to upload files: yard files put FILE mount:{name}/"));
     }
     Ok(())
 }
@@ -105,7 +107,7 @@ async fn one(session: &Session, workspace: &str, name: &str) -> Result<v1::FileS
     let found = all(session, &request).await?.into_iter().next();
     found.ok_or_else(|| {
         let message = format!("workspace {workspace} has no file server {name}");
-        Failure::new(exit::NOT_FOUND, message, "yard fileserver ls lists them")
+        Failure::new(exit::NOT_FOUND, message, "list the file servers: yard fileserver ls")
     })
 }
 

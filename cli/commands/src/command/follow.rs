@@ -59,7 +59,7 @@ impl Follower<'_> {
             }
             self.writer.flush().await?;
             next = next_attempt(self.session, place.job_id, place.task, attempt).await?;
-            next.iter().for_each(|next| say(&format!("note: attempt {next} follows")));
+            next.iter().for_each(|next| say(&format!("note: following attempt {next}")));
             // Of what is new, all is wanted.
             tail = usize::MAX;
         }
@@ -107,7 +107,7 @@ impl Follower<'_> {
             self.writer.check()?;
             let Some(piece) = file.next().await? else { return Ok(true) };
             if piece.offset < next {
-                say("note: the file was replaced or cut off, and begins anew");
+                say("note: the file was replaced or truncated; following it from the start");
             }
             next = piece.offset + piece.data.len() as u64;
             self.writer.push(Pipe::Out, piece.data);

@@ -51,7 +51,7 @@ pub(crate) async fn image(
                 let request = v1::RemoveImageRequest { node: node.into(), reference: image.into() };
                 Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
             };
-            let report = |node: &str, freed| say(&format!("{node}: removed, and {freed} are free"));
+            let report = |node: &str, freed| say(&format!("{node}: image removed, {freed} freed"));
             on_each(&chosen(session, nodes).await?, remove, report).await?;
         }
         ImageCommand::Login { registry } => login(session, registry, program).await?,
@@ -61,13 +61,20 @@ pub(crate) async fn image(
             session.client.set_registry_login(request).await.map_err(
                 |error| match Failure::from(error) {
                     Failure { exit: exit::NOT_FOUND, .. } => {
-                        let message = format!("{registry} has no login");
-                        Failure::new(exit::NOT_FOUND, message, "`yard image logins` lists them")
+                        let message = format!("no credentials are stored for registry {registry}");
+                        Failure::new(
+                            exit::NOT_FOUND,
+                            message,
+                            "list the stored credentials: yard image logins",
+                        )
                     }
                     other => other,
                 },
             )?;
-            say(&format!("{registry} is asked without a login now, unless a job names one"));
+            say(&format!(
+                "credentials for {registry} removed; pulls are anonymous unless a job has \
+                 its own"
+            ));
         }
         ImageCommand::Logins => {
             let answer = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
@@ -87,11 +94,11 @@ async fn chosen(session: &Session, nodes: &ImageNodes) -> Result<Vec<String>, Fa
     let (asked, others): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|node| node.state() == v1::NodeState::Up);
     if asked.is_empty() && nodes.pool.is_some() {
-        let message = format!("no node of {pool} is up");
+        let message = format!("no node in {pool} is up");
         return Err(Failure::new(exit::NOT_FOUND, message, "`yard node ls` shows the nodes"));
     }
     if !others.is_empty() {
-        say(&format!("note: nodes that are not up, and are left out: {}", others.len()));
+        say(&format!("note: skipping nodes that are not up: {}", others.len()));
     }
     Ok(asked.into_iter().map(|node| node.name).collect())
 }
@@ -141,11 +148,16 @@ async fn login(session: &Session, registry: &str, program: Program) -> Result<()
     let host = host.map_err(|bad| Failure::usage(bad.message, bad.fix))?;
     let login = typed(&format!("USER:PASSWORD for {host}"))?;
     (program.check_registry_login)(&login, &host).map_err(|why| {
-        Failure::usage(format!("the login {why}"), "give USER:PASSWORD, or ~/.docker/config.json")
+        Failure::usage(
+            format!("the registry login {why}"),
+            "give USER:PASSWORD, or ~/.docker/config.json",
+        )
     })?;
     let login = Some(v1::SecretValue { data: login.into() });
     let request = v1::SetRegistryLoginRequest { host: host.clone(), login, ..Default::default() };
     session.client.set_registry_login(request).await?;
-    say(&format!("jobs of all users that name no login ask {host} with this one"));
+    say(&format!(
+        "credentials for {host} stored; all users' jobs use them unless they have their own"
+    ));
     Ok(())
 }

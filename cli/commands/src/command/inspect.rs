@@ -59,8 +59,8 @@ fn state(word: &str) -> Result<i32, Failure> {
     let name = format!("JOB_STATE_{}", word.trim().to_uppercase());
     let found = v1::JobState::from_str_name(&name);
     let found = found.filter(|state| *state != v1::JobState::Unspecified);
-    let hint = "states are queued, preparing, running, stopping, succeeded, failed, cancelled";
-    let bad = || Failure::usage(format!("{word:?} is no state of a job"), hint);
+    let hint = "valid states: queued, preparing, running, stopping, succeeded, failed, cancelled";
+    let bad = || Failure::usage(format!("unknown job state {word:?}"), hint);
     found.map(i32::from).ok_or_else(bad)
 }
 

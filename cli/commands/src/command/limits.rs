@@ -70,7 +70,10 @@ fn bound(
         Some("none") => Ok(None),
         Some(text) => match read(text) {
             Ok(bound) => Ok(Some(bound)),
-            Err(why) => Err(Failure::usage(format!("{flag} {text:?}: {why}"), "or write none")),
+            Err(why) => Err(Failure::usage(
+                format!("{flag} {text:?}: {why}"),
+                "give a number, or none for no quota",
+            )),
         },
     }
 }

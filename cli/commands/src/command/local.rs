@@ -73,7 +73,7 @@ pub(crate) fn use_context(name: &str) -> Result<u8, Failure> {
     let mut contexts = Contexts::load(&folder)?;
     contexts.switch(name)?;
     contexts.save(&folder)?;
-    say(&format!("the context is {name}"));
+    say(&format!("switched to context {name}"));
     Ok(0)
 }
 
@@ -91,8 +91,12 @@ time_limit: 10m
 /// Writes a job file to start from.
 pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
     if path.exists() {
-        let message = format!("{} exists already", path.display());
-        return Err(Failure::new(exit::REFUSED, message, "name another file: yard init FILE"));
+        let message = format!("{} already exists", path.display());
+        return Err(Failure::new(
+            exit::REFUSED,
+            message,
+            "choose another file name: yard init FILE",
+        ));
     }
     files::write_durably(path, JOB_FILE.as_bytes(), files::PUBLIC)
         .map_err(|error| Failure::local(&error, ""))?;
@@ -165,15 +169,17 @@ fn of_administrators(users: &[v1::User], own: u64, left_ms: u64) -> Option<Findi
     let mut admins = users.iter().filter(|user| !user.disabled && user.grants.iter().any(is_admin));
     let (Some(only), None) = (admins.next(), admins.next()) else { return None };
     let name = &only.name;
-    let fix = "yard user add NAME --role admin; yard user invite NAME. If the login is lost, root \
-               on a coordinator gets in: yard coordinator login";
+    let fix = "yard user add NAME --role admin; yard user invite NAME. To recover lost \
+         credentials, run as root on a coordinator: yard coordinator login";
     if u64::from(only.id) == own && left_ms < EXPIRY_MS {
         let left = text::duration(left_ms);
-        let problem = format!("the login of {name}, the only administrator, ends in {left}");
+        let problem =
+            format!("the certificate of {name}, the only administrator, expires in {left}");
         return Some(finding(problem, fix));
     }
     say(&format!(
-        "note: {name} is the only administrator; one more can help if that login is lost"
+        "note: {name} is the only administrator; add a second one in case those credentials \
+         are lost"
     ));
     None
 }
@@ -224,7 +230,10 @@ mod tests {
             user(2, v1::Role::Admin, true),
         ];
         let found = of_administrators(&users, 0, EXPIRY_MS - 1).unwrap();
-        assert_eq!(found.problem, "the login of u0, the only administrator, ends in 2d23h");
+        assert_eq!(
+            found.problem,
+            "the certificate of u0, the only administrator, expires in 2d23h"
+        );
         assert_eq!(of_administrators(&users, 0, EXPIRY_MS), None);
         assert_eq!(of_administrators(&users, 1, 0), None, "that of an operator");
         users[2].disabled = false;

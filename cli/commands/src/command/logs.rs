@@ -82,7 +82,7 @@ async fn logs_of_task(
     let goes_on = args.follow && wanted == 0;
     let first = if goes_on { next_attempt(session, job, task, 0).await? } else { Some(wanted) };
     let Some(mut attempt) = first else {
-        say("note: it has ended, and had no attempt");
+        say("note: no logs: the job finished without starting an attempt");
         return Ok(true);
     };
     let named = args.rank.as_deref().filter(|list| *list != "all").map(parse_ranks).transpose()?;
@@ -122,7 +122,7 @@ async fn logs_of_task(
         }
         match next_attempt(session, job, task, shown).await? {
             Some(next) => {
-                printer.say(&format!("note: attempt {shown} is over; attempt {next} follows"));
+                printer.say(&format!("note: attempt {shown} finished; following attempt {next}"));
                 attempt = next;
                 // Of what is new, all is wanted.
                 tail_lines = 0;
@@ -143,7 +143,10 @@ async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure>
     let job = answer.job.unwrap_or_default();
     if job.is_array && job.task_count > 1 {
         let count = job.task_count;
-        say(&format!("note: the first of {count} tasks is shown; yard logs '{job_id}[INDEX]'"));
+        say(&format!(
+            "note: showing the first of {count} tasks; for another: yard logs \
+             '{job_id}[INDEX]'"
+        ));
     }
     Ok(())
 }
@@ -174,7 +177,7 @@ async fn show(
 async fn previous(session: &Session, job: u64, task: Option<u32>) -> Result<u32, Failure> {
     let run = last_run(session, job, task).await?.run;
     let last = run.attempt;
-    let hint = "`yard show JOB --attempts` lists them";
+    let hint = "list the attempts: yard show JOB --attempts";
     let none = || Failure::usage(format!("there is no attempt before attempt {last}"), hint);
     last.checked_sub(1).filter(|attempt| *attempt > 0).ok_or_else(none)
 }
@@ -231,7 +234,7 @@ fn relevant(failed: Option<u32>) -> Vec<u32> {
 
 fn parse_ranks(list: &str) -> Result<Vec<u32>, Failure> {
     let ranks: Result<Vec<u32>, _> = list.split(',').take(RANKS_MAX + 1).map(str::parse).collect();
-    let bad = || Failure::usage(format!("{list:?} is no list of ranks"), "write 0,3 or all");
+    let bad = || Failure::usage(format!("invalid rank list {list:?}"), "write 0,3 or all");
     match ranks {
         Ok(ranks) if ranks.len() <= RANKS_MAX => Ok(ranks),
         Ok(_) | Err(_) => Err(bad()),

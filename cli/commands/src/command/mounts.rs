@@ -21,7 +21,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
             volumes.retain(|one| one.name == *volume);
             if volumes.is_empty() {
                 let message = format!("workspace {workspace} has no volume {volume}");
-                let hint = "yard mount ls lists them";
+                let hint = "list the volumes: yard mount ls";
                 return Err(Failure::new(crate::failure::exit::NOT_FOUND, message, hint));
             }
             session.show(&view::volume::details(&volumes[0]))?;
@@ -36,7 +36,8 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
             session.client.create_volume(request).await?;
             let name = &args.volume;
             say(&format!(
-                "{name} is there; jobs name it so: mounts: [{{name: {name}, path: /data}}]"
+                "volume {name} created; to mount it in a job: mounts: [{{name: {name}, path: \
+                 /data}}]"
             ));
         }
         MountCommand::Set(args) => {
@@ -47,7 +48,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
                 ..Default::default()
             };
             session.client.set_volume(request).await?;
-            say(&format!("{} is changed for attempts that start from now on", args.volume));
+            say(&format!("volume {} updated; the change applies to new attempts", args.volume));
         }
         MountCommand::Rm { volumes, workspace } => {
             for name in volumes {
@@ -55,7 +56,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
                 let request = v1::RemoveVolumeRequest { workspace, name, ..Default::default() };
                 session.client.remove_volume(request).await?;
             }
-            say("removed; what is on it stays, and jobs that run keep what they have");
+            say("volume removed; its data is not deleted, and running jobs keep their mounts");
         }
     }
     Ok(0)

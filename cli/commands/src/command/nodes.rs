@@ -24,13 +24,13 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
             for node in nodes {
                 let request = v1::CheckNodeRequest { node: node.clone(), ..Default::default() };
                 session.client.check_node(request).await?;
-                say(&format!("{node}: looks at itself anew; see `yard node show {node}`"));
+                say(&format!("{node}: health checks requested; see `yard node show {node}`"));
             }
         }
         NodeCommand::Logs { node, previous } => setup::log(session, node, *previous).await?,
         NodeCommand::ConfirmDead { nodes, yes } => {
-            let what = "If one of them still runs, two attempts of a job may run at once. Are \
-                        these machines off:";
+            let what = "If one of these nodes is still running, two attempts of a job may run \
+                 concurrently. Are they powered off:";
             confirm(&format!("{what} {}?", nodes.join(", ")), *yes)?;
             for node in nodes {
                 let request = v1::ConfirmDeadRequest { node: node.clone(), ..Default::default() };
@@ -47,8 +47,8 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 if !served.is_empty() {
                     let names = served.join(", ");
                     say(&format!(
-                        "note: it served {names}, which no job finds any more. A machine with the \
-                         same disk that joins as {node} serves them again"
+                        "note: the node served {names}, which jobs can no longer mount. To \
+                         restore them, join a machine with the same disk as {node}"
                     ));
                 }
             }

@@ -145,7 +145,7 @@ impl Printer {
             }),
         }
         if is_long && !std::mem::replace(&mut self.has_noted_long_line, true) {
-            self.say(&format!("note: a line of rank {rank} is too long, and written in parts"));
+            self.say(&format!("note: a log line of rank {rank} is too long, and is split"));
         }
     }
 

@@ -54,15 +54,15 @@ fn question(jobs: &[Candidate]) -> Option<String> {
         (_, []) => Some(format!("remove {} jobs with their logs?", jobs.len())),
         ([one], _) => {
             let Candidate { id, name, kept, .. } = one;
-            Some(format!("remove job {id} ({name}) with what it left: {}?", kept.join(", ")))
+            Some(format!("remove job {id} ({name}) and its outputs: {}?", kept.join(", ")))
         }
         (_, [one]) => {
             let (count, id, kept) = (jobs.len(), one.id, one.kept.join(", "));
-            Some(format!("remove {count} jobs, job {id} with what it left: {kept}?"))
+            Some(format!("remove {count} jobs, including job {id} and its outputs: {kept}?"))
         }
         (_, some) => {
             let (count, some) = (jobs.len(), some.len());
-            Some(format!("remove {count} jobs, {some} of them with the outputs that they left?"))
+            Some(format!("remove {count} jobs, including the outputs of {some} of them?"))
         }
     }
 }
@@ -107,7 +107,11 @@ async fn candidate(session: &Session, one: &SelectedJob) -> Result<Candidate, Fa
     let job = answer.job.unwrap_or_default();
     if !has_ended(&job) {
         let message = format!("job {job_id} is {}", text::job_state(job.state));
-        return Err(Failure::new(exit::REFUSED, message, format!("end it: yard cancel {job_id}")));
+        return Err(Failure::new(
+            exit::REFUSED,
+            message,
+            format!("cancel it first: yard cancel {job_id}"),
+        ));
     }
     Ok(Candidate::new(&job, &answer.spec))
 }
@@ -117,7 +121,7 @@ fn report_removal(job: &Candidate, answer: &v1::RemoveJobResponse) {
     if !answer.missing_nodes.is_empty() {
         let nodes = answer.missing_nodes.join(", ");
         say(&format!(
-            "{}: its output on {nodes} stays until its time there is over (logs.keep): {}",
+            "{}: its logs remain on {nodes} until they expire (logs.keep): {}",
             job.id, answer.problem
         ));
     } else if !answer.problem.is_empty() {
@@ -125,7 +129,7 @@ fn report_removal(job: &Candidate, answer: &v1::RemoveJobResponse) {
     }
     if !job.elsewhere.is_empty() {
         let places = job.elsewhere.join(", ");
-        say(&format!("{}: what it wrote to {places} is yours, and stays", job.id));
+        say(&format!("{}: the files that it wrote to {places} are not deleted", job.id));
     }
 }
 
@@ -144,12 +148,14 @@ mod tests {
         let left = |id| job(id, "command: x\noutputs: [log, model]");
         let asked = |jobs: &[Candidate]| question(jobs).unwrap_or_default();
         assert_eq!(asked(&[plain(1), plain(2)]), "");
-        assert_eq!(asked(&[left(1)]), "remove job 1 (a) with what it left: log, model?");
+        assert_eq!(asked(&[left(1)]), "remove job 1 (a) and its outputs: log, model?");
         assert_eq!(
             asked(&[plain(1), left(2)]),
-            "remove 2 jobs, job 2 with what it left: log, model?"
+            "remove 2 jobs, including job 2 and its outputs: log, model?"
         );
-        assert!(asked(&[left(1), left(2)]).starts_with("remove 2 jobs, 2 of them with"));
+        assert!(
+            asked(&[left(1), left(2)]).starts_with("remove 2 jobs, including the outputs of 2")
+        );
         let many: Vec<Candidate> = (0..=ASK_ABOVE as u64).map(plain).collect();
         assert_eq!(asked(&many), "remove 11 jobs with their logs?");
     }

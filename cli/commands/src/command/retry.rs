@@ -29,8 +29,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = answer.job.unwrap_or_default();
     if !has_ended(&job) {
-        let message = format!("job {job_id} is {}, and has not ended", text::job_state(job.state));
-        let mut hint = format!("yard wait {job_id}; or end it: yard cancel {job_id}");
+        let message = format!(
+            "cannot retry job {job_id}: it is {}, and has not finished",
+            text::job_state(job.state)
+        );
+        let mut hint = format!("yard wait {job_id}; or cancel it: yard cancel {job_id}");
         if args.code.is_some() && job.state() == v1::JobState::Running {
             hint.push_str(&format!("; or edit its code in place: {}", edit_command(job_id)));
         }
@@ -43,8 +46,10 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     }
     let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
     if cause == Some(v1::ExitKind::DependencyFailed) && before.is_empty() {
-        let message = format!("job {job_id} never ran: a job that it waited for ended otherwise");
-        let hint = format!("`yard why {job_id}` names it; then yard retry {job_id} --after JOB");
+        let message = format!("job {job_id} never ran: one of its dependencies was not satisfied");
+        let hint = format!(
+            "`yard why {job_id}` shows the dependency; then: yard retry {job_id} --after JOB"
+        );
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     let tasks = match args.failed && job.is_array {
@@ -56,8 +61,8 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         false => v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded),
     };
     if args.failed && nothing_failed {
-        let hint = format!("without --failed all of it runs again: yard retry {job_id}");
-        return Err(Failure::new(exit::REFUSED, format!("nothing of job {job_id} failed"), hint));
+        let hint = format!("omit --failed to run the whole job again: yard retry {job_id}");
+        return Err(Failure::new(exit::REFUSED, format!("job {job_id} has no failed tasks"), hint));
     }
     // A spec names so many ranges, and failures may be scattered.
     let mut parts: Vec<&[TaskRange]> = tasks.chunks(SPEC_ENTRIES_MAX).collect();
@@ -92,7 +97,7 @@ fn new_code(spec: &str, root: &Path, tasks: &[TaskRange]) -> Result<Arc<CodeBund
     let spec = JobSpec::from_json(spec).ok().filter(|spec| spec.code.is_some());
     let Some(spec) = spec else {
         let message = "cannot replace the code: the job was submitted without --code";
-        let hint = "leave --code out: the job runs the files in its directory as they are now";
+        let hint = "omit --code: the job runs the current files in its working directory";
         return Err(Failure::usage(message, hint));
     };
     if spec.inputs.values().any(|input| input.path.as_str() == ROWS_DIRECTORY) {
@@ -121,8 +126,8 @@ fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Failure> {
         return Ok(());
     }
     let (names, owner) = (hidden.join(", "), &job.owner);
-    let message = format!("only {owner} sees {names} of job {}", job.id);
-    Err(Failure::new(exit::DENIED, message, format!("{owner} can retry it")))
+    let message = format!("only {owner} can read {names} of job {}", job.id);
+    Err(Failure::new(exit::DENIED, message, format!("ask {owner} to retry the job")))
 }
 
 /// Submits a job, and says what it is made of.
@@ -146,7 +151,7 @@ async fn submit(
         tasks => format!(": tasks {}", listed(tasks)),
     };
     let id = made.job_id;
-    say(&format!("job {id} ({}) is job {} once more{which}", of.name, of.id));
+    say(&format!("job {id} ({}) submitted as a retry of job {}{which}", of.name, of.id));
     session.show(&view::submission::retried(&made, of.id))
 }
 
@@ -183,7 +188,7 @@ fn listed(tasks: &[TaskRange]) -> String {
 fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Failure> {
     let read: Result<Value, _> = serde_json::from_str(spec);
     let Ok(Value::Object(mut fields)) = read else {
-        return Err(Failure::new(exit::REFUSED, "the job's spec cannot be read", ""));
+        return Err(Failure::new(exit::REFUSED, "cannot read the job's spec", ""));
     };
     for waits in ["after", "not_before", "hold"] {
         fields.remove(waits);
@@ -197,8 +202,8 @@ fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Fail
             fields.insert("array".into(), json!({ "each": combinations(spec) }));
         }
         let Some(Value::Object(array)) = fields.get_mut("array") else {
-            let hint = "name the job without tasks";
-            return Err(Failure::usage("the job is no array", hint));
+            let hint = "give the job without task indices";
+            return Err(Failure::usage("the job is not an array", hint));
         };
         array.insert("indices".into(), listed(tasks).into());
     }

@@ -204,7 +204,7 @@ impl<'a> Running<'a> {
             // Nothing is left to detach from or to cancel.
             _ = interrupts.recv() => {
                 self.complete = false;
-                say(&format!("note: the rest of the output is in yard logs {}", self.job));
+                say(&format!("note: for the remaining logs: yard logs {}", self.job));
             }
         }
         self.printer.end();
@@ -231,8 +231,8 @@ impl<'a> Running<'a> {
             return 0;
         }
         let text = format!(
-            "error: the job succeeded, but its output did not arrive whole here\n  \
-             fix: what there is of it is in yard logs {}",
+            "error: the job succeeded, but the logs shown here are incomplete\n  fix: read \
+             the stored logs: yard logs {}",
             self.job
         );
         self.printer.say(&text);
@@ -255,7 +255,7 @@ impl<'a> Running<'a> {
                     drained?;
                 }
                 let cause = ended.cause.as_ref().map_or(String::new(), text::cause);
-                self.printer.say(&format!("attempt {} has ended: {cause}", ended.attempt));
+                self.printer.say(&format!("attempt {} ended: {cause}", ended.attempt));
             }
             _ => {}
         }
@@ -290,7 +290,7 @@ impl<'a> Running<'a> {
                     Err(error) if is_lost(&error) => error,
                     Err(error) => {
                         // The job goes on without its output; `yard logs` can be tried again.
-                        self.printer.say(&format!("note: the output cannot be shown: {error}"));
+                        self.printer.say(&format!("note: cannot show the logs: {error}"));
                         self.end_output(false);
                         continue;
                     }
@@ -320,7 +320,8 @@ impl<'a> Running<'a> {
         self.start_due = None;
         if self.placed == 0 && self.opened == 0 && !self.directory.is_empty() {
             let directory = &self.directory;
-            let text = format!("note: it runs the files in {directory} as they are when it starts");
+            let text =
+                format!("note: the job runs the files in {directory} as they are when it starts");
             self.printer.say(&text);
         }
     }
@@ -359,8 +360,8 @@ impl<'a> Running<'a> {
         if !std::mem::replace(&mut self.is_lost, true) {
             let job = self.job;
             self.printer.say(&format!(
-                "note: {why}\n\
-                 note: job {job} goes on; this waits until a coordinator answers; Ctrl-C detaches"
+                "note: {why}\nnote: job {job} is not affected; waiting for a coordinator; \
+                 Ctrl-C detaches"
             ));
         }
         tokio::select! {
@@ -372,7 +373,7 @@ impl<'a> Running<'a> {
     /// A coordinator has answered with this.
     fn answered<T>(&mut self, answer: T) -> T {
         if std::mem::take(&mut self.is_lost) {
-            self.printer.say("note: a coordinator answers again");
+            self.printer.say("note: reconnected to a coordinator");
         }
         answer
     }
@@ -448,7 +449,7 @@ impl<'a> Running<'a> {
     fn place(&mut self, attempt: u32, nodes: &[String]) {
         if attempt > self.placed && !self.is_array {
             self.placed = attempt;
-            self.printer.say(&format!("attempt {attempt} is placed on {}", nodes.join(", ")));
+            self.printer.say(&format!("attempt {attempt} placed on {}", nodes.join(", ")));
         }
     }
 
@@ -488,7 +489,7 @@ impl<'a> Running<'a> {
             let job_id = self.job;
             let failed = self.retry_call(async |at| first_failed(at, job_id, None).await).await?;
             if let Some(rank) = failed.filter(|rank| !self.ranks.contains(rank)) {
-                self.printer.say(&format!("note: what rank {rank} wrote, which failed first:"));
+                self.printer.say(&format!("note: logs of rank {rank}, which failed first:"));
                 self.ranks.push(rank);
                 self.follow_ranks(vec![rank]);
                 self.drain().await?;
@@ -525,7 +526,7 @@ impl<'a> Running<'a> {
                 Ok(None) => self.end_output(true),
                 Err(error) if is_lost(&error) => self.await_coordinator(&error).await?,
                 Err(ClientError::Refused(refusal)) => {
-                    self.printer.say(&format!("note: the output cannot be shown: {refusal}"));
+                    self.printer.say(&format!("note: cannot show the logs: {refusal}"));
                     self.end_output(false);
                 }
                 Err(error) => return Err(error.into()),
@@ -601,7 +602,7 @@ impl<'a> Running<'a> {
     }
 
     fn detach(&self) -> Stop {
-        say(&format!("detached; `yard logs {} -f` goes on", self.job));
+        say(&format!("detached; to follow the logs again: yard logs {} -f", self.job));
         Stop::Detached
     }
 

@@ -49,7 +49,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                 let request = v1::RemoveSecretRequest { workspace, name, ..Default::default() };
                 session.client.remove_secret(request).await?;
             }
-            say("removed; jobs that run keep what they have");
+            say("secret removed; running jobs keep their copy");
         }
     }
     Ok(0)
@@ -67,7 +67,7 @@ fn read(what: &str) -> Result<Vec<u8>, Failure> {
     Ok(match io::stdin().is_terminal() {
         false => input::read(Path::new("-"), SECRET_BYTES_MAX)?,
         true => {
-            say(&format!("{what}, which is not shown:"));
+            say(&format!("enter {what} (input is hidden):"));
             let _silent = Silent::take();
             let mut line = Vec::new();
             let read = io::stdin().lock().read_until(b'\n', &mut line);

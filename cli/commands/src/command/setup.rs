@@ -26,9 +26,10 @@ pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Fai
     session.client.set_pool_setup(request).await?;
     match (was_there, is_there) {
         (_, true) => say(&format!(
-            "its machines take new work once they have done its setup; see `yard pool show {pool}`"
+            "the pool's nodes accept new jobs once they have run the setup; see `yard pool \
+             show {pool}`"
         )),
-        (true, false) => say("its machines take work without a setup"),
+        (true, false) => say("the pool's nodes now accept jobs without a setup"),
         (false, false) => {}
     }
     Ok(())
@@ -64,12 +65,12 @@ fn changed(
         (None, Some(_)) => v1::Setup::default(),
         // Its text is shown to operators alone.
         (None, None) if was_there => {
-            let message = "the present setup is not shown to you";
-            return Err(Failure::usage(message, "name all of it, with --setup"));
+            let message = "cannot change part of the pool's setup: only operators can read it";
+            return Err(Failure::usage(message, "give the complete setup with --setup"));
         }
         (None, None) => {
             let message = "the pool has no setup yet";
-            return Err(Failure::usage(message, "say what to run, with --setup"));
+            return Err(Failure::usage(message, "give the setup script with --setup"));
         }
     };
     setup.command = named.unwrap_or(setup.command);
@@ -83,13 +84,17 @@ fn changed(
 
 fn variable(text: &str) -> Result<v1::SetupVariable, Failure> {
     let (name, value) = text.split_once('=').ok_or_else(|| {
-        Failure::usage(format!("{text:?} has no = in it"), "write --setup-env NAME=VALUE")
+        Failure::usage(
+            format!("invalid variable {text:?}: missing ="),
+            "write --setup-env NAME=VALUE",
+        )
     })?;
     Ok(v1::SetupVariable { name: name.into(), value: value.into() })
 }
 
 fn read(file: &std::path::Path) -> Result<String, Failure> {
-    let failed = |error: io::Error| Failure::local(&error, format!("is {} there?", file.display()));
+    let failed =
+        |error: io::Error| Failure::local(&error, format!("check that {} exists", file.display()));
     let opened = std::fs::File::open(file).map_err(failed)?;
     let mut bytes = Vec::new();
     // One more than is allowed: the coordinator says so then.

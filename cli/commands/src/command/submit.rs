@@ -56,13 +56,14 @@ pub(crate) async fn dry_run(global: &Global, source: &SubmissionArgs) -> Result<
             if let Some(image) = there.filter(|_| prepared.spec.image.is_none()) {
                 let image = image.reference;
                 say(&format!(
-                    "note: it gets the image of its pool, {image}; for none: image: host"
+                    "note: the job uses its pool's image, {image}; to run without one, set \
+                     image: host"
                 ));
             }
             answer.warnings
         }
         Err(Error { kind: ErrorKind::Unreachable, message, .. }) => {
-            say(&format!("note: checked here only, by no coordinator: {message}"));
+            say(&format!("note: validated locally only, not by a coordinator: {message}"));
             // A job file may be checked on a machine that does not have its code.
             let warning =
                 |it: Error| v1::Warning { message: it.message, fix: it.fix, ..Default::default() };

@@ -50,10 +50,10 @@ fn remarks(answer: &v1::LatestSamplesResponse) -> Vec<String> {
     let mut remarks = Vec::new();
     if !answer.missing_nodes.is_empty() {
         let nodes = answer.missing_nodes.join(", ");
-        remarks.push(format!("note: no answer from {nodes}"));
+        remarks.push(format!("note: no response from {nodes}"));
     }
     if answer.more {
-        remarks.push("note: there is more than one answer holds; name jobs".to_string());
+        remarks.push("note: the list is truncated; name the jobs to show".to_string());
     }
     remarks
 }

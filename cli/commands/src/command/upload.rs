@@ -25,12 +25,12 @@ const WRONG_STATE: &str = "Y2004";
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
     let place = Place::read_all(std::slice::from_ref(&args.to))?;
     if place.is_whole_job() {
-        let hint = format!("name a directory of it: {}scratch/", args.to);
-        return Err(Failure::usage("nobody writes beside the directories of a job", hint));
+        let hint = format!("give one of the job's directories: {}scratch/", args.to);
+        return Err(Failure::usage("cannot upload to the top level of a job", hint));
     }
     let local = |error: io::Error| {
         let message = format!("{}: {error}", args.from.display());
-        Failure::new(exit::NOT_FOUND, message, "is the path right?")
+        Failure::new(exit::NOT_FOUND, message, "check the path")
     };
     let from = args.from.canonicalize().map_err(local)?;
     let is_tree = from.metadata().map_err(local)?.is_dir();
@@ -55,7 +55,7 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     let noun = if files == 1 { "file" } else { "files" };
     say(&format!("{}: {files} {noun}, {}", args.to, text::bytes(bytes)));
     if left_out > 0 {
-        say(&format!("note: links, sockets and the like are left out: {left_out}"));
+        say(&format!("note: skipped symlinks and special files: {left_out}"));
     }
     Ok(0)
 }
@@ -102,8 +102,9 @@ impl Copy {
             entries.sort_by_key(std::fs::DirEntry::file_name);
             count += entries.len();
             if count > FILES_COPIED_MAX {
-                let message = format!("more than {FILES_COPIED_MAX} files and directories");
-                return Err(Failure::usage(message, "copy its directories one by one"));
+                let message =
+                    format!("cannot upload more than {FILES_COPIED_MAX} files and directories");
+                return Err(Failure::usage(message, "upload the subdirectories one by one"));
             }
             for entry in entries {
                 let kind = entry.file_type().map_err(local)?;
@@ -160,8 +161,7 @@ fn refused(error: WriteError, from: &Path) -> Failure {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
             if failure.code.as_deref() == Some(WRONG_STATE) && failure.hint.is_empty() {
-                failure.hint =
-                    "files are put into jobs that run, and on volumes at any time".into();
+                failure.hint = "upload to a running job, or to a volume".into();
             }
             failure
         }
@@ -170,7 +170,7 @@ fn refused(error: WriteError, from: &Path) -> Failure {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(exit::REFUSED, format!("{} cannot be read: {error}", path.display()), "")
+    Failure::new(exit::REFUSED, format!("cannot read {}: {error}", path.display()), "")
 }
 
 #[cfg(test)]

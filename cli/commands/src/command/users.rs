@@ -27,7 +27,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             };
             session.client.add_user(request).await?;
             let name = &args.user;
-            say(&format!("{name} is added; `yard user invite {name}` makes a token to log in"));
+            say(&format!("user {name} added; create a login token with `yard user invite {name}`"));
         }
         UserCommand::Set { user, limits } => set(session, user, limits).await?,
         UserCommand::Disable { user } => disable(session, user, true).await?,
@@ -35,7 +35,10 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Revoke { user } => {
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
             session.client.revoke(request).await?;
-            say(&format!("{user} is out; `yard user invite {user}` makes a token to log in anew"));
+            say(&format!(
+                "credentials of {user} revoked; create a new login token with `yard user \
+                 invite {user}`"
+            ));
         }
         UserCommand::Invite { user, life } => {
             let request = v1::CreateLoginTokenRequest {
@@ -59,7 +62,7 @@ pub(super) fn print_token(
     let text = token.unwrap_or_default().text;
     session.show(&view::admin::token(&text, expires_wall_ms))?;
     let ends = text::moment(expires_wall_ms);
-    say(&format!("note: it is good once, until {ends}, and cannot be shown again"));
+    say(&format!("note: the token can be used once, expires at {ends}, and cannot be shown again"));
     Ok(())
 }
 
@@ -87,13 +90,14 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         Some(name) => get(session, name).await?,
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
-    show_one(session, view::admin::users(std::slice::from_ref(&user)))
+    let quotas = view::admin::quota_line("quota", user.limit.as_ref());
+    show_one(session, view::admin::users(std::slice::from_ref(&user)), &quotas)
 }
 
 async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(), Failure> {
     let is_other = args.unix.is_some() || args.role.is_some();
     if !is_other && !limits::is_named(limits) {
-        let fix = "name --role, --unix, or a bound such as --jobs-max";
+        let fix = "give --role, --unix, or a quota such as --jobs-max";
         return Err(Failure::usage("nothing to change", fix));
     }
     let present = get(session, &args.user).await?;
@@ -109,7 +113,7 @@ async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(
         session.client.set_user(request).await?;
     }
     limits::change(session, What::Owner(args.user.clone()), limit, limits).await?;
-    say(&format!("{} is changed", args.user));
+    say(&format!("user {} updated", args.user));
     Ok(())
 }
 
@@ -134,8 +138,10 @@ async fn disable(session: &Session, name: &str, disabled: bool) -> Result<(), Fa
     let request = v1::DisableUserRequest { user: name.to_string(), disabled, ..Default::default() };
     session.client.disable_user(request).await?;
     let message = match disabled {
-        true => format!("{name} is disabled"),
-        false => format!("{name} is enabled; `yard user invite {name}` makes a token to log in"),
+        true => format!("user {name} disabled"),
+        false => {
+            format!("user {name} enabled; create a login token with `yard user invite {name}`")
+        }
     };
     say(&message);
     Ok(())

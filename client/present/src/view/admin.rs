@@ -87,6 +87,26 @@ fn limit_value(limit: Option<&v1::HolderLimit>) -> Value {
     })
 }
 
+/// The quotas that are set, as a line such as `quota: unfinished jobs 5, GPUs 8`; empty if none.
+pub fn quota_line(label: &str, limit: Option<&v1::HolderLimit>) -> String {
+    let Some(limit) = limit else { return String::new() };
+    let amounts = limit.amounts.unwrap_or_default();
+    // An amount of 0 means no quota; for the other fields, 0 is a quota.
+    let set = |amount: u64| (amount > 0).then_some(amount);
+    let quotas = [
+        ("unfinished jobs", limit.jobs.map(|jobs| jobs.to_string())),
+        ("job specs", limit.job_bytes.map(text::bytes)),
+        ("running tasks", limit.tasks.map(|tasks| tasks.to_string())),
+        ("GPUs", limit.gpu_parts.map(text::gpus)),
+        ("CPUs", set(amounts.cpu_milli).map(text::cpus)),
+        ("memory", set(amounts.memory_bytes).map(text::bytes)),
+        ("disk", set(amounts.disk_bytes).map(text::bytes)),
+    ];
+    let quotas: Vec<String> =
+        quotas.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?))).collect();
+    if quotas.is_empty() { String::new() } else { format!("{label}: {}\n", quotas.join(", ")) }
+}
+
 /// Workspaces as a list.
 pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
     let columns = vec![
@@ -349,6 +369,21 @@ mod tests {
         };
         let text = queues(&[queue]).render(Format::Csv);
         assert_eq!(text.lines().nth(1), Some("gpu,3,yes,no,4,2,1.5,1d,any"));
+    }
+
+    #[test]
+    fn only_quotas_that_are_set_are_shown() {
+        let limit = v1::HolderLimit {
+            jobs: Some(5),
+            job_bytes: Some(1 << 30),
+            tasks: None,
+            gpu_parts: Some(0),
+            amounts: Some(v1::ResourceAmounts { cpu_milli: 1_500, ..Default::default() }),
+        };
+        let line = "quota: unfinished jobs 5, job specs 1GiB, GPUs 0, CPUs 1.5\n";
+        assert_eq!(quota_line("quota", Some(&limit)), line);
+        assert_eq!(quota_line("quota", Some(&v1::HolderLimit::default())), "");
+        assert_eq!(quota_line("quota", None), "");
     }
 
     #[test]

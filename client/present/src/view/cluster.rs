@@ -11,7 +11,7 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
     let id: String = status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect();
     let leader = match &status.leader {
         Some(leader) => format!("member {} (term {})", leader.member_id, leader.term),
-        None => "none: an election is under way, or a majority is away".into(),
+        None => "none: an election is in progress, or there is no quorum".into(),
     };
     let counts = status.counts.unwrap_or_default();
     let mut out = facts(&[
@@ -155,14 +155,14 @@ fn level_note(status: &v1::StatusResponse) -> Option<String> {
     }
     if old.is_empty() {
         return Some(format!(
-            "every coordinator understands feature level {next}: `yard cluster raise-level` lets \
-             the cluster use it; there is no way back after that"
+            "all coordinators support feature level {next}: enable it with `yard cluster \
+             raise-level`; this cannot be undone"
         ));
     }
     let ids: Vec<String> = old.iter().map(|member| member.id.to_string()).collect();
     let list = ids.join(", ");
     Some(format!(
-        "the feature level stays at {} until these members understand {next}, too: {list}",
+        "the feature level stays at {} until these coordinators support {next}: {list}",
         status.feature_level
     ))
 }
@@ -173,7 +173,7 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
     notes.extend(level_note(status));
     for member in &status.members {
         if !member.unreachable.is_empty() {
-            notes.push(format!("member {} does not answer: {}", member.id, member.unreachable));
+            notes.push(format!("coordinator {} is unreachable: {}", member.id, member.unreachable));
         }
     }
     let votes = |member: &&v1::Member| {
@@ -184,13 +184,13 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
     if voters > 0 && voters.is_multiple_of(2) {
         let fewer = (voters - 1) / 2;
         notes.push(format!(
-            "{voters} voters survive the loss of {fewer}, as {} would; an odd number is better",
+            "{voters} voters tolerate the loss of {fewer}, the same as {}; use an odd number",
             voters - 1
         ));
     } else if learners > 0 {
         notes.push(
-            "a learner votes once it has caught up and the number of voters stays odd; `yard \
-             cluster add` does not wait for that"
+            "a learner becomes a voter once it has caught up, if the number of voters stays \
+             odd; `yard cluster add` promotes it without waiting"
                 .into(),
         );
     }
@@ -215,7 +215,7 @@ mod tests {
             ..v1::StatusResponse::default()
         };
         let Item { row, text, .. } = cluster(&status);
-        assert!(text.contains("leader   none: an election is under way"), "{text}");
+        assert!(text.contains("leader   none: an election is in progress"), "{text}");
         assert!(text.contains("Follower  10.0.0.1:7100"), "{text}");
         assert!(!text.contains("LOG"), "nobody tells how far the log of a member is: {text}");
         assert_eq!(row.value["leader"], Value::Null);
@@ -252,8 +252,8 @@ mod tests {
         let status = v1::StatusResponse { members: vec![well, away], ..Default::default() };
         let Item { row, text, .. } = cluster(&status);
         assert_eq!(row.value["members"][1]["reachable"], false);
-        assert!(text.contains("note: member 2 does not answer: refused"), "{text}");
-        assert!(text.contains("2 voters survive the loss of 0, as 1 would"), "{text}");
+        assert!(text.contains("note: coordinator 2 is unreachable: refused"), "{text}");
+        assert!(text.contains("2 voters tolerate the loss of 0, the same as 1"), "{text}");
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
         };
         assert_eq!(note(&[Some(0), Some(0), None]), None);
         let mixed = note(&[Some(1), Some(0), None]).unwrap();
-        assert!(mixed.ends_with("until these members understand 1, too: 2, 3"), "{mixed}");
+        assert!(mixed.ends_with("until these coordinators support 1: 2, 3"), "{mixed}");
         let all = note(&[Some(1), Some(1)]).unwrap();
         assert!(all.contains("`yard cluster raise-level`"), "{all}");
     }

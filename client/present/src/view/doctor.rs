@@ -43,7 +43,7 @@ pub fn render(findings: &[Finding], format: Format) -> String {
         return Listing { kind: "Finding", columns, rows }.render(format);
     }
     if findings.is_empty() {
-        return "nothing is wrong here\n".into();
+        return "no problems found\n".into();
     }
     let pair = |found: &Finding| {
         let fix = match found.fix.as_str() {
@@ -57,14 +57,15 @@ pub fn render(findings: &[Finding], format: Format) -> String {
 
 /// A finding if the user's certificate has expired or is about to.
 pub fn expiry(ends_wall_ms: u64, now: u64) -> Option<Finding> {
-    let fix = "log in again: an administrator makes a token with `yard user invite`";
+    let fix = "log in again: an administrator creates a token with `yard user invite`";
     match ends_wall_ms.checked_sub(now) {
-        None => {
-            Some(finding(format!("your certificate ended {}", text::moment(ends_wall_ms)), fix))
-        }
+        None => Some(finding(
+            format!("your certificate expired at {}", text::moment(ends_wall_ms)),
+            fix,
+        )),
         Some(left) if left < EXPIRY_MS => {
-            let problem = format!("your certificate ends in {}", text::duration(left));
-            Some(finding(problem, "any command renews it; if none does, log in again"))
+            let problem = format!("your certificate expires in {}", text::duration(left));
+            Some(finding(problem, "any command renews it; if renewal fails, log in again"))
         }
         Some(_) => None,
     }
@@ -74,23 +75,24 @@ pub fn expiry(ends_wall_ms: u64, now: u64) -> Option<Finding> {
 pub fn of_cluster(status: &v1::StatusResponse, now: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status.leader.is_none() {
-        let fix = "see that a majority of the coordinators runs and can reach each other";
+        let fix = "check that a majority of the coordinators are running and can reach each other";
         findings.push(finding("the cluster has no leader", fix));
     }
     let there = status.now.as_ref().map_or(now, |now| now.wall_ms);
     if there.abs_diff(now) > SKEW_MS_MAX {
         let by = text::duration(there.abs_diff(now));
         let problem = format!("the clocks of this machine and of the coordinator differ by {by}");
-        findings.push(finding(problem, "let both follow the network time (chrony, timesyncd)"));
+        findings.push(finding(problem, "synchronize both clocks with NTP (chrony, timesyncd)"));
     }
     let counts = status.counts.unwrap_or_default();
     if counts.nodes == 0 {
-        let fix = "yard node invite makes a token; on the machine: yard agent join HOST:PORT TOKEN";
+        let fix = "create a token with yard node invite; then on the machine: yard agent join \
+             HOST:PORT TOKEN";
         findings.push(finding("the cluster has no nodes, so no job can start", fix));
     } else if counts.nodes_up < counts.nodes {
         let problem =
             format!("{} of {} nodes are not up", counts.nodes - counts.nodes_up, counts.nodes);
-        findings.push(finding(problem, "`yard node ls` says which, and why"));
+        findings.push(finding(problem, "`yard node ls` shows which nodes, and why"));
     }
     if counts.nodes > 0 && counts.nodes_up == 0 {
         findings.push(finding("no node is up, so no job can start", "start the agents"));
@@ -108,11 +110,11 @@ const COPY_JOINS_ANEW: &str = "on the copy: systemctl stop yard-agent; \
 pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
     let cordoned = nodes.iter().filter(|node| node.cordoned).map(|node| {
         let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
-        let problem = format!("node {} is cordoned and starts nothing: {reason}", node.name);
+        let problem = format!("node {} is cordoned and accepts no new jobs: {reason}", node.name);
         let back = format!("yard node undrain {}", node.name);
         let fix = match node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty()) {
             true => format!("{COPY_JOINS_ANEW}; then: {back}"),
-            false => format!("once it is well: {back}"),
+            false => format!("once the node is healthy: {back}"),
         };
         finding(problem, fix)
     });
@@ -123,8 +125,10 @@ pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
 pub fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
     let short = nodes.iter().filter_map(|node| Some((&node.name, super::node::shortage(node)?)));
     let describe = |(name, shortage): (&String, String)| {
-        let fix =
-            format!("give the machine back what it had, or let them end: yard node show {name}");
+        let fix = format!(
+            "restore the node's resources, or wait for its jobs to finish: yard node \
+                 show {name}"
+        );
         finding(format!("node {name} {shortage}"), fix)
     };
     short.take(FINDINGS_MAX).map(describe).collect()
@@ -137,15 +141,20 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
     for member in &status.members {
         let (id, address) = (member.id, &member.address);
         if !member.unreachable.is_empty() {
-            let problem = format!("coordinator {id} at {address} does not answer");
-            let fix =
-                format!("start it, or, if its machine is gone for good: yard cluster remove {id}");
+            let problem = format!("coordinator {id} at {address} is unreachable");
+            let fix = format!(
+                "start it, or, if its machine is permanently gone: yard cluster remove \
+                     {id}"
+            );
             findings.push(finding(problem, fix));
         }
         let left = member.certificate_expires_wall_ms.map(|ends| ends.saturating_sub(now));
         if left.is_some_and(|left| left < EXPIRY_MS) {
-            let problem = format!("the certificate of coordinator {id} ends soon");
-            findings.push(finding(problem, "its log says why it is not renewed"));
+            let problem = format!("the certificate of coordinator {id} expires soon");
+            findings.push(finding(
+                problem,
+                "check the coordinator's log for the reason that renewal fails",
+            ));
         }
     }
     findings
@@ -163,8 +172,11 @@ pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Findin
     let around = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
     let describe = |(node, through): (&v1::Node, u64)| {
         let (name, address) = (&node.name, &node.address);
-        let problem = format!("node {name} is reached through m{through} only: it works as usual");
-        let fix = format!("mend the network between {name} ({address}) and coordinator {leader}");
+        let problem = format!(
+            "node {name} is reachable only through coordinator {through}; jobs are not \
+             affected"
+        );
+        let fix = format!("repair the network between {name} ({address}) and coordinator {leader}");
         finding(problem, fix)
     };
     around.take(FINDINGS_MAX).map(describe).collect()
@@ -183,10 +195,10 @@ pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
     let describe = |((kind, why), names): ((String, &str), Vec<&str>)| {
         let others = match names.len() {
             1 => String::new(),
-            2 => " and another one".to_string(),
+            2 => " and 1 other".to_string(),
             count => format!(" and {} others", count - 1),
         };
-        let (first, fix) = (names[0], "tells more; once it is mended: yard node check");
+        let (first, fix) = (names[0], "shows details; after the repair: yard node check");
         let problem = format!("{first}{others}: {kind}: {why}");
         finding(problem, format!("`yard node show {first}` {fix} {first}"))
     };
@@ -206,8 +218,11 @@ mod tests {
         let status = v1::StatusResponse { leader, ..v1::StatusResponse::default() };
         let found = of_detours(&[direct, around], &status);
         assert_eq!(found.len(), 1);
-        assert_eq!(found[0].problem, "node n1 is reached through m2 only: it works as usual");
-        assert_eq!(found[0].fix, "mend the network between n1 (a1) and coordinator 3");
+        assert_eq!(
+            found[0].problem,
+            "node n1 is reachable only through coordinator 2; jobs are not affected"
+        );
+        assert_eq!(found[0].fix, "repair the network between n1 (a1) and coordinator 3");
     }
 
     #[test]
@@ -217,8 +232,8 @@ mod tests {
         let node =
             v1::Node { name: "n2".into(), cordoned: true, cordon: Some(cordon), ..well.clone() };
         let found = of_cordons(&[well, node.clone()]);
-        let problem = "node n2 is cordoned and starts nothing: attempts failed";
-        assert_eq!(found, [finding(problem, "once it is well: yard node undrain n2")]);
+        let problem = "node n2 is cordoned and accepts no new jobs: attempts failed";
+        assert_eq!(found, [finding(problem, "once the node is healthy: yard node undrain n2")]);
         let machines = vec!["a".into(), "b".into()];
         let cordon = v1::Cordon { reason: "a and b".into(), machines, ..v1::Cordon::default() };
         let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..node }])[0].fix;
@@ -247,8 +262,8 @@ mod tests {
     fn a_doctor_names_problem_and_fix() {
         let now = 1_800_000_000_000;
         assert_eq!(expiry(now + EXPIRY_MS, now), None);
-        assert!(expiry(now - 1, now).unwrap().problem.contains("ended"));
-        assert!(expiry(now + 3_600_000, now).unwrap().problem.ends_with("ends in 1h"));
+        assert!(expiry(now - 1, now).unwrap().problem.contains("expired"));
+        assert!(expiry(now + 3_600_000, now).unwrap().problem.ends_with("expires in 1h"));
         let member = |address: &str| v1::Member { address: address.into(), ..Default::default() };
         let status = v1::StatusResponse {
             now: Some(v1::Stamp { cluster_ms: 0, wall_ms: now + 60_000 }),
@@ -265,7 +280,7 @@ mod tests {
         away.members[0].certificate_expires_wall_ms = Some(now + 60_000 + EXPIRY_MS - 1);
         let found = of_members(&away);
         assert!(found[0].problem.starts_with("the certificate of coordinator"), "{found:?}");
-        assert!(found[1].problem.ends_with("at b:1 does not answer"), "{found:?}");
+        assert!(found[1].problem.ends_with("at b:1 is unreachable"), "{found:?}");
     }
 
     #[test]
@@ -282,7 +297,7 @@ mod tests {
         let old = "GPU 0 cannot be used with driver 390.48: install 450 or later";
         let found = of_health(&[node("a", old), node("b", old), v1::Node::default()]);
         let problems: Vec<&str> = found.iter().map(|one| one.problem.as_str()).collect();
-        assert_eq!(problems, [format!("a and another one: Driver: {old}")]);
+        assert_eq!(problems, [format!("a and 1 other: Driver: {old}")]);
     }
 
     #[test]
@@ -290,7 +305,7 @@ mod tests {
         let list = [finding("no leader\n", "start one"), finding("no certificate", "")];
         let text = render(&list, Format::Table);
         assert_eq!(text, "problem: no leader\n    fix: start one\n\nproblem: no certificate\n");
-        assert_eq!(render(&[], Format::Table), "nothing is wrong here\n");
+        assert_eq!(render(&[], Format::Table), "no problems found\n");
         assert!(render(&list, Format::Jsonl).contains(r#""fix":"start one""#));
         assert!(render(&[], Format::Json).contains(r#""items": []"#));
     }

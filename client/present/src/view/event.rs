@@ -56,7 +56,7 @@ fn parts(event: &Event) -> (&'static str, String) {
             ("saved", format!("{job}{tasks} attempt {attempt}: checkpoint of step {}", new.step))
         }
         Some(What::Forgotten(forgotten)) => ("forgotten", format!("job {}", forgotten.job_id)),
-        None => ("unknown", "an event of a later version".into()),
+        None => ("unknown", "an event from a newer version".into()),
     }
 }
 
@@ -66,14 +66,15 @@ fn range(range: Option<&yard_proto::v1::TaskRange>) -> String {
 }
 
 fn because(cause: Option<&ExitCause>) -> String {
-    cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)))
+    cause.map_or(String::new(), |cause| format!(": {}", text::cause_code(cause)))
 }
 
 /// One event as a line, and as an object.
 pub fn item(event: &Event) -> Item {
     let (kind, what) = parts(event);
     let at = event.at.as_ref().map_or(String::new(), |at| text::moment(at.wall_ms));
-    let line = format!("{at}  {:>8}  {kind:<9}  {what}\n", event.index);
+    let shown = text::with_signal_name(&what);
+    let line = format!("{at}  {:>8}  {kind:<9}  {shown}\n", event.index);
     let value: Value = json!({
         "index": event.index,
         "position": event.position,

@@ -8,7 +8,7 @@ use yard_proto::v1;
 pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
     let (name, span) = (text::isolation(class).to_lowercase(), text::duration(cut_off_ms));
     (cut_off_ms > 0)
-        .then(|| format!("{name}; on a machine that is cut off, ranks end within {span}"))
+        .then(|| format!("{name}; on a partitioned node, ranks are killed within {span}"))
 }
 
 /// What a pool has set of it, as lines.
@@ -16,9 +16,10 @@ pub fn of_pool(pool: &v1::Pool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
     let class = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
     let class =
-        class.map(|class| format!("jobs that name no isolation are {}\n", class.to_lowercase()));
+        class.map(|class| format!("jobs that do not set isolation are {}\n", class.to_lowercase()));
     let fence = settings.fence_ms.map(text::duration);
-    let fence = fence.map(|span| format!("fenced ranks that are cut off end within {span}\n"));
+    let fence =
+        fence.map(|span| format!("fenced ranks on a partitioned node are killed within {span}\n"));
     class.into_iter().chain(fence).collect()
 }
 
@@ -28,8 +29,11 @@ pub fn unheard(unheard: &v1::UnheardNodes) -> String {
     let more = (unheard.count as usize).saturating_sub(names.len());
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
     let (list, why) = (names.join(", "), text::harmless(&unheard.text));
-    let hint = format!("if you know that they are off: yard node confirm-dead {}", names.join(" "));
-    format!("  not heard: {list}{rest}\n    {why}\n    {hint}\n")
+    let hint = format!(
+        "if you are sure that they are powered off: yard node confirm-dead {}",
+        names.join(" ")
+    );
+    format!("  unreachable: {list}{rest}\n    {why}\n    {hint}\n")
 }
 
 /// The same as machines read it.

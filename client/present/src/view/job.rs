@@ -17,7 +17,7 @@ pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
         column("ID").right(),
         column("NAME"),
         column("STATE"),
-        column("REASON/CAUSE"),
+        column("REASON/CAUSE").cause(),
         column("QUEUE"),
         column("PRIO").right(),
         column("NODESxGPU").right(),
@@ -89,7 +89,7 @@ fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let waits = job.reason != v1::PendingReason::Unspecified as i32;
     match (&job.cause, waits) {
         (_, true) => text::reason(job.reason),
-        (Some(cause), false) => text::cause(cause),
+        (Some(cause), false) => text::cause_code(cause),
         (None, false) => NONE.into(),
     }
 }
@@ -104,7 +104,7 @@ fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let state = text::job_state(job.state);
     match why(job, now).as_str() {
         NONE => state,
-        why => format!("{state} ({why})"),
+        why => format!("{state} ({})", text::with_signal_name(why)),
     }
 }
 
@@ -170,7 +170,7 @@ pub(super) fn spares(job: &v1::Job) -> String {
     match (job.spares, held) {
         (0, _) => String::new(),
         (spares, _) if wanted == 0 => spares.to_string(),
-        (_, 0) => format!("0 of {wanted}; it takes nodes that nobody waits for"),
+        (_, 0) => format!("0 of {wanted}; spares use only nodes that no other job is waiting for"),
         _ if held < wanted => format!("{held} of {wanted}: {names}"),
         _ => names,
     }
@@ -362,7 +362,7 @@ pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
         column("TASKS").right(),
         column("STATE"),
         column("TRY").right(),
-        column("CAUSE"),
+        column("CAUSE").cause(),
         column("ON"),
         column("PARAMETERS"),
     ];
@@ -378,7 +378,7 @@ pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
                 tasks.clone(),
                 state.clone(),
                 run.attempt.to_string(),
-                run.cause.as_ref().map_or(NONE.into(), text::cause),
+                run.cause.as_ref().map_or(NONE.into(), text::cause_code),
                 if run.nodes.is_empty() { NONE.into() } else { run.nodes.join(",") },
                 if params.is_empty() { NONE.into() } else { params.join(" ") },
             ],
@@ -404,7 +404,7 @@ pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         column("TASKS").right(),
         column("TRY").right(),
         column("STATE"),
-        column("CAUSE"),
+        column("CAUSE").cause(),
         column("SINCE").right(),
         column("RANKS").right(),
         column("ON"),
@@ -425,7 +425,7 @@ pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
             tasks.clone(),
             attempt.attempt.to_string(),
             state,
-            attempt.cause.as_ref().map_or(NONE.into(), text::cause),
+            attempt.cause.as_ref().map_or(NONE.into(), text::cause_code),
             since.unwrap_or_else(|| NONE.into()),
             ranks.to_string(),
             nodes.join(","),

@@ -159,12 +159,12 @@ pub fn describe(machine: &v1::NodeFacts) -> String {
     }
     out.push_str(&ways(&machine.gpus));
     for one in &machine.stuck {
-        let line = format!("killed and does not end: job {}, {}", one.job_id, one.text);
+        let line = format!("killed but has not exited: job {}, {}", one.job_id, one.text);
         out.push_str(&harmless(&line));
         out.push('\n');
     }
     for one in &machine.late {
-        let line = format!("output does not arrive: job {}, {}", one.job_id, one.text);
+        let line = format!("logs are not being delivered: job {}, {}", one.job_id, one.text);
         out.push_str(&harmless(&line));
         out.push('\n');
     }
@@ -235,7 +235,7 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     add(!gpu.throttled_by.is_empty(), format!("clocks: {}", gpu.throttled_by));
     add(gpu.processes > 0, format!("{} processes", gpu.processes));
     let foreign: Vec<String> = gpu.foreign_pids.iter().map(u32::to_string).collect();
-    add(!foreign.is_empty(), format!("of no job: {}", foreign.join(" ")));
+    add(!foreign.is_empty(), format!("processes outside jobs: {}", foreign.join(" ")));
     let nvlinks = gpu.peers.iter().map(|peer| peer.links).max().unwrap_or(0);
     add(nvlinks > 0, format!("up to {nvlinks} direct links to another GPU"));
     format!("{}  {}", parts.join(", "), gpu.uuid)
@@ -293,12 +293,12 @@ mod tests {
         assert!(text.contains("gpus by  NVML (driver 550.54)\n"), "{text}");
         assert!(text.contains("4GiB of memory, for the system\n"), "{text}");
         assert!(text.contains("network  eth0, up, 25 Gbit/s\nnetwork  ib0, down, RDMA mlx5_0\n"));
-        let stuck = "killed and does not end: job 7, cat (9) in state D\n";
+        let stuck = "killed but has not exited: job 7, cat (9) in state D\n";
         assert!(text.contains(stuck), "{text}");
-        let late = "output does not arrive: job 8, /share/logs: it does not answer\n";
+        let late = "logs are not being delivered: job 8, /share/logs: it does not answer\n";
         assert!(text.ends_with(late), "{text}");
-        let gpu = "now  NVIDIA H100, 0B in use, 0 % busy, ECC 0/2, of no job: 77, up to 18 direct \
-                   links to another GPU  GPU-1\n";
+        let gpu = "now  NVIDIA H100, 0B in use, 0 % busy, ECC 0/2, processes outside jobs: 77, \
+                   up to 18 direct links to another GPU  GPU-1\n";
         assert!(text.contains(gpu), "{text}");
         assert!(!text.contains("numa") && !text.contains("PCI"), "{text}");
     }

@@ -48,7 +48,7 @@ pub fn cause(cause: Option<&v1::ExitCause>) -> Value {
     match cause {
         None => Value::Null,
         Some(cause) => json!({
-            "text": crate::text::cause(cause),
+            "text": crate::text::cause_code(cause),
             "kind": crate::text::exit_kind(cause.kind),
             "number": cause.number,
             "fault": crate::text::fault(cause.fault),

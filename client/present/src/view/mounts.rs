@@ -35,7 +35,7 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_ms: u64) -> String {
         jobs.sort_unstable();
         jobs.dedup();
         let jobs = match jobs[..] {
-            [] => ", no job has it".into(),
+            [] => ", not in use".into(),
             [job] => format!(", job {job}"),
             _ => format!(", {} jobs", jobs.len()),
         };
@@ -87,7 +87,7 @@ mod tests {
     fn what_does_not_answer_is_told_with_its_time() {
         let rendered = lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
-                        volume  nfs nas:/sets does not answer, for 40s, no job has it\n";
+                        volume  nfs nas:/sets does not answer, for 40s, not in use\n";
         assert_eq!(rendered, expected);
         let rendered = away(&[mount("does not answer", &[8])], 50_000);
         assert_eq!(rendered, "  /data: nas:/sets does not answer on n1, for 40s\n");

@@ -6,6 +6,9 @@ use crate::text::{self, NONE};
 use serde_json::{Value, json};
 use yard_proto::v1;
 
+/// The width of the capability list, so that a line with its key fits in 100 columns.
+const CAPABILITY_COLUMNS: usize = 90;
+
 /// Nodes as a list.
 pub fn listing(nodes: &[v1::Node]) -> Listing {
     let columns = vec![
@@ -221,6 +224,8 @@ pub fn describe(node: &v1::Node) -> String {
     let labels: Vec<String> =
         node.labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
     let jobs: Vec<String> = node.job_ids.iter().map(u64::to_string).collect();
+    let mut capabilities = capability_lines(node).into_iter();
+    let first_capabilities = capabilities.next().unwrap_or_default();
     let mut out = facts(&[
         ("node", format!("{} (id {})", node.name, node.id)),
         ("state", text::node_state(node.state)),
@@ -234,8 +239,14 @@ pub fn describe(node: &v1::Node) -> String {
         ("seen", seen(node).trim_matches('-').to_string()),
         ("jobs", jobs.join(" ")),
         ("setup", super::setup::node_line(node)),
-        ("can", capabilities(node)),
+        ("can", first_capabilities),
     ]);
+    // `can` is the last fact, so its continuation lines follow it, aligned with its value.
+    let value = out.lines().last().and_then(|line| line.strip_prefix("can"));
+    let indent = "can".len() + value.map_or(0, |value| value.len() - value.trim_start().len());
+    for line in capabilities {
+        out.push_str(&format!("{:indent$}{line}\n", ""));
+    }
     for gpu in &node.gpus {
         let health = match (gpu.held_back, gpu.healthy) {
             (true, _) => ", held back",
@@ -258,28 +269,52 @@ pub fn describe(node: &v1::Node) -> String {
     out.push_str(&health_lines(node));
     for spare in &node.spares {
         let (job, held) = (spare.job_id, amount(&spare.amounts));
-        out.push_str(&format!("spare of job {job}, which holds {held} and runs nothing here\n"));
+        out.push_str(&format!(
+            "hot spare of job {job}, which reserves {held} and runs nothing here\n"
+        ));
     }
     for job in &node.reserved_for_job_ids {
         out.push_str(&format!("reserved for job {job}, which lost nodes: yard why {job}\n"));
     }
     for left in &node.leftovers {
-        let doubt =
-            if left.in_doubt { "in doubt: its processes may live on" } else { "not reaped yet" };
-        out.push_str(&format!("left behind by job {}, {doubt}\n", left.job_id));
+        let doubt = if left.in_doubt {
+            "in doubt: its processes may still be running"
+        } else {
+            "not reaped yet"
+        };
+        out.push_str(&format!("leftover of job {}, {doubt}\n", left.job_id));
     }
     out
 }
 
-/// What its agent can do for jobs, and why not the rest.
-fn capabilities(node: &v1::Node) -> String {
+/// The agent's capabilities, wrapped, then each missing one with its reason on a line of its own.
+fn capability_lines(node: &v1::Node) -> Vec<String> {
     let described = |one: &v1::NodeCapability| match (one.lacks.as_str(), one.found.as_str()) {
         ("", "") => one.name.clone(),
         ("", found) => format!("{} ({found})", one.name),
         (lacks, _) => format!("not {}: {lacks}", one.name),
     };
-    let described: Vec<String> = node.capabilities.iter().map(described).collect();
-    text::harmless(&described.join("; "))
+    let (present, missing): (Vec<_>, Vec<_>) =
+        node.capabilities.iter().partition(|one| one.lacks.is_empty());
+    let present: Vec<String> = present.into_iter().map(described).collect();
+    let mut lines = wrap(&present.join("; "));
+    lines.extend(missing.into_iter().flat_map(|one| wrap(&described(one))));
+    lines
+}
+
+/// Breaks a text at spaces into lines of [`CAPABILITY_COLUMNS`]. A longer word is not split.
+fn wrap(text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text::harmless(text).split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < CAPABILITY_COLUMNS => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            Some(_) | None => lines.push(word.to_string()),
+        }
+    }
+    lines
 }
 
 /// What a machine has less of than its jobs hold, since a disk shrank or memory was taken from it.
@@ -294,7 +329,7 @@ pub fn shortage(node: &v1::Node) -> Option<String> {
     let short: Vec<String> = short
         .map(|(what, has, held, text)| format!("{} of the {} {what}", text(has), text(held)))
         .collect();
-    let more = "they go on, and nothing new starts there that needs more of it";
+    let more = "running jobs continue, but no new job that needs this resource starts";
     (!short.is_empty()).then(|| format!("has {} that jobs hold: {more}", short.join(" and ")))
 }
 
@@ -304,11 +339,11 @@ fn health_lines(node: &v1::Node) -> String {
     for one in &node.health {
         let at = if one.gpu.is_empty() { String::new() } else { format!("  {}", one.gpu) };
         let bars = match v1::Bars::try_from(one.bars) {
-            Ok(v1::Bars::Gpu) => ", takes no new work there",
-            Ok(v1::Bars::Node) => ", takes no new work",
+            Ok(v1::Bars::Gpu) => ", accepts no new jobs on this GPU",
+            Ok(v1::Bars::Node) => ", accepts no new jobs",
             Ok(v1::Bars::Nothing | v1::Bars::Unspecified) | Err(_) => "",
         };
-        let boot = if one.until_boot { ", until the machine boots again" } else { "" };
+        let boot = if one.until_boot { ", until the node reboots" } else { "" };
         let (kind, why) = (text::condition_kind(one.kind), text::harmless(&one.why));
         let since = match one.since_wall_ms {
             0 => String::new(),
@@ -334,7 +369,7 @@ pub fn details(answer: v1::GetNodeResponse) -> Item {
     value["kept_bytes"] = json!(answer.kept_bytes);
     let kept = match answer.kept_bytes {
         0 => String::new(),
-        bytes => format!("has  {} of inputs, packages and code of jobs\n", text::bytes(bytes)),
+        bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
     let machine = facts.map(super::machine::describe).unwrap_or_default();
     let text = describe(&node) + &super::lines_of(&answer.leaving) + &machine + &kept;
@@ -405,9 +440,16 @@ mod tests {
             one("mount.blob", "", "install blobfuse2 or rclone"),
         ];
         let node = v1::Node { capabilities, ..sample() };
-        let described = "launch; launch.mpi (/usr/bin/mpirun); not mount.blob: install blobfuse2";
+        let described =
+            "can     launch; launch.mpi (/usr/bin/mpirun)\n        not mount.blob: install blob";
         assert!(describe(&node).contains(described), "{}", describe(&node));
         assert_eq!(value(&node)["capabilities"][1]["found"], "/usr/bin/mpirun");
+
+        let mut capabilities = vec![one("mount.nfs", "", ""); 100];
+        capabilities.push(one("image", "", &"reason ".repeat(40)));
+        let text = describe(&v1::Node { capabilities, ..sample() });
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        assert_eq!(text.matches("mount.nfs").count(), 100, "{text}");
     }
 
     #[test]
@@ -418,8 +460,8 @@ mod tests {
         let node = |has, held| v1::Node { amounts: has, used: held, ..sample() };
         assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
         let shrunk = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
-        let described = "has 300MiB of the 600MiB disk that jobs hold: they go on, and nothing new \
-                    starts there that needs more of it";
+        let described = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
+                         no new job that needs this resource starts";
         assert_eq!(shortage(&shrunk).as_deref(), Some(described));
         assert!(describe(&shrunk).contains(described));
     }
@@ -444,7 +486,7 @@ mod tests {
         assert_eq!(value(&node)["health"][0]["kind"], "GpuSlow");
         let text = describe(&node);
         assert!(text.contains(": why  GPU-1\n"), "{text}");
-        assert!(text.contains(": why, takes no new work\n"), "{text}");
+        assert!(text.contains(": why, accepts no new jobs\n"), "{text}");
     }
 
     #[test]

@@ -21,10 +21,13 @@ pub fn render(
     for (name, output) in &spec.outputs.0 {
         let name = name.as_str();
         let mut lines = match output {
-            Output::Path(path) => vec![format!("{path}, where you wanted it")],
+            Output::Path(path) => vec![format!("{path}, the path set in the job")],
             Output::Under { under, suffix } => {
                 let suffix = suffix.as_ref().map_or(String::new(), |suffix| format!("/{suffix}"));
-                vec![format!("{}/{name}{suffix}, where you wanted it", below(job, under.as_str()))]
+                vec![format!(
+                    "{}/{name}{suffix}, the path set in the job",
+                    below(job, under.as_str())
+                )]
             }
             Output::Default | Output::Workdir(_) => kept(job, (name, output), &found.outputs),
         };
@@ -97,8 +100,8 @@ fn below(job: &v1::Job, under: &str) -> String {
 /// Of a node that does not say what it has; without one nobody does.
 fn not_known(one: &v1::JobOutput) -> String {
     match one.node.as_str() {
-        "" => format!("what is left of it is not known: {}", one.problem),
-        node => format!("what {node} has of it is not known: {}", one.problem),
+        "" => format!("status unknown: {}", one.problem),
+        node => format!("status on {node} unknown: {}", one.problem),
     }
 }
 
@@ -114,8 +117,8 @@ fn line(one: &v1::JobOutput, has_ended: bool) -> String {
     let (node, on_node, copied) = (&one.node, one.node_until_wall_ms, one.copies_until_wall_ms);
     let (until, copied_until) = (day(on_node), day(copied));
     let place = match (on_node, one.copies) {
-        (Some(_), 0) if !has_ended => format!("on {node}; copied when it has ended"),
-        (Some(_), 0) => format!("on {node} alone{until}: {}", no_copy_reason(one)),
+        (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
+        (Some(_), 0) => format!("only on {node}{until}: {}", no_copy_reason(one)),
         (Some(_), _) if copied_until < until => {
             format!("on {node}{until}, and on {copies}{copied_until}")
         }
@@ -214,25 +217,25 @@ mod tests {
         found[2].copies_until_wall_ms = Some(1_900_000_000_000);
         let expected = "
 outputs
-  big    1.1GiB in 2 files, on n3 alone until 2027-01-15: outputs over 256MiB are not copied to \
+  big    1.1GiB in 2 files, only on n3 until 2027-01-15: outputs over 256MiB are not copied to \
 coordinators
     yard files get 812:big
   gone   5MiB in 2 files, on 1 coordinator until 2027-01-15; n3: the node is gone
     yard files get 812:gone
   model  3MiB in 2 files, on n3 and 2 coordinators until 2027-01-15
     yard files get 812:model
-  runs   /data/runs/default/_/train-812/runs, where you wanted it
+  runs   /data/runs/default/_/train-812/runs, the path set in the job
 ";
         assert_eq!(show(&job, &found, 0), expected);
         let silent = v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
         let left = show(&job, &[silent], 0);
-        assert!(left.contains("what n3 has of it is not known: it reboots"), "{left}");
+        assert!(left.contains("status on n3 unknown: it reboots"), "{left}");
         assert!(!left.contains("not found"), "{left}");
         assert!(show(&job, &[], 0).contains("not found on any node"));
         let expired = show(&job, &[], 1_800_000_000_000);
         assert!(expired.contains("deleted: it expired at 1970-01-15T00:00:00Z"), "{expired}");
         let none = JobSpec::from_yaml("command: x").unwrap();
         assert_eq!(render(&job, &none, &Default::default(), 0), "");
-        assert!(show(&running, &found[..1], 0).contains("on n3; copied when it has ended"));
+        assert!(show(&running, &found[..1], 0).contains("on n3; copied when the attempt finishes"));
     }
 }

@@ -42,7 +42,7 @@ pub fn listing(
     columns.extend(first.iter().map(|(name, _)| column((*name).to_string())));
     columns.extend([
         column("STATE"),
-        column("EXIT"),
+        column("EXIT").cause(),
         column("TRY").right(),
         column("DURATION").right(),
         column("OUTPUT"),
@@ -100,7 +100,7 @@ fn row(
     cells.extend(columns.iter().map(|(name, _)| value_of(name)));
     cells.extend([
         state.clone(),
-        run.cause.as_ref().map_or(NONE.into(), text::cause),
+        run.cause.as_ref().map_or(NONE.into(), text::cause_code),
         run.attempt.to_string(),
         duration,
         output,

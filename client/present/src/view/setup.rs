@@ -40,7 +40,7 @@ pub fn describe(pool: &v1::Pool) -> String {
     let (done, failed, due) = (setup.nodes_done, setup.nodes_failed, setup.nodes_due);
     let mut lines = vec![
         ("setup", format!("revision {}", setup.revision)),
-        ("nodes", format!("{done} have done it, it failed on {failed}, {due} are still to do it")),
+        ("nodes", format!("{done} done, {failed} failed, {due} pending")),
     ];
     if let Some(text) = &setup.setup {
         lines.push(("time", format!("at most {}", text::duration(text.timeout_ms))));
@@ -73,14 +73,14 @@ pub fn node_line(node: &v1::Node) -> String {
     let Some(setup) = &node.setup else { return String::new() };
     let since = text::moment(setup.since_wall_ms);
     if setup.told_revision != setup.revision {
-        return format!("revision {} is still to be done", setup.revision);
+        return format!("revision {} pending", setup.revision);
     }
     let how = match setup.stage() {
         v1::SetupStage::Done => "done",
-        v1::SetupStage::Running => "runs",
+        v1::SetupStage::Running => "running",
         v1::SetupStage::Failed => "failed; see `yard node logs`",
-        v1::SetupStage::Refused => "not allowed there",
-        v1::SetupStage::Unspecified => "in a way that this version does not know",
+        v1::SetupStage::Refused => "not allowed on this node",
+        v1::SetupStage::Unspecified => "in a state unknown to this version",
     };
     format!("revision {} {how}, since {since}", setup.revision)
 }
@@ -114,7 +114,7 @@ mod tests {
         );
         assert_eq!(
             describe(&pool()),
-            "\nsetup  revision 3\nnodes  2 have done it, it failed on 1, 1 are still to do it\n\
+            "\nsetup  revision 3\nnodes  2 done, 1 failed, 1 pending\n\
              time   at most 15m\nenv    A=1\n    set -e\n    apt-get install -y x\n"
         );
         assert_eq!(value(&pool())["variables"]["A"], "1");
@@ -127,7 +127,7 @@ mod tests {
         let line = |setup: &v1::NodeSetup| {
             node_line(&v1::Node { setup: Some(*setup), ..v1::Node::default() })
         };
-        assert_eq!(line(&setup), "revision 3 is still to be done");
+        assert_eq!(line(&setup), "revision 3 pending");
         (setup.told_revision, setup.stage) = (3, v1::SetupStage::Failed.into());
         assert!(line(&setup).starts_with("revision 3 failed; see `yard node logs`, since "));
         assert_eq!(node_line(&v1::Node::default()), "");

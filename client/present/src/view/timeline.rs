@@ -120,7 +120,7 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
         out.push_str(&format!("  {since:>width$}  {at}  {}\n", text::harmless(&moment.text)));
     }
     if attempts.is_empty() && job.attempt > 0 {
-        out.push_str("  its attempts are not remembered: the coordinator was started after them\n");
+        out.push_str("  no attempt history: the coordinator was started after the attempts\n");
     } else if more || attempts.len() > ATTEMPTS_SHOWN {
         out.push_str(&format!("  earlier attempts: yard show {} --attempts\n", job.id));
     }
@@ -225,8 +225,8 @@ timeline
     #[test]
     fn what_is_not_remembered_is_said() {
         let text = render(&sample(), &[], false);
-        assert!(text.contains("not remembered"), "{text}");
+        assert!(text.contains("no attempt history"), "{text}");
         let text = render(&v1::Job { attempt: 0, ..sample() }, &[], false);
-        assert!(!text.contains("not remembered"), "{text}");
+        assert!(!text.contains("no attempt history"), "{text}");
     }
 }

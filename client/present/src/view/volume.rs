@@ -35,7 +35,7 @@ fn describe(abilities: &Abilities) -> String {
     let yes = |can: bool, no: &str| if can { "yes".to_string() } else { no.to_string() };
     let seen = match seen_after_s {
         None => "never: each node has its own".into(),
-        Some(0) => "at once".into(),
+        Some(0) => "immediately".into(),
         Some(seconds) => format!("within {seconds} s"),
     };
     format!(

@@ -92,7 +92,12 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
         // Whoever does not take it any more says why.
         Ok(()) | Err(ArchiveError::Stream(_)) => {}
         // The list says what it was.
-        Err(error) => return Err(Error::invalid(chain(&error), "submit again once it is at rest")),
+        Err(error) => {
+            return Err(Error::invalid(
+                chain(&error),
+                "submit again once the files have stopped changing",
+            ));
+        }
     }
     upload.finish().await?;
     Ok(())

@@ -51,7 +51,7 @@ pub struct CodeBundle {
 pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error> {
     let local = |error: std::io::Error| {
         let message = format!("code: {}: {error}", root.display());
-        Error::invalid(message, "name a directory of this machine: --code DIR")
+        Error::invalid(message, "give a local directory: --code DIR")
     };
     let root = root.canonicalize().map_err(local)?;
     std::fs::read_dir(&root).map_err(local)?;
@@ -93,7 +93,7 @@ pub(crate) fn build_bundle(
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
     let list = manifest.to_bytes();
     if list.len() > CODE_LIST_BYTES_MAX {
-        let message = format!("code: the names of the files of {} are too long", root.display());
+        let message = format!("code: the file names in {} are too long", root.display());
         return Err(Error::invalid(message, format!("exclude some files in {YARDIGNORE}")));
     }
     let code = CodeRef {

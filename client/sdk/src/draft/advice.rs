@@ -25,14 +25,17 @@ pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Err
             match (drops, is_script) {
                 (false, _) => {}
                 (true, true) => warnings.push(
-                    "the script does not look at its arguments; a shell has them in \"$@\"".into(),
+                    "the script does not use its arguments; a shell script receives them in \
+                     \"$@\""
+                        .into(),
                 ),
                 (true, false) => return Err(dropped(spec, text.as_str())),
             }
             if is_script && looks_beside_itself(by, text.as_str()) {
                 warnings.push(
-                    "the script looks for files beside itself, and a copy of it is what runs: name \
-                     them from the working directory, or run it where it is, as a command behind --"
+                    "the script refers to files relative to its own location, but the job \
+                     runs a copy of it: use paths relative to the working directory, or run \
+                     the script in place, as a command after --"
                         .into(),
                 );
             }
@@ -58,12 +61,13 @@ fn not_replaced(words: &[&str]) -> Option<String> {
     let name = by.name();
     Some(match by.has_environment() {
         true => format!(
-            "in a program of {name} ${{YARD_...}} is not replaced; it finds the variables in its \
+            "${{YARD_...}} is not replaced in {name} code; read the variables from the \
              environment"
         ),
         false => format!(
-            "in what {name} runs elsewhere ${{YARD_...}} is not replaced, and the variables are \
-             not there; write the command as a line, and quote the values for the other shell"
+            "${{YARD_...}} is not replaced in a command that {name} runs, and the variables \
+             are not set there; write the command as one string, and quote the values for \
+             the other shell"
         ),
     })
 }
@@ -86,7 +90,7 @@ fn dropped(spec: &JobSpec, text: &str) -> Error {
     let words: Vec<&str> = spec.args.iter().map(|word| word.as_str()).collect();
     let last = text.trim().lines().last().unwrap_or_default().trim();
     let message = format!(
-        "the command has several lines, and none of them takes its arguments: {}",
+        "the command has several lines, and none of them uses its arguments: {}",
         words.join(" ")
     );
     Error::invalid(message, format!("write \"$@\" where they belong, such as: {last} \"$@\""))
@@ -139,8 +143,8 @@ mod tests {
     fn placeholders_in_programs_are_told_where_no_shell_reads_them() {
         let of = |command: &str| warnings(&format!("command: {command}"), false).unwrap();
         assert_eq!(of("[bash, -c, 'echo ${YARD_RANK}']"), [""; 0]);
-        assert!(of("[python3, -c, 'print(${YARD_RANK})']")[0].contains("program of python"));
-        assert!(of("[ssh, host, 'echo ${YARD_RANK}']")[0].contains("what ssh runs elsewhere"));
+        assert!(of("[python3, -c, 'print(${YARD_RANK})']")[0].contains("in python code"));
+        assert!(of("[ssh, host, 'echo ${YARD_RANK}']")[0].contains("a command that ssh runs"));
         assert_eq!(of("[python3, a.py, '${YARD_RANK}']"), [""; 0]);
     }
 

@@ -42,6 +42,6 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
 
 pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Error> {
     let fix = format!("write {flag} NAME=VALUE");
-    let bad = || Error::invalid(format!("{flag} {assignment:?} has no ="), fix);
+    let bad = || Error::invalid(format!("invalid {flag} {assignment:?}: missing ="), fix);
     assignment.split_once('=').ok_or_else(bad)
 }

@@ -77,8 +77,11 @@ impl UncheckedJob {
         let last = spec.array.as_ref().and_then(|array| array.indices.as_ref()?.ranges().last());
         let tasks = self.grouped.tasks;
         if tasks > 0 && last.is_some_and(|range| range.end() as usize > tasks) {
-            let message =
-                format!("{} makes the tasks 0 to {}, and the array has others", FLAG, tasks - 1);
+            let message = format!(
+                "{} creates tasks 0 to {}, but the array has other indices",
+                FLAG,
+                tasks - 1
+            );
             return Err(Error::invalid(message, "the indices count tasks, not rows"));
         }
         Ok(())

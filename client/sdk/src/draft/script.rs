@@ -68,7 +68,7 @@ pub(super) fn add_script(draft: &mut Draft, name: Option<&str>, bytes: &[u8]) ->
     };
     let Some((_, flag)) = INTERPRETERS.iter().find(known) else {
         let fix = format!("run it as a command: yard submit -- {program} SCRIPT");
-        return Err(Error::invalid(format!("no script can be handed to {program:?}"), fix));
+        return Err(Error::invalid(format!("cannot pass a script to {program:?}"), fix));
     };
     words.push(flag);
     draft.set_words("shell", &words, "script");

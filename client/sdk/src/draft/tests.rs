@@ -370,7 +370,7 @@ fn grouped_rows_become_one_file_for_each_task() {
     assert_eq!(prepared.generated[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
     assert!(prepared.code.is_none() && json(&prepared).contains(r#""workdir":"/nowhere/ann""#));
     source.array = Some("2".into());
-    assert!(grouped(&source).unwrap_err().message.contains("the tasks 0 to 1"));
+    assert!(grouped(&source).unwrap_err().message.contains("creates tasks 0 to 1"));
 }
 
 #[test]

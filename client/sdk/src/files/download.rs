@@ -128,7 +128,7 @@ async fn each_task(
             if located.kind == Kind::Directory {
                 return copy(cluster, files, &located, &to, layout).await;
             }
-            let fix = format!("can {} be written?", to.display());
+            let fix = format!("check that {} is writable", to.display());
             std::fs::create_dir_all(&to).map_err(|error| Error::local(&error, fix))?;
             copy(cluster, files, &located, &to.join(name), layout).await
         };
@@ -167,7 +167,10 @@ async fn copy(
         files.note_other_versions(located);
         let (bytes, resumed) = download_file(files, located, to, Options::default()).await?;
         if resumed > 0 {
-            cluster.note(format!("resumed after {} that were already here", text::bytes(resumed)));
+            cluster.note(format!(
+                "resumed after {} that were already downloaded",
+                text::bytes(resumed)
+            ));
         }
         cluster.notify(Notice::FileDownloaded { path: to.into(), bytes });
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });

@@ -61,7 +61,8 @@ impl Place {
     /// If there is no word, or the name of a volume is invalid.
     pub fn read(words: &[String]) -> Result<(Place, &[String]), Error> {
         let fix = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
-        let (first, rest) = words.split_first().ok_or_else(|| Error::invalid("no place", fix))?;
+        let (first, rest) =
+            words.split_first().ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
         let Some((whose, path)) = first.split_once(':') else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
             return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
@@ -73,8 +74,8 @@ impl Place {
         match is_name(name) {
             true => Ok((Place::Volume { name: name.into(), path: path.into() }, rest)),
             false => {
-                let message = format!("{name:?} is no name of a volume");
-                Err(Error::invalid(message, "`yard mount ls` lists them"))
+                let message = format!("invalid volume name {name:?}");
+                Err(Error::invalid(message, "list the volumes: yard mount ls"))
             }
         }
     }
@@ -87,7 +88,7 @@ impl Place {
         match Place::read(words)? {
             (place, []) => Ok(place),
             (_, [more, ..]) => {
-                Err(Error::invalid(format!("{more:?} is one word too many"), "write JOB:PATH"))
+                Err(Error::invalid(format!("unexpected argument {more:?}"), "write JOB:PATH"))
             }
         }
     }
@@ -204,8 +205,9 @@ async fn files_of<'a>(
     let (job, mut tasks) = (chosen.job, tasks::selected(cluster, chosen).await?);
     if chosen.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
         let (first, last, count) = (tasks[0].index, tasks[tasks.len() - 1].index, tasks.len());
-        cluster
-            .note(format!("this is the first of {count} tasks; '{job}[{first}-{last}]' names all"));
+        cluster.note(format!(
+            "this is the first of {count} tasks; '{job}[{first}-{last}]' selects all"
+        ));
         tasks.truncate(1);
     }
     let is_writing =
@@ -253,7 +255,7 @@ async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Er
 pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec<String>, Error> {
     let Some(spec) = spec_of(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
     else {
-        let fix = format!("name one of the directories that yard files ls {job_id} lists");
+        let fix = format!("give one of the directories that yard files ls {job_id} lists");
         return Err(Error::invalid(format!("job {job_id} has no outputs"), fix));
     };
     let (stored, others): (Vec<_>, Vec<_>) =
@@ -274,7 +276,7 @@ fn split(path: &str) -> Result<(v1::FileRoot, &str), Error> {
         // Anything else is an output of the job, by its name.
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
         _ => {
-            let message = format!("{path:?} is in no directory of a job");
+            let message = format!("{path:?} is not in one of the job's directories");
             let fix = "begin it with the name of an output, or with code/, logs/ or scratch/";
             Err(Error::invalid(message, fix))
         }
