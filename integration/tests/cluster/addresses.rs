@@ -75,7 +75,7 @@ fn coordinators_that_move_together_find_each_other() {
     address(&["127.0.0.1:1"]).ok();
     let others = [format!("2={}", new[1]), format!("3={}", new[2])];
     let told = address(&[&new[0], &others[0], &others[1]]).ok();
-    told.says(&["coordinator 1, this one, was at", "next: yard coordinator run"]);
+    told.says(&["coordinator 1 (this one) moved from", "next: yard coordinator run"]);
     let mut running: Vec<Option<Running>> =
         (1..=3).map(|id| Some(run(cluster, &part(id)))).collect();
     let _agent = move_agent(cluster, &new);

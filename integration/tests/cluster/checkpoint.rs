@@ -50,7 +50,7 @@ fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
     await_pids(&at.join("python"), 1);
     for (step, job) in ["saved0", "saved1"].iter().zip([program, program]) {
         let ran = cluster.yard(&["checkpoint", &job.to_string()]).ok();
-        assert!(ran.err.contains("asked 1 rank on 1 node"), "{ran}");
+        assert!(ran.err.contains("requested a checkpoint from 1 rank on 1 node"), "{ran}");
         await_true("it is saved", || {
             fs::read_to_string(at.join(step)).is_ok_and(|text| text == "user\n")
         });
@@ -64,5 +64,7 @@ fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
     let none = cluster.submit(&["--env", &place, "--", "sh", "-c", "echo $$ > $AT/n; sleep 1000"]);
     await_pids(&at.join("n"), 1);
     let ran = cluster.yard(&["checkpoint", &none.to_string()]).exits(1);
-    assert!(ran.says(&["checkpoint: { dir: /path }"]).err.contains("not asked on"));
+    assert!(
+        ran.says(&["checkpoint: { dir: /path }"]).err.contains("cannot request a checkpoint on")
+    );
 }

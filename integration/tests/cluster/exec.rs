@@ -312,7 +312,7 @@ fn a_job_with_a_terminal_ends_as_its_command_does() {
     assert!(ran.out.contains('2'), "{ran}");
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
     let ran = with("--launch torch", "true").exits(64);
-    assert!(ran.out.contains("leave --launch out"), "{ran}");
+    assert!(ran.out.contains("omit --launch"), "{ran}");
 }
 
 #[test]

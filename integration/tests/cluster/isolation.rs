@@ -24,7 +24,7 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
     assert_eq!(of(&["--set", "isolation.lease=13s"]), json!(["Tolerant", 6 * 3_600_000 + 10_000]));
     let both = ["--set", "isolation.lease=3s", "--set", "isolation.class=fenced"];
     assert_eq!(of(&both), json!(["Fenced", 20_000]));
-    shows(&cluster.yard(&["show", "last"]).ok(), &["fenced; on a machine that is cut off", "20s"]);
+    shows(&cluster.yard(&["show", "last"]).ok(), &["fenced; on a partitioned node", "20s"]);
 
     let strict = ["run", "--set", "isolation.class=strict"];
     let refused = cluster.yard(&[&strict[..], &["--", "true"]].concat()).run();

@@ -158,7 +158,10 @@ fn the_members_are_learnt_and_a_removed_leader_hands_over() {
         let answered = |member| log.contains(&format!("renewals are answered member={member}"));
         (1..=3).all(answered)
     });
-    cluster.yard(&["cluster", "transfer-leader", "2"]).ok().says(&["member 2 leads"]);
+    cluster
+        .yard(&["cluster", "transfer-leader", "2"])
+        .ok()
+        .says(&["coordinator 2 is now the leader"]);
     assert_eq!(trio.leader(), 2);
     cluster.yard(&["cluster", "transfer-leader"]).ok();
     let leader = trio.leader();
@@ -200,7 +203,7 @@ fn a_join_that_was_cut_off_does_not_stop_a_development_cluster() {
     let lost = folder.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &lost];
-    cluster.yard(&join).input(&token).ok().says(&["this machine is member 2"]);
+    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
     fs::remove_dir_all(&folder).expect("a folder can be removed");
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
     assert_eq!(member(cluster, 2), None);
@@ -236,9 +239,9 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     cluster.yard(&join).input(&wrong).exits(64);
     assert!(!cluster.home.path("second").exists());
 
-    cluster.yard(&join).input(&token).ok().says(&["this machine is member 2"]);
+    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
     // Again it finds out that it has joined; nobody else gets in with it.
-    cluster.yard(&join).input(&token).ok().says(&["this machine is member 2"]);
+    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
     let third = cluster.home.path("third").display().to_string();
     let again =
         ["coordinator", "join", &first, "-", "--address", "127.0.0.1:1", "--folder", &third];
@@ -252,9 +255,9 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     assert_eq!(member(&cluster, 2).map(|it| it["role"].clone()), Some("Learner".into()));
     let list = cluster.json(&["--address", &address, "ls", "--all"]);
     assert_eq!(list["items"].as_array().map(Vec::len), Some(3), "{list}");
-    cluster.yard(&["cluster", "add", "2"]).ok().says(&["member 2 votes"]);
+    cluster.yard(&["cluster", "add", "2"]).ok().says(&["coordinator 2 is now a voter"]);
     let status = cluster.yard(&["cluster", "status"]).ok().out;
-    assert!(status.contains("2 voters survive the loss of 0"), "{status}");
+    assert!(status.contains("2 voters tolerate the loss of 0"), "{status}");
 
     let reset = ["coordinator", "reset", "--folder", &folder];
     cluster.yard(&[&reset[..], &["--yes"]].concat()).exits(1).says(&["stop it first"]);
@@ -264,11 +267,11 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     assert_eq!(cluster.wait(job), 0);
     drop(second);
     let asked = cluster.yard(&reset).exits(64);
-    asked.says(&["member 2 of cluster", "all jobs are gone", "--yes"]);
+    asked.says(&["coordinator 2 of cluster", "all jobs are lost", "--yes"]);
     cluster.yard(&[&reset[..], &["--yes"]].concat()).ok();
     assert!(!cluster.home.path("second").exists());
 
     // It comes back as another member.
     let token = cluster.yard(&["cluster", "token"]).ok().out;
-    cluster.yard(&join).input(&token).ok().says(&["this machine is member 3"]);
+    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 3"]);
 }

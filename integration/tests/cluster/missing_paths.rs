@@ -106,7 +106,7 @@ fn a_node_takes_work_once_something_is_mounted_where_its_pool_needs_it_as_root()
     let cluster = &lab.cluster;
     let share = lab.share.display().to_string();
     cluster.yard(&["pool", "set", "default", "--needs", &share]).ok();
-    let told = format!("{share} has nothing mounted, and the pool needs it, takes no new work");
+    let told = format!("{share} has nothing mounted, and the pool needs it, accepts no new jobs");
     await_true("the node has looked", || lab.told_of_first().contains(&told));
     let job = cluster.submit(&["--", "true"]);
     let why = cluster.yard(&["why", &job.to_string()]).ok().out;

@@ -60,13 +60,13 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     let job = on_n1(&cluster, &gate, "", &[]);
     let id = &*job.to_string();
     let drain = |words: &[&str]| cluster.yard(&[&["node", "drain", "n1"], words].concat());
-    drain(&["--at", "2020-01-01T08:00Z"]).exits(64).says(&["2020-01-01T08:00:00Z is over"]);
+    drain(&["--at", "2020-01-01T08:00Z"]).exits(64).says(&["2020-01-01T08:00:00Z is in the past"]);
     drain(&["--at", "8am"]).exits(64).says(&["such as 2027-01-31T08:00Z"]);
     let since = std::time::UNIX_EPOCH.elapsed().expect("it is later").as_secs();
     let at = yard_common::spec::time::format_rfc3339((since + 7_199) * 1_000);
     drain(&["--at", &at, "--evict", "--reason", "disk"])
         .ok()
-        .says(&[&format!("job {id}: stopped")]);
+        .says(&[&format!("job {id}: will be stopped")]);
     for words in [&["node", "show", "n1"][..], &["show", id], &["why", id]] {
         prints(&cluster, words, &["n1 is to be drained in 2h (disk); what still runs"]);
     }
@@ -83,7 +83,7 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     cluster.yard(&["node", "undrain", "n1"]).ok();
     assert_eq!(cluster.wait(long), 0);
 
-    cluster.yard(&["requeue", id]).ok().says(&["1 task stopped and queued again"]);
+    cluster.yard(&["requeue", id]).ok().says(&["1 task stopped and requeued"]);
     gate.starts(0, 3);
     cluster.yard(&["resume", id]).exits(1).says(&["not suspended"]);
     cluster.yard(&["suspend", id, "--reason", "demo"]).ok();

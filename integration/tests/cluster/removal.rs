@@ -39,9 +39,9 @@ fn a_job_that_has_ended_goes_with_what_is_kept_of_it() {
     assert!(shown.out.contains("on n1 and 1 coordinator") && shown.out.contains(&get), "{shown}");
 
     let id = first.to_string();
-    cluster.yard(&["rm", &id]).exits(64).says(&["with what it left: model?", "add --yes"]);
+    cluster.yard(&["rm", &id]).exits(64).says(&["and its outputs: model?", "add --yes"]);
     let ran = cluster.yard(&["rm", &id, "--yes"]).ok();
-    ran.says(&[&format!("{id}: removed"), "own is yours, and stays"]);
+    ran.says(&[&format!("{id}: removed"), "own are not deleted"]);
     assert!(!logs(first).exists() && logs(second).exists());
     assert_eq!(fs::read_to_string(own.join("o")).expect("it is the user's"), "o\n");
     cluster.yard(&["show", &id]).exits(66);
@@ -57,13 +57,13 @@ fn a_job_that_has_ended_goes_with_what_is_kept_of_it() {
     let running = cluster.submit(&["--", "sleep", "600"]).to_string();
     let both = [second.to_string(), running.clone()];
     let ran = cluster.yard(&["rm", "-y", &both[0], &both[1]]).exits(1);
-    ran.says(&[&format!("{second}: removed"), &format!("end it: yard cancel {running}")]);
+    ran.says(&[&format!("{second}: removed"), &format!("cancel it first: yard cancel {running}")]);
     cluster.yard(&["cancel", &running]).ok();
     cluster.yard(&["wait", &running]).exits(125);
     // The machine that ran it is away.
     cluster.kill("n1");
     await_true("the job goes all the same", || {
         let ran = cluster.yard(&["rm", &running]).run();
-        ran.code == 0 && ran.err.contains("its output on n1 stays until its time there is over")
+        ran.code == 0 && ran.err.contains("its logs remain on n1 until they expire")
     });
 }

@@ -52,7 +52,7 @@ fn a_cluster_comes_back_from_its_backup() {
     assert!(status["applied_index"].as_u64() > before.as_u64().map(|index| index + 1_000_000));
     // Whoever goes on from a position of before is told to start over.
     let from = before.as_u64().map_or(1, |index| index + 1).to_string();
-    cluster.yard(&["events", "--from", &from]).exits(1).says(&["are not kept any more"]);
+    cluster.yard(&["events", "--from", &from]).exits(1).says(&["are no longer retained"]);
     assert_eq!(cluster.job(done)["state"], "Failed");
     assert_eq!(cluster.wait(done), 7);
     cluster.yard(&["show", &late.to_string()]).exits(66);
@@ -78,10 +78,10 @@ fn a_cluster_comes_back_from_its_backup() {
 fn save(cluster: &Cluster, backup: &str) {
     an_interrupted_save_leaves_nothing(cluster);
     let saved = cluster.yard(&["cluster", "snapshot", "save", backup]).ok();
-    saved.says(&["2 jobs of which 1 are live", "the keys of the cluster's CAs"]);
+    saved.says(&["2 jobs, of which 1 are unfinished", "the cluster's CA keys"]);
     let mode = fs::metadata(backup).expect("it is there").permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
-    cluster.yard(&["cluster", "snapshot", "save", backup]).exits(1).says(&["is there already"]);
+    cluster.yard(&["cluster", "snapshot", "save", backup]).exits(1).says(&["already exists"]);
     // Only an administrator may have the keys.
     let token = cluster.yard(&["user", "invite", "bob"]).ok().out;
     let bob = cluster.home.path("bob");
@@ -118,7 +118,7 @@ fn restore(cluster: &Cluster, backup: &str) {
     let folder = folder.display().to_string();
     let words = ["coordinator", "restore", backup, "--folder", &folder, "--address", &address];
     let asked = cluster.yard(&words).exits(64);
-    asked.says(&["1 live of 2 known", "1 jobs had running tasks", "is lost", "add --yes"]);
+    asked.says(&["1 live of 2 known", "1 jobs had running tasks", "will be lost", "add --yes"]);
     assert!(!cluster.dev(COORDINATOR).exists());
     // Damaged, or cut short: nothing is made of it.
     let bytes = fs::read(backup).expect("it can be read");
@@ -148,7 +148,7 @@ fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
         agent_log(cluster).contains("the member is of life 1 of the cluster")
     });
     for words in [&["ls"][..], &["--address", &address, "ls"]] {
-        cluster.yard(words).exits(69).says(&["is of life 1 of the cluster"]);
+        cluster.yard(words).exits(69).says(&["belongs to incarnation 1 of the cluster"]);
     }
     assert!(rank.lives(), "a former life ended a rank");
     drop(former);
@@ -167,7 +167,7 @@ fn a_second_one_joins(cluster: &Cluster, life: u64) {
     let address = port.address();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
-    let member = format!("this machine is member {}", life + 1);
+    let member = format!("this machine is coordinator {}", life + 1);
     cluster.yard(&join).input(&token).ok().says(&[&member]);
     let words = ["coordinator", "run", "--folder", &folder, "--listen", &address];
     let second = cluster.yard(&words).spawn();
@@ -214,7 +214,7 @@ fn one_disk_of_three_is_enough() {
     fs::remove_dir_all(&folder).expect("it was there");
     let nothing = ["coordinator", "restore", "/", "--folder", &folder, "--yes"];
     cluster.yard(&nothing).exits(1).says(&["/ is not the folder of a coordinator"]);
-    cluster.yard(&words).exits(64).says(&["0 live of 1 known", "is lost", "add --yes"]);
+    cluster.yard(&words).exits(64).says(&["0 live of 1 known", "will be lost", "add --yes"]);
     restore().ok().says(&["restored in", "next: yard coordinator run"]);
 
     let settings = cluster.dev("coordinator.toml").display().to_string();

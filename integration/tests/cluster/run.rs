@@ -31,12 +31,12 @@ fn output_is_merged_and_tagged_by_rank() {
     );
     ran.says(&[
         "job 0 (four) is submitted\n",
-        "attempt 1 is placed on n1, n2\n",
+        "attempt 1 placed on n1, n2\n",
         "[r0] trouble 0\n",
         "[r1] trouble 1\n",
         "[r2] trouble 2\n",
         "[r3] trouble 3\n",
-        "attempt 1 has ended: Exited(0)\n",
+        "attempt 1 ended: Exited(0)\n",
         "job 0 is Succeeded (Exited(0))\n",
     ]);
 
@@ -62,10 +62,10 @@ fn a_failing_rank_gives_its_code_and_its_name() {
     assert_eq!(ran.code, 42, "{ran}");
     ran.says(&[
         "[r2] last words\n",
-        "attempt 1 has ended: Exited(42)\n",
+        "attempt 1 ended: Exited(42)\n",
         "job 0 is Failed (Exited(42))\n",
         "attempt 1 ended: Exited(42), first at rank 2 on n2",
-        "whose fault: yours: the code, or a limit that it ran into\n",
+        "whose fault: yours: the code failed, or exceeded a limit\n",
         "next: nothing; it is not tried again\n",
     ]);
     assert_eq!(ran.err.matches("last words").count(), 1, "it is shown once: {ran}");
@@ -96,7 +96,7 @@ fn each_kind_of_end_has_its_code() {
             _ => 15,
         };
         assert_eq!(ran.code, 128 + number, "{ran}");
-        ran.says(&[&format!("ended: Signaled({number}), first at rank 0 on n1")]);
+        ran.says(&[&format!("ended: Signaled(SIG{signal}), first at rank 0 on n1")]);
     }
 
     let ran = run(&cluster, &["--time-limit", "300ms"], "exec sleep 1000");
@@ -147,12 +147,14 @@ fn a_job_outlives_its_coordinator_and_whoever_follows_it_waits() {
     gate.starts(0, 1);
     cluster.kill("coordinator");
     let said = || std::fs::read_to_string(&told).unwrap_or_default();
-    crate::world::await_true("it says that the job goes on", || said().contains("job 0 goes on"));
+    crate::world::await_true("it says that the job goes on", || {
+        said().contains("job 0 is not affected")
+    });
     gate.open(5);
     cluster.start_again();
     let ran = following.end();
     assert_eq!((ran.code, ran.out.as_str()), (5, "before\nafter\n"), "{ran}{}", said());
-    assert!(said().contains("a coordinator answers again"), "{}", said());
+    assert!(said().contains("reconnected to a coordinator"), "{}", said());
 }
 
 #[test]

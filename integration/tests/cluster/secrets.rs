@@ -94,7 +94,11 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
     cluster.yard(&restore).exits(64).says(&["--passphrase-file", "--no-keys"]);
     let restore = [&restore[..], &["--passphrase-file", "-"]].concat();
     cluster.yard(&restore).input("correct house\n").exits(1).says(&["not the passphrase"]);
-    cluster.yard(&restore).input("correct horse\n").ok().says(&["the keys of secrets are in"]);
+    cluster
+        .yard(&restore)
+        .input("correct horse\n")
+        .ok()
+        .says(&["the secret encryption keys are in"]);
     cluster.start_again();
     let script = "secrets: { KEY: hub }\nresources: {cpus: 0.1, memory: 32MiB}\n\
                   command: sha256sum < $KEY\n";

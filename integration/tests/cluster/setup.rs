@@ -65,7 +65,7 @@ fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
     let why = cluster.yard(&["why", &waits.to_string()]).ok();
     assert!(why.out.contains("1 where the setup of the pool is not done"), "{why}");
     let shown = cluster.yard(&["node", "show", "n1"]).ok();
-    for part in ["reason   Setup\n", "setup    revision 1 runs, since ", "Setup since "] {
+    for part in ["reason   Setup\n", "setup    revision 1 running, since ", "Setup since "] {
         assert!(shown.out.contains(part), "{part:?} is not in {shown}");
     }
     await_true("what it writes is shown", || lab.log(&[]) == "waits for a gate\n");
@@ -88,10 +88,10 @@ fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
     lab.await_stage(2, "Failed");
     let waits = cluster.submit(&["--", "true"]);
     let shown = cluster.yard(&["node", "show", "n1"]).ok();
-    let told = "revision 2 failed with exit code 3: no mirror, takes no new work";
+    let told = "revision 2 failed with exit code 3: no mirror, accepts no new jobs";
     assert!(shown.out.contains(told), "{shown}");
     let listed = cluster.yard(&["pool", "show", "default"]).ok();
-    assert!(listed.out.contains("0 have done it, it failed on 1"), "{listed}");
+    assert!(listed.out.contains("0 done, 1 failed"), "{listed}");
     assert_eq!(
         (lab.log(&[]), lab.log(&["--previous"])),
         ("no mirror\n".to_string(), "waits for a gate\n".to_string())

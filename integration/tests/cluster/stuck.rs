@@ -23,9 +23,9 @@ fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
     cluster.yard(&["cancel", &hangs]).ok();
     let shown = await_some("the node says what does not end", || {
         let out = cluster.yard(&["node", "show", "n1"]).ok().out;
-        out.contains("killed and does not end").then_some(out)
+        out.contains("killed but has not exited").then_some(out)
     });
-    let line = format!("killed and does not end: job {hangs}, cat (");
+    let line = format!("killed but has not exited: job {hangs}, cat (");
     assert!(shown.contains(&line) && shown.contains("in state D"), "{shown}");
     let why = cluster.yard(&["why", &hangs]).ok();
     assert!(why.out.contains("killed on n1 and does not end: cat ("), "{why}");
@@ -56,6 +56,6 @@ fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
         let used = &cluster.json(&["node", "show", "n1"])["used"]["cpu_milli"];
         let told = cluster.yard(&["node", "show", "n1"]).ok().out;
         let says = |what| told.contains(what);
-        *used == 0 && !says("does not end") && !says("left behind")
+        *used == 0 && !says("has not exited") && !says("leftover of job")
     });
 }

@@ -36,7 +36,7 @@ fn what_would_be_lost_is_refused_with_what_to_write() {
     let job = "command: |\n  cd /tmp\n  echo hello\n";
     fs::write(work.join("job.yaml"), job).expect("there is room");
     let ran = cluster.yard(&["run", "job.yaml", "--", "--lr", "0.1"]).exits(64);
-    ran.says(&["none of them takes its arguments: --lr 0.1", "echo hello \"$@\""]);
+    ran.says(&["none of them uses its arguments: --lr 0.1", "echo hello \"$@\""]);
 
     let gone = ["sh", "-c", "mkdir gone && cd gone && rmdir ../gone && exec \"$@\"", "sh"];
     let ran = cluster.yard(&["submit", "--", "true"]).within(&gone).exits(64);

@@ -36,7 +36,7 @@ fn what_jobs_use_is_seen_while_they_run() {
     let ran = cluster.yard(&["top"]).run();
     cluster.part("n2").thaw();
     assert_eq!(ran.code, 0, "{ran}");
-    ran.says(&["note: no answer from n2"]);
+    ran.says(&["note: no response from n2"]);
     assert!(ran.out.contains("busy"), "{ran}");
     for job in [busy, gang] {
         cluster.yard(&["cancel", &job.to_string()]).ok();

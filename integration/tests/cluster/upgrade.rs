@@ -115,7 +115,7 @@ fn between(trio: &Trio) {
     let named = format!("member 1 (version {version}) understands levels up to {LEVEL}");
     refused.says(&["[Y3007]", &named]);
     let status = cluster.yard(&["cluster", "status"]).ok().out;
-    assert!(status.contains(&format!("until these members understand {NEXT}, too")), "{status}");
+    assert!(status.contains(&format!("until these coordinators support {NEXT}")), "{status}");
     // Clients of both versions, whoever leads.
     for program in [program(), cluster.home.next_version()] {
         let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
@@ -152,8 +152,8 @@ fn too_old(trio: &Trio) {
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
     let refused = cluster.home.yard_of(&program(), &join).input(&token).exits(1);
-    refused.says(&["(Y3007)", &install, "as good as before"]);
-    cluster.yard(&join).input(&token).ok().says(&["this machine is member 4"]);
+    refused.says(&["(Y3007)", &install, "the token is still valid"]);
+    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 4"]);
 }
 
 #[test]

@@ -64,7 +64,7 @@ fn a_user_gets_in_works_and_is_shut_out() {
     thief
         .login(&format!("{id}.{secret}.{other}"))
         .exits(77)
-        .says(&["this is another cluster", "is the address right?"]);
+        .says(&["this is another cluster", "check the address"]);
     thief.login("rubbish").exits(64);
     assert!(!used.err.contains("ann"), "{used}");
     thief.yard(&["ls"]).exits(69);
@@ -134,7 +134,7 @@ fn a_lost_laptop_is_shut_out_and_its_user_goes_on() {
     laptop.yard(&["user", "revoke", "ann"]).exits(77);
     cluster.yard(&["user", "revoke", "ann"]).ok().says(&["yard user invite ann"]);
     for place in [&laptop, &desk] {
-        place.yard(&["ls"]).exits(77).says(&["Y2015", "log in anew", "yard user invite"]);
+        place.yard(&["ls"]).exits(77).says(&["Y2015", "log in again", "yard user invite"]);
     }
     laptop.login(&unused).exits(77);
     desk.login(&invite(&cluster, "ann")).ok();
@@ -215,7 +215,7 @@ fn whoever_owns_the_machines_gets_in() {
 
     cluster.kill("coordinator");
     let alone = User::new(&cluster, "alone");
-    alone.yard(&enter).ok().says(&["nobody answers at 127.0.0.1:", "once there is a leader"]);
+    alone.yard(&enter).ok().says(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
     alone.yard(&[&enter[..], &["--user", "bo"]].concat()).exits(69);
     cluster.start_again();
     alone.yard(&["user", "ls"]).ok();

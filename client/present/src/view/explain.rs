@@ -395,7 +395,7 @@ mod tests {
         }));
         for part in [
             "attempt 2 ended: Exited(3), first at rank 5 on n1, 1m ago\n",
-            "  whose fault: yours: the code, or a limit that it ran into\n",
+            "  whose fault: yours: the code failed, or exceeded a limit\n",
             "  what happened\u{fffd}\n",
             "  memory at its peak: 1GiB of 2GiB\n",
             "    | line 11\n",
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(
             text,
             "job 812 (llama-ft) is Failed\nit ended without a start: DependencyFailed\n  whose \
-             fault: that of what it waited for\n  it waited for the success of job 7, which is \
+             fault: a dependency's\n  it waited for the success of job 7, which is \
              Failed\n  next: nothing; it is not tried again\n"
         );
     }

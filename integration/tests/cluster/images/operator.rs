@@ -85,9 +85,12 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
     assert_eq!(inheriting.ok().out, "ours\n");
     let remove = || cluster.yard(&["image", "rm", &other, "--node", "n1"]).run();
     assert_eq!(remove().says(&["--preload"]).code, 1);
-    cluster.yard(&["submit", "--dry-run", "--", "true"]).ok().says(&["the image of its pool"]);
+    cluster.yard(&["submit", "--dry-run", "--", "true"]).ok().says(&["its pool's image"]);
     cluster.yard(&["image", "rm", "absent", "--node", "n1"]).exits(66);
-    cluster.yard(&["image", "logout", "registry.example"]).exits(66).says(&["has no login"]);
+    cluster
+        .yard(&["image", "logout", "registry.example"])
+        .exits(66)
+        .says(&["no credentials are stored"]);
 
     cluster.yard(&["pool", "set", "default", "--image", "", "--preload", ""]).ok();
     assert_eq!(jobs.output("", script), "none\n");

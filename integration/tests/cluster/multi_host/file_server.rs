@@ -60,9 +60,9 @@ fn a_machine_serves_a_directory_to_the_others_and_to_nobody_else() {
     hosts.yard(&["wait", &job]).ok();
 
     await_true("the agent is back", || hosts.is_up(1));
-    hosts.yard(&["node", "drain", "n1"]).ok().says(&["it goes on serving data"]);
+    hosts.yard(&["node", "drain", "n1"]).ok().says(&["keeps serving data"]);
     hosts.yard(&["node", "rm", "n1"]).exits(1).says(&["n1 serves the volume data"]);
-    hosts.yard(&["fileserver", "rm", "data"]).ok().says(&["its files stay on n1, in", &path]);
+    hosts.yard(&["fileserver", "rm", "data"]).ok().says(&["its files remain on n1, in", &path]);
     await_true("nobody serves it", || ask(&hosts, second, &["nfs-ls", "nfs:"]).is_none());
     assert_eq!(fs::read_to_string(directory.join("out")).expect("files stay"), "left\n");
 }

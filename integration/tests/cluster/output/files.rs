@@ -115,7 +115,7 @@ fn files_go_to_a_job_that_runs_and_come_as_they_grow() {
     prints("one\ntwo\nthree\n");
     gate.open(0);
     assert_eq!(follow.end().code, 0);
-    put("scratch/in").exits(1).says(&["jobs that run"]);
+    put("scratch/in").exits(1).says(&["a running job"]);
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn the_next_attempt_is_announced_and_followed() {
     gate.open(0);
     let ran = following.end();
     assert_eq!((ran.code, ran.out.as_str()), (0, "out 1\nout 2\n"), "{ran}");
-    ran.says(&["note: attempt 1 is over; attempt 2 follows", "err 1\n", "err 2\n"]);
+    ran.says(&["note: attempt 1 finished; following attempt 2", "err 1\n", "err 2\n"]);
     let previous = cluster.yard(&["logs", &job, "--previous"]).ok();
     assert_eq!(previous.out, "out 1\n");
     let errors = cluster.yard(&["logs", &job, "--stderr"]).ok();

@@ -59,7 +59,7 @@ ends "$flood" 0
 [ "$(yard logs "$flood" --tail 1)" = 3000000 ] || fail "its output cannot be read on the node"
 scene "it is told, and nobody else is in its way"
 says "output does not arrive from head: $dir: it does not answer" yard why "$tick"
-says "output does not arrive: job $flood, $dir: it does not answer" yard node show head
+says "logs are not being delivered: job $flood, $dir: it does not answer" yard node show head
 says "output is not delivered to $dir: it does not answer" yard logs "$flood" --prepare
 [ "$(yard run --workdir /tmp --cpus 1 -- echo ran)" = ran ] || fail "no other job runs"
 [ "$(yard exec "$tick" -- echo visited)" = visited ] || fail "no job can be visited"
@@ -87,7 +87,7 @@ ends "$tick" 0
 yard logs "$tick" >/tmp/ticks
 arrives "$tick" /tmp/ticks
 # is_well: nothing is said to be late any more.
-is_well() { ! yard node show head | grep -F "output does not arrive"; }
+is_well() { ! yard node show head | grep -F "logs are not being delivered"; }
 await "nothing is late" is_well
 
 scene "the share is full, and has room again"
