@@ -6,63 +6,63 @@ use yard_common::spec::time::{DurationMs, read_rfc3339};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// List machines
+    /// List nodes with their state and free resources
     Ls {
-        /// Only of this pool
+        /// List only the nodes in this pool
         #[arg(long)]
         pool: Option<String>,
     },
-    /// Show a machine: what it has, what runs on it
+    /// Show a node's resources, capabilities and running jobs
     Show {
-        /// Its name
+        /// Node name
         node: String,
     },
-    /// Place nothing new on machines, now or from a later time on; move their jobs off
+    /// Stop scheduling on nodes, now or at a later time, and optionally evict their jobs
     Drain(DrainArgs),
-    /// End a drain or a cordon
+    /// Resume scheduling on drained or cordoned nodes
     Undrain {
-        /// Their names
+        /// Node names
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Only this GPU, by its UUID; the node then looks at it anew
+        /// Undrain only the GPU with this UUID, which the node then checks again
         #[arg(long, value_name = "UUID")]
         gpu: Option<String>,
     },
-    /// Let machines look anew at what they found wrong with themselves
+    /// Run the nodes' health checks again, and clear resolved conditions
     Check {
-        /// Their names
+        /// Node names
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Show what the setup of its pool wrote on a machine
+    /// Print the log of the pool's setup script on a node
     Logs {
-        /// Its name
+        /// Node name
         node: String,
-        /// Of the run before the last one
+        /// Print the log of the run before the latest
         #[arg(long)]
         previous: bool,
     },
-    /// Say that machines are off: nothing of them runs any more
+    /// Confirm that unreachable nodes are powered off, which frees their allocations immediately
     ConfirmDead {
-        /// Their names
+        /// Node names
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Take machines out for good
+    /// Remove drained or lost nodes from the cluster permanently
     Rm {
-        /// Their names
+        /// Node names
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Print a token with which one machine joins
+    /// Print a single-use token for `yard agent join`
     Invite {
-        /// The pool that it joins
+        /// Pool that the new node joins
         #[arg(long, default_value = "default")]
         pool: String,
-        /// How long the token is good; at most 1h
+        /// Token lifetime; at most 1h
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         life: DurationMs,
     },
@@ -70,34 +70,35 @@ pub enum NodeCommand {
 
 #[derive(Debug, Args)]
 pub struct DrainArgs {
-    /// Their names
+    /// Node names
     #[arg(required = true)]
     pub nodes: Vec<String>,
-    /// Why, for people
-    #[arg(long, default_value = "")]
+    /// Reason to record and show with the node
+    #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
-    /// Only this GPU, by its UUID, and from now on; what runs on it goes on
+    /// Drain only the GPU with this UUID, immediately; a job that is using it continues
     #[arg(long, value_name = "UUID", conflicts_with_all = ["after", "at", "deadline"])]
     #[arg(conflicts_with_all = ["evict", "wait"])]
     pub gpu: Option<String>,
-    /// From when on, such as 2h; without it, now
+    /// Start the drain after this delay, e.g. 2h [default: now]
     #[arg(long = "in", value_name = "DURATION")]
     pub after: Option<DurationMs>,
-    /// The same as a time, such as 2027-01-31T08:00+01:00; until then only what ends before starts
+    /// Start the drain at this time, e.g. 2027-01-31T08:00+01:00; until then, only jobs that will
+    /// finish in time start
     #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = moment)]
     pub at: Option<u64>,
-    /// How long running attempts may go on after that; without it, to their end
+    /// Evict jobs that still run this long after the drain starts [default: let them finish]
     #[arg(long, value_name = "DURATION")]
     pub deadline: Option<DurationMs>,
-    /// Stop what runs there when the drain begins, after a checkpoint, and queue it again
+    /// Checkpoint, stop and requeue running jobs when the drain starts
     #[arg(long, conflicts_with = "deadline")]
     pub evict: bool,
-    /// Return when the machines are empty
+    /// Wait until no job runs on the nodes
     #[arg(long)]
     pub wait: bool,
 }
 
-/// Milliseconds since 1970 of a time.
+/// Parses a time into milliseconds since the Unix epoch.
 fn moment(text: &str) -> Result<u64, &'static str> {
     read_rfc3339(text).ok_or(
         "write date, time and offset from UTC, such as 2027-01-31T08:00Z or \
@@ -109,74 +110,75 @@ fn moment(text: &str) -> Result<u64, &'static str> {
 pub enum PoolCommand {
     /// List pools
     Ls,
-    /// Show a pool
+    /// Show a pool's settings
     Show {
-        /// Its name
+        /// Pool name
         pool: String,
     },
-    /// Add a pool
+    /// Create a pool
     Create(PoolArgs),
-    /// Change a pool
+    /// Change a pool; settings that you omit are kept
     Set(PoolArgs),
-    /// Remove a pool that has no nodes
+    /// Delete a pool that has no nodes
     Rm {
-        /// Its name
+        /// Pool name
         pool: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct PoolArgs {
-    /// Its name
+    /// Pool name
     pub pool: String,
-    /// For people
+    /// Free-text description of the pool
     #[arg(long)]
     pub description: Option<String>,
-    /// Lease of its nodes; 0s: the cluster's
+    /// Time without a heartbeat after which a node is marked Lost; 0s uses the cluster's value
     #[arg(long, value_name = "DURATION")]
     pub lease: Option<DurationMs>,
-    /// How long fenced ranks go on when their node is cut off, 10s to 1h; 0s: as the cluster has it
+    /// How long fenced ranks keep running on a partitioned node, 10s to 1h; 0s uses the cluster's
+    /// value
     #[arg(long, value_name = "DURATION")]
     pub fence: Option<DurationMs>,
-    /// The isolation of its jobs that name none: fenced, strict or tolerant
+    /// Isolation class for jobs that specify none
     #[arg(long, value_name = "CLASS", value_parser = ["fenced", "strict", "tolerant"])]
     pub isolation: Option<String>,
-    /// Where its nodes must have something mounted before they take work: /share,/home; '' takes it
-    /// away
+    /// Mount points that a node must have before it accepts jobs, e.g. /share,/data; '' clears the
+    /// list
     #[arg(long, value_name = "PATH,...", value_delimiter = ',')]
     pub needs: Option<Vec<String>>,
-    /// Volumes that each job finds on its nodes, in place of all that it had: sets:/data, or
-    /// team/sets:/data of workspace team; '' takes them away
+    /// Volumes to mount for every job, e.g. sets:/data, or team/sets:/data from workspace team;
+    /// replaces the list, and '' clears it
     #[arg(long, value_name = "VOLUME:PATH,...", value_delimiter = ',')]
     pub mount: Option<Vec<String>>,
-    /// The image of its jobs that name none; '' takes it away
+    /// Container image for jobs that specify none; '' removes the default image
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// Images that its nodes fetch before a job wants them, in place of all that it had; '' takes
-    /// them away
+    /// Images that nodes pull in advance; replaces the list, and '' clears it
     #[arg(long, value_name = "REF,...", value_delimiter = ',')]
     pub preload: Option<Vec<String>>,
     #[command(flatten)]
     pub setup: SetupArgs,
 }
 
-/// What machines of a pool do before they take work.
+/// The script that a pool's nodes run before they accept jobs.
 #[derive(Debug, Default, Args)]
 pub struct SetupArgs {
-    /// A script that each machine runs before it takes work: at join, once a boot, and when it
-    /// changes; an empty one takes it away
+    /// Setup script that each node runs before it accepts jobs: on joining, once per boot, and when
+    /// the script changes; an empty file removes it
     #[arg(long, value_name = "FILE", conflicts_with = "setup_command")]
     pub setup: Option<PathBuf>,
-    /// The same as a line for bash
+    /// Bash command line to use as the setup script
     #[arg(long, value_name = "LINE")]
     pub setup_command: Option<String>,
-    /// How long it may take [default: 15m]
+    /// Time limit for the setup script [default: 15m]
     #[arg(long, value_name = "DURATION")]
     pub setup_timeout: Option<DurationMs>,
-    /// A variable for it, in place of all that it had; not for secrets
+    /// Environment variable for the setup script, not for secrets; repeatable, and replaces all
+    /// earlier variables
     #[arg(long, value_name = "NAME=VALUE")]
     pub setup_env: Vec<String>,
-    /// Take it away
+    /// Remove the setup script
     #[arg(long, conflicts_with_all = ["setup", "setup_command", "setup_timeout", "setup_env"])]
     pub no_setup: bool,
 }
@@ -185,71 +187,70 @@ pub struct SetupArgs {
 pub enum QueueCommand {
     /// List queues
     Ls,
-    /// Show a queue
+    /// Show a queue's settings and usage
     Show {
-        /// Its name
+        /// Queue name
         queue: String,
     },
-    /// Add a queue
+    /// Create a queue
     Create(QueueArgs),
-    /// Change a queue; what is not named stays
+    /// Change a queue's settings or quotas; settings that you omit are kept
     Set {
         #[command(flatten)]
         queue: QueueArgs,
         #[command(flatten)]
         limits: LimitArgs,
-        /// The bounds are for the jobs of each user there, and not for all of them together
+        /// Apply the quotas to each user's jobs in the queue instead of the whole queue
         #[arg(long)]
         each_user: bool,
     },
-    /// Remove a queue that has no jobs
+    /// Delete a queue that has no jobs
     Rm {
-        /// Its name
+        /// Queue name
         queue: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct QueueArgs {
-    /// Its name
+    /// Queue name
     pub queue: String,
-    /// Queues of higher priority are planned first
+    /// Queue priority; higher is scheduled first [new queue: 0]
     #[arg(long, allow_hyphen_values = true)]
     pub priority: Option<i32>,
-    /// Pools that it may use, such as a100,h100; `any` for all
+    /// Pools that the queue's jobs may use, e.g. a100,h100, or `any` [new queue: any]
     #[arg(long, value_delimiter = ',', value_name = "POOLS")]
     pub pools: Option<Vec<String>>,
-    /// Whether it takes jobs
+    /// Whether the queue accepts new jobs [new queue: true]
     #[arg(long, value_name = "true|false")]
     pub accepts: Option<bool>,
-    /// Whether it starts tasks
+    /// Whether the queue starts pending jobs [new queue: true]
     #[arg(long, value_name = "true|false")]
     pub starts: Option<bool>,
-    /// Highest priority of its jobs
+    /// Highest priority that a job in the queue may request [new queue: 1000]
     #[arg(long, allow_hyphen_values = true, value_name = "PRIORITY")]
     pub job_priority_max: Option<i32>,
-    /// Time limit of jobs that name none; `none` for no limit
+    /// Time limit for jobs that specify none, e.g. 1d, or `none` [new queue: none]
     #[arg(long, value_name = "DURATION")]
     pub time_limit_default: Option<String>,
-    /// Longest time limit; `none` for no bound
+    /// Longest time limit that a job may request, e.g. 2d, or `none` [new queue: none]
     #[arg(long, value_name = "DURATION")]
     pub time_limit_max: Option<String>,
 }
 
-/// What all jobs of somebody or something may have together.
+/// Quotas of a user, queue or workspace.
 #[derive(Debug, Default, Args)]
 pub struct LimitArgs {
-    /// Jobs that have not ended; `none` for the default
+    /// Quota on the number of unfinished jobs; `none` restores the default
     #[arg(long, value_name = "N")]
     pub jobs_max: Option<String>,
-    /// What the files of those jobs take of the memory of coordinators, such as 1GiB; `none` for
-    /// the default
+    /// Quota on the total size of unfinished jobs' specs, e.g. 1GiB; `none` restores the default
     #[arg(long, value_name = "SIZE")]
     pub job_bytes_max: Option<String>,
-    /// Tasks that run at a time; `none` for no bound
+    /// Quota on the number of tasks running concurrently; `none` removes the quota
     #[arg(long, value_name = "N")]
     pub tasks_max: Option<String>,
-    /// GPUs that they hold at a time; `none` for no bound
+    /// Quota on the number of GPUs in use concurrently; `none` removes the quota
     #[arg(long, value_name = "N")]
     pub gpus_max: Option<String>,
 }
@@ -258,56 +259,56 @@ pub struct LimitArgs {
 pub enum WorkspaceCommand {
     /// List workspaces
     Ls,
-    /// Show a workspace
+    /// Show a workspace and its usage
     Show {
-        /// Its name
+        /// Workspace name
         workspace: String,
     },
-    /// Add a workspace
+    /// Create a workspace
     Create {
-        /// Its name
+        /// Workspace name
         workspace: String,
     },
-    /// Change what its jobs may have together; what is not named stays
+    /// Change a workspace's quotas; quotas that you omit are kept
     Set {
-        /// Its name
+        /// Workspace name
         workspace: String,
         #[command(flatten)]
         limits: LimitArgs,
     },
-    /// Remove a workspace that holds nothing
+    /// Delete an empty workspace
     Rm {
-        /// Its name
+        /// Workspace name
         workspace: String,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum MountCommand {
-    /// List the volumes of a workspace
+    /// List a workspace's volumes
     Ls {
-        /// The workspace
+        /// Workspace whose volumes to list
         #[arg(long, default_value = "default")]
         workspace: String,
     },
-    /// Show a volume
+    /// Show a volume's definition
     Show {
-        /// Its name
+        /// Volume name
         volume: String,
-        /// The workspace
+        /// Workspace that the volume belongs to
         #[arg(long, default_value = "default")]
         workspace: String,
     },
-    /// Describe a volume, so that jobs can name it
+    /// Define a volume that jobs can mount by name
     Create(MountArgs),
-    /// Describe a volume anew
+    /// Replace a volume's whole definition, for attempts that start from now on
     Set(MountArgs),
-    /// Remove volumes; what is on them stays
+    /// Delete volume definitions; the data is kept
     Rm {
-        /// Their names
+        /// Volume names
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// The workspace
+        /// Workspace that the volume belongs to
         #[arg(long, default_value = "default")]
         workspace: String,
     },
@@ -315,53 +316,54 @@ pub enum MountCommand {
 
 #[derive(Debug, Args)]
 pub struct MountArgs {
-    /// Its name
+    /// Volume name
     pub volume: String,
-    /// What it is, such as nfs, s3, azure-blob or ssh
+    /// Storage type, e.g. nfs, s3, azure-blob or ssh
     pub kind: String,
-    /// Where it is, such as 10.0.0.4:/data
+    /// Location of the data, e.g. 10.0.0.4:/data for nfs
     pub source: Option<String>,
-    /// The workspace whose jobs may use it
+    /// Workspace whose jobs may use the volume
     #[arg(long, default_value = "default")]
     pub workspace: String,
-    /// How it is mounted, such as version=4.1
+    /// Mount option, e.g. version=4.1; repeatable
     #[arg(long, short = 'O', value_name = "NAME=VALUE")]
     pub option: Vec<String>,
-    /// The secret that holds its credentials
+    /// Name of the secret that holds the storage credentials
     #[arg(long, value_name = "NAME")]
     pub secret: Option<String>,
-    /// Jobs may only read it
+    /// Allow jobs only to read the volume
     #[arg(long)]
     pub read_only: bool,
-    /// Copies of what everybody may read there are for all accounts of a node
+    /// Share cached copies of world-readable files between all accounts on a node; requires
+    /// --read-only
     #[arg(long, requires = "read_only")]
     pub public: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum FileserverCommand {
-    /// List file servers: how they are, and who has them
+    /// List file servers with their state, free space and the jobs that use them
     Ls {
-        /// Only those of this workspace
+        /// List only the file servers in this workspace [default: all workspaces]
         #[arg(long)]
         workspace: Option<String>,
     },
     /// Show a file server
     Show {
-        /// Its name
+        /// File server name
         volume: String,
-        /// The workspace
+        /// Workspace that the file server belongs to
         #[arg(long, default_value = "default")]
         workspace: String,
     },
-    /// Have a node serve a directory to jobs on all nodes, which name it as a volume
+    /// Export a node's directory as a volume that jobs on all nodes can mount
     Create(FileserverArgs),
-    /// Serve it no more; its files stay where they are
+    /// Delete file servers; their files are kept
     Rm {
-        /// Their names
+        /// File server names
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// The workspace
+        /// Workspace that the file server belongs to
         #[arg(long, default_value = "default")]
         workspace: String,
     },
@@ -369,47 +371,47 @@ pub enum FileserverCommand {
 
 #[derive(Debug, Args)]
 pub struct FileserverArgs {
-    /// Its name
+    /// File server name, which jobs use as the volume name
     pub volume: String,
-    /// The node that serves it
+    /// Node that exports the directory
     #[arg(long)]
     pub node: String,
-    /// The directory there, which is made if need be [default: /srv/NAME]
+    /// Directory to export, created if missing [default: /srv/VOLUME]
     #[arg(long)]
     pub path: Option<String>,
-    /// The workspace whose jobs may use it
+    /// Workspace whose jobs may use the volume
     #[arg(long, default_value = "default")]
     pub workspace: String,
-    /// Jobs may only read it
+    /// Allow jobs only to read the volume
     #[arg(long)]
     pub read_only: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
-    /// List the secrets of a workspace; nothing shows their values
+    /// List a workspace's secrets, without their values
     Ls {
-        /// The workspace
+        /// Workspace whose secrets to list
         #[arg(long, default_value = "default")]
         workspace: String,
     },
-    /// Set a secret to what standard input holds, or what you type
+    /// Create or replace a secret; reads the value from stdin or a prompt
     Set {
-        /// Its name
+        /// Secret name
         secret: String,
-        /// The workspace whose jobs may use it
+        /// Workspace whose jobs may use the secret
         #[arg(long, default_value = "default")]
         workspace: String,
         /// Store the exact bytes, including a final newline, spaces and a byte-order mark
         #[arg(long)]
         raw: bool,
     },
-    /// Remove secrets
+    /// Delete secrets
     Rm {
-        /// Their names
+        /// Secret names
         #[arg(required = true)]
         secrets: Vec<String>,
-        /// The workspace
+        /// Workspace that the secrets belong to
         #[arg(long, default_value = "default")]
         workspace: String,
     },
@@ -419,40 +421,40 @@ pub enum SecretCommand {
 pub enum UserCommand {
     /// List users
     Ls,
-    /// Show a user
+    /// Show a user's role, Unix account and usage
     Show {
-        /// The name; without it, yourself
+        /// User name [default: your own]
         user: Option<String>,
     },
-    /// Add a user
+    /// Create a user
     Add(UserArgs),
-    /// Change what a user may do and have; what is not named stays
+    /// Change a user's role, Unix account or quotas; settings that you omit are kept
     Set {
         #[command(flatten)]
         user: UserArgs,
         #[command(flatten)]
         limits: LimitArgs,
     },
-    /// Refuse a user from now on; running jobs go on
+    /// Reject all of a user's requests; running jobs continue
     Disable {
-        /// The name
+        /// User name
         user: String,
     },
-    /// Let a disabled user log in again
+    /// Enable a disabled user again
     Enable {
-        /// The name
+        /// User name
         user: String,
     },
-    /// Refuse all certificates that a user has; it may log in anew
+    /// Revoke all of a user's certificates; the user can log in again with a new token
     Revoke {
-        /// The name
+        /// User name
         user: String,
     },
-    /// Print a token with which a user logs in once
+    /// Print a single-use token for `yard login`
     Invite {
-        /// The name
+        /// User name
         user: String,
-        /// How long the token is good; at most 1h
+        /// Token lifetime; at most 1h
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         life: DurationMs,
     },
@@ -460,115 +462,115 @@ pub enum UserCommand {
 
 #[derive(Debug, Args)]
 pub struct UserArgs {
-    /// The name
+    /// User name
     pub user: String,
-    /// The unix account that jobs run as
+    /// Unix account that runs the user's jobs
     #[arg(long, value_name = "LOGIN")]
     pub unix: Option<String>,
-    /// viewer, user, operator or admin
+    /// Role in the whole cluster [new user: user]
     #[arg(long, value_enum)]
     pub role: Option<RoleName>,
 }
 
-/// What a user may do, in the whole cluster.
+/// A user's role in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum RoleName {
-    /// Sees jobs and nodes
+    /// Can view jobs and nodes
     Viewer,
-    /// Submits jobs, and changes its own
+    /// Can also submit jobs and change their own
     User,
-    /// Changes every job, nodes, queues and pools
+    /// Can also change all jobs, nodes, queues and pools
     Operator,
-    /// Everything
+    /// Has all permissions
     Admin,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Members, leader, counts; how far behind and how fast the disk of each member is
+    /// Show the coordinators, the leader, replication lag, disk latency and totals
     Status,
-    /// Make a token with which a machine joins as a coordinator: yard coordinator join
+    /// Print a single-use token for `yard coordinator join`
     Token {
-        /// How long it is good; at most an hour
+        /// Token lifetime; at most 1h
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         life: DurationMs,
     },
-    /// Let a coordinator vote now, also if that makes the number of voters even
+    /// Make a coordinator a voter now, even if the number of voters becomes even
     Add {
-        /// Its number
+        /// Coordinator id, from `yard cluster status`
         member: u64,
     },
-    /// Take a coordinator out for good; the leader hands over first
+    /// Remove a coordinator permanently; a leader transfers leadership first
     Remove {
-        /// Its number
+        /// Coordinator id, from `yard cluster status`
         member: u64,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Let another coordinator lead
+    /// Transfer leadership to another coordinator
     TransferLeader {
-        /// Its number [default: the one that is furthest]
+        /// Id of the new leader [default: the most up-to-date coordinator]
         member: Option<u64>,
     },
-    /// Let the cluster use what all of its coordinators understand now; there is no way back
+    /// Raise the feature level once all coordinators are upgraded; cannot be undone
     RaiseLevel {
-        /// The level [default: the next one]
+        /// Feature level to raise the cluster to [default: the next level]
         level: Option<u32>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Backups of the cluster
+    /// Save and verify backups of the cluster
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Write a backup, with the keys of the cluster's CAs in it: keep it as one keeps a key
+    /// Save a backup; it contains the cluster's CA keys, so protect it like a private key
     Save {
-        /// Where to; must not exist
+        /// Backup file to create; must not exist
         file: PathBuf,
-        /// Leave out the files that travel with jobs
+        /// Omit the code that was uploaded with jobs
         #[arg(long)]
         no_code: bool,
-        /// Also the keys that open secrets, under a passphrase, which is asked for
+        /// Include the secrets' encryption keys, protected by a passphrase
         #[arg(long)]
         keys: bool,
-        /// Read the passphrase from the first line of a file, such as /dev/fd/3; `-` is standard
-        /// input
+        /// Read the passphrase from the first line of this file, e.g. /dev/fd/3, or `-` for stdin
+        /// [default: prompt]
         #[arg(long, value_name = "FILE", requires = "keys")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Check a backup, and show what it is of; asks no cluster
+    /// Verify a backup and summarize its contents, without contacting a cluster
     Show {
-        /// The backup
+        /// Backup file to verify
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// List the settings of the cluster
+    /// List the stored cluster settings
     Ls,
-    /// Change a setting of the cluster
+    /// Change a cluster setting (this version defines none)
     Set {
-        /// Its name
+        /// Setting name
         name: String,
-        /// Its value
+        /// New value of the setting
         value: String,
     },
-    /// Remove a setting: its default is back
+    /// Delete a stored cluster setting
     Unset {
-        /// Its name
+        /// Setting name
         name: String,
     },
-    /// List the clusters that this machine knows
+    /// List the contexts (saved cluster logins) on this machine
     Contexts,
-    /// Use another cluster from now on
+    /// Switch the current context
     Use {
-        /// Its name here
+        /// Context name, from `yard config contexts`
         context: String,
     },
 }

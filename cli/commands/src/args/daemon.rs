@@ -1,4 +1,4 @@
-//! Arguments of `coordinator`, `agent` and `dev`.
+//! Commands for the daemons: coordinators, agents, and the development cluster.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
@@ -8,41 +8,41 @@ use yard_common::spec::time::DurationMs;
 
 #[derive(Debug, Subcommand)]
 pub enum CoordinatorCommand {
-    /// Make a new cluster: its keys, its first coordinator, its first administrator
+    /// Create a cluster: its keys, its first coordinator and its first administrator
     Init(CoordinatorInitArgs),
-    /// Make this machine a further coordinator of a cluster
+    /// Add this machine to a cluster as another coordinator
     Join(CoordinatorJoinArgs),
-    /// Run a coordinator
+    /// Run a coordinator in the foreground
     Run(CoordinatorRunArgs),
-    /// Log in as an administrator with the keys of this machine's coordinator, when no other login
-    /// is good any more
+    /// Recover administrator access with the keys of this machine's coordinator
     Login(CoordinatorLoginArgs),
-    /// Show where the coordinators are, as this one knows while it is stopped, or say where they
-    /// are now: when all of them got new addresses, none finds the others
+    /// Show or change the coordinator addresses stored by this stopped coordinator, e.g. after all
+    /// of them changed
     Address(CoordinatorAddressArgs),
-    /// Bring a cluster back from a backup, or from what one of its coordinators has left, with this
-    /// machine as its only coordinator
+    /// Restore a cluster from a backup or a coordinator's data directory, with this machine as the
+    /// only coordinator
     Restore(CoordinatorRestoreArgs),
-    /// Remove what a coordinator keeps on this machine
+    /// Delete the coordinator's data on this machine
     Reset(CoordinatorResetArgs),
-    /// Make a coordinator a service of this machine: program, account, settings, systemd unit
+    /// Install the coordinator as a systemd service: binary, account, configuration and unit
     Install(CoordinatorInstallArgs),
-    /// Remove the service again
+    /// Remove the coordinator's systemd service
     Uninstall(UninstallArgs),
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct InstallArgs {
-    /// The file with its settings, which is written if there is none [default: in /etc/yard]
+    /// Configuration file, created if missing [default: agent.toml or coordinator.toml in
+    /// /etc/yard]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Install into the files of another machine, such as an image, below this directory
+    /// Root directory to install into, e.g. a mounted machine image
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub root: PathBuf,
-    /// Print what would be done, with every file, and do nothing
+    /// Print the planned steps and files without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Start the service, or start it again if something has changed
+    /// Start the service, or restart it if the installation changed
     #[arg(long)]
     pub start: bool,
 }
@@ -51,40 +51,40 @@ pub struct InstallArgs {
 pub struct CoordinatorInstallArgs {
     #[command(flatten)]
     pub install: InstallArgs,
-    /// The account that it runs as; it is made if there is none [default: yard]
+    /// Unix account that runs the service, created if missing [default: yard]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct UninstallArgs {
-    /// The file with its settings [default: in /etc/yard]
+    /// Configuration file [default: agent.toml or coordinator.toml in /etc/yard]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Remove settings and data as well, for good
+    /// Also delete the configuration and data permanently
     #[arg(long)]
     pub purge: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
 
-/// Where a coordinator keeps what it has.
+/// The locations of a coordinator's configuration and data.
 #[derive(Debug, Args)]
 pub struct SettingsArgs {
-    /// The file with its settings [default: /etc/yard/coordinator.toml, if there is one]
+    /// Configuration file [default: /etc/yard/coordinator.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Its folder, instead of the one of the file
+    /// Data directory of the coordinator [default: from the configuration]
     #[arg(long, value_name = "DIR")]
     pub folder: Option<PathBuf>,
 }
 
-/// Where a new coordinator is, on this machine and for all others.
+/// The advertised address and the local files of a new coordinator.
 #[derive(Debug, Args)]
 pub struct PlaceArgs {
-    /// Host and port by which everybody is to reach this coordinator; after a restore, where a
-    /// former one was [default: the host name, and the port where it listens]
+    /// Address at which other machines reach this coordinator; for a restore, use a former
+    /// coordinator's [default: the host name and the listening port]
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
     #[command(flatten)]
@@ -93,27 +93,27 @@ pub struct PlaceArgs {
 
 #[derive(Debug, Args)]
 pub struct CoordinatorJoinArgs {
-    /// Coordinators, as HOST:PORT,...
+    /// Addresses of existing coordinators, separated by commas
     #[arg(value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     pub members: Vec<String>,
-    /// The token of `yard cluster token`; `-` reads it from standard input, out of sight of `ps`
+    /// Token from `yard cluster token`; `-` reads it from stdin, which hides it from `ps`
     pub token: String,
     #[command(flatten)]
     pub place: PlaceArgs,
-    /// How long to try while no coordinator answers
+    /// How long to retry while no coordinator is reachable
     #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub patience: DurationMs,
 }
 
 #[derive(Debug, Args)]
 pub struct CoordinatorLoginArgs {
-    /// Where to ask [default: the coordinator of this machine]
+    /// Address of the coordinator to connect to [default: this machine's coordinator]
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
-    /// As which administrator [default: the first who is enabled]
+    /// Administrator to log in as [default: the first enabled administrator]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
-    /// What the cluster is called among the contexts here
+    /// Name of the context to save
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
@@ -122,7 +122,8 @@ pub struct CoordinatorLoginArgs {
 
 #[derive(Debug, Args)]
 pub struct CoordinatorAddressArgs {
-    /// The new address of this coordinator as HOST:PORT, and those of others as ID=HOST:PORT
+    /// New addresses: HOST:PORT for this coordinator, ID=HOST:PORT for others [default: print the
+    /// stored addresses]
     #[arg(value_name = "[ID=]HOST:PORT", value_parser = new_address)]
     pub addresses: Vec<(Option<u64>, String)>,
     #[command(flatten)]
@@ -135,26 +136,26 @@ fn new_address(text: &str) -> Result<(Option<u64>, String), String> {
         None => Ok((None, text.into())),
         Some((id, address)) => match id.parse() {
             Ok(id) => Ok((Some(id), address.into())),
-            Err(_) => Err(format!("{id} is not the number of a coordinator; write 2=HOST:PORT")),
+            Err(_) => Err(format!("{id} is not a coordinator id; write e.g. 2=HOST:PORT")),
         },
     }
 }
 
 #[derive(Debug, Args)]
 pub struct CoordinatorRestoreArgs {
-    /// The backup, as `yard cluster snapshot save` wrote it; or the folder of a coordinator that is
-    /// stopped, when most of the others are lost for good
+    /// Backup from `yard cluster snapshot save`, or the data directory of a stopped coordinator if
+    /// the quorum is permanently lost
     pub file: PathBuf,
     #[command(flatten)]
     pub place: PlaceArgs,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
-    /// Read the passphrase of the keys of secrets from the first line of a file, such as /dev/fd/3;
-    /// `-` is standard input
+    /// Read the passphrase for the secrets' encryption keys from the first line of this file, e.g.
+    /// /dev/fd/3, or `-` for stdin [default: prompt]
     #[arg(long, value_name = "FILE", conflicts_with = "no_keys")]
     pub passphrase_file: Option<PathBuf>,
-    /// Leave the keys of secrets that are in the backup there
+    /// Do not restore the secrets' encryption keys from the backup
     #[arg(long)]
     pub no_keys: bool,
 }
@@ -163,26 +164,26 @@ pub struct CoordinatorRestoreArgs {
 pub struct CoordinatorResetArgs {
     #[command(flatten)]
     pub settings: SettingsArgs,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct CoordinatorInitArgs {
-    /// Host and port by which agents and users reach this coordinator
+    /// Address at which agents and users reach this coordinator
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
     #[command(flatten)]
     pub settings: SettingsArgs,
-    /// Name of the first administrator
+    /// User name of the first administrator
     #[arg(long, default_value = "admin")]
     pub admin: String,
-    /// The administrator's login on the machines; without it, jobs of theirs cannot run where
-    /// agents are root
+    /// Unix account that runs the administrator's jobs; required for jobs on nodes whose agent runs
+    /// as root
     #[arg(long, value_name = "LOGIN")]
     pub unix: Option<String>,
-    /// What the cluster is called among the contexts here
+    /// Name of the context to save
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub name: String,
 }
@@ -191,7 +192,7 @@ pub struct CoordinatorInitArgs {
 pub struct CoordinatorRunArgs {
     #[command(flatten)]
     pub settings: SettingsArgs,
-    /// Where it listens, instead of what the file says
+    /// IP address and port to listen on [default: from the configuration]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,
     /// Write the log as JSON lines
@@ -201,13 +202,13 @@ pub struct CoordinatorRunArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
-    /// Make this machine a node of a cluster
+    /// Join this machine to a cluster as a node
     Join(AgentJoinArgs),
-    /// Run the agent of this machine
+    /// Run this node's agent in the foreground
     Run(AgentRunArgs),
-    /// Make the agent a service of this machine: program, settings, systemd unit
+    /// Install the agent as a systemd service: binary, configuration and unit
     Install(InstallArgs),
-    /// Remove the service again
+    /// Remove the agent's systemd service
     Uninstall(AgentUninstallArgs),
 }
 
@@ -215,38 +216,38 @@ pub enum AgentCommand {
 pub struct AgentUninstallArgs {
     #[command(flatten)]
     pub uninstall: UninstallArgs,
-    /// End what runs on the node; it is refused otherwise
+    /// Kill the jobs that are running on this node instead of refusing to uninstall
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct AgentJoinArgs {
-    /// Coordinators, as HOST:PORT,...
+    /// Coordinator addresses, separated by commas
     #[arg(value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     pub addresses: Vec<String>,
-    /// The token of `yard node invite`; `-` reads it from standard input, out of sight of `ps`
+    /// Token from `yard node invite`; `-` reads it from stdin, which hides it from `ps`
     pub token: String,
-    /// Name of the node [default: the host name]
+    /// Node name [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
-    /// The file with its settings [default: /etc/yard/agent.toml, if there is one]
+    /// Configuration file [default: /etc/yard/agent.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Its directory, instead of the one of the file
+    /// Data directory of the agent [default: from the configuration]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<PathBuf>,
-    /// How long to try while no coordinator answers
+    /// How long to retry while no coordinator is reachable
     #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub patience: DurationMs,
 }
 
 #[derive(Debug, Args)]
 pub struct AgentRunArgs {
-    /// The file with its settings [default: /etc/yard/agent.toml, if there is one]
+    /// Configuration file [default: /etc/yard/agent.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Its directory, instead of the one of the file
+    /// Data directory of the agent [default: from the configuration]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<PathBuf>,
     /// Write the log as JSON lines
@@ -259,17 +260,17 @@ pub struct AgentRunArgs {
 pub struct DevArgs {
     #[command(subcommand)]
     pub command: Option<DevCommand>,
-    /// How many nodes; those that there are stay [default: 2, or as many as there are]
+    /// Number of nodes, 1 to 64; existing nodes are kept [default: 2, or the existing number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub nodes: Option<u16>,
-    /// How many coordinators: 1, 3 or 5; those that there are stay [default: 1, or as many as
-    /// there are]
+    /// Number of coordinators: 1, 3 or 5; existing ones are kept [default: 1, or the existing
+    /// number]
     #[arg(long, value_name = "N", value_parser = odd)]
     pub coordinators: Option<u16>,
-    /// Return when the cluster is up, and leave it running
+    /// Return once the cluster is up, and leave it running in the background
     #[arg(long)]
     pub detach: bool,
-    /// Pretend that each node has so many GPUs; they are shown as `fake`
+    /// Number of fake GPUs per node, shown as model `fake`
     #[arg(
         long,
         value_name = "K",
@@ -290,13 +291,13 @@ fn odd(text: &str) -> Result<u16, String> {
 
 #[derive(Debug, Subcommand)]
 pub enum DevCommand {
-    /// Show the processes of the cluster
+    /// Show the development cluster's processes; exit with code 1 if one is not running
     Status,
-    /// Stop the cluster, and what runs on it; `yard dev` starts it again
+    /// Stop the development cluster and its running jobs; `yard dev` starts it again
     Stop,
-    /// Stop the cluster, and remove it with all of its jobs
+    /// Stop the development cluster and delete it, with all its jobs
     Reset {
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },

@@ -6,25 +6,22 @@ use yard_sdk::files::FileScope;
 
 #[derive(Debug, Subcommand)]
 pub enum FilesCommand {
-    /// List a directory
+    /// List a directory of a job or volume, merged from all nodes
     Ls(FilesArgs),
-    /// Download a file or a directory from all nodes and tasks; resumes an interrupted download
-    ///
-    /// Examples: yard files get last:model; yard files get '812[0-5]:run' trials; yard files get
-    /// 812:code
+    /// Download a file or directory from all nodes and tasks; resumes if interrupted
     Get(FilesGetArgs),
-    /// Upload a file or a directory; resumes an interrupted upload
+    /// Upload a file or directory to a running job or a volume; resumes if interrupted
     Put(FilesPutArgs),
-    /// Print a file
+    /// Print a file of a job or volume
     Cat(FilesCatArgs),
-    /// Print the end of a file and what is appended, over all attempts of the job
+    /// Print the end of a file and follow it across attempts, like `tail -F`
     Follow(FilesFollowArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct FilesArgs {
-    /// JOB:PATH, or mount:VOLUME/PATH. Paths of a job begin with the name of an output, `code`,
-    /// `logs` or `scratch`
+    /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
+    /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub place: Vec<String>,
     #[command(flatten)]
@@ -33,10 +30,11 @@ pub struct FilesArgs {
 
 #[derive(Debug, Args)]
 pub struct FilesGetArgs {
-    /// JOB:PATH, or mount:VOLUME/PATH; then where it goes [default: its own name, here]
+    /// Remote path, as JOB:PATH or mount:VOLUME/PATH, then the local destination [default: the same
+    /// name in the current directory]
     #[arg(value_names = ["PLACE", "TO"], required = true, num_args = 1..=3)]
     pub words: Vec<String>,
-    /// Write one directory for each node that has files, instead of one merged tree
+    /// Write one directory per node instead of one merged tree
     #[arg(long)]
     pub per_node: bool,
     #[command(flatten)]
@@ -45,10 +43,10 @@ pub struct FilesGetArgs {
 
 #[derive(Debug, Args)]
 pub struct FilesPutArgs {
-    /// A file or directory of this machine
+    /// Local file or directory to upload
     #[arg(value_name = "LOCAL")]
     pub from: PathBuf,
-    /// JOB:PATH of a job that runs, or mount:VOLUME/PATH
+    /// Destination, as JOB:PATH of a running job or mount:VOLUME/PATH
     #[arg(value_name = "PLACE")]
     pub to: String,
     #[command(flatten)]
@@ -57,13 +55,14 @@ pub struct FilesPutArgs {
 
 #[derive(Debug, Args)]
 pub struct FilesCatArgs {
-    /// JOB:PATH, or mount:VOLUME/PATH
+    /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
+    /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub place: Vec<String>,
-    /// The first byte
+    /// Byte offset to start at
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub offset: u64,
-    /// At most so many bytes
+    /// Maximum number of bytes to print [default: to the end of the file]
     #[arg(long, value_name = "BYTES")]
     pub len: Option<u64>,
     #[command(flatten)]
@@ -72,32 +71,33 @@ pub struct FilesCatArgs {
 
 #[derive(Debug, Args)]
 pub struct FilesFollowArgs {
-    /// JOB:PATH, or mount:VOLUME/PATH
+    /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
+    /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub place: Vec<String>,
-    /// Begin with so many of its last lines
+    /// Number of existing lines to print first
     #[arg(long, value_name = "LINES", default_value_t = 10)]
     pub tail: usize,
     #[command(flatten)]
     pub spot: FilesSpot,
 }
 
-/// Of which attempt, and on which machine.
+/// Selects the attempt, node and workspace of a remote path.
 #[derive(Debug, Default, Args)]
 pub struct FilesSpot {
-    /// Of this attempt [default: the last]
+    /// Attempt whose files to use [default: the latest]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u32>,
-    /// Only this node [default: all nodes of the attempt; for put and follow, the first one]
+    /// Use only this node [default: all nodes of the attempt; for put and follow, the first]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// The workspace of the volume
+    /// Workspace of the volume, for mount: paths
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub workspace: String,
 }
 
 impl FilesSpot {
-    /// The same as the SDK takes it.
+    /// Converts the flags for the SDK.
     pub(crate) fn scope(&self) -> FileScope {
         FileScope {
             attempt: self.attempt,

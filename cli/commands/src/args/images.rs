@@ -4,47 +4,47 @@ use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// List the images that nodes have; by itself, all nodes that are up
+    /// List the images cached on nodes (by default, on all nodes that are up)
     Ls {
         #[command(flatten)]
         nodes: ImageNodes,
     },
-    /// Bring an image of a registry to nodes
+    /// Pull an image from a registry to nodes
     #[command(group = ImageNodes::are_named())]
     Pull {
-        /// Its reference
+        /// Image reference, e.g. python:3.12
         image: String,
         #[command(flatten)]
         nodes: ImageNodes,
     },
-    /// Take an image from nodes, with the layers that no other one has
+    /// Delete an image from nodes, with the layers that no other image uses
     #[command(group = ImageNodes::are_named())]
     Rm {
-        /// Its reference, or the beginning of its digest
+        /// Image reference, or a prefix of the image's digest
         image: String,
         #[command(flatten)]
         nodes: ImageNodes,
     },
-    /// Set the login of a registry for all jobs: USER:PASSWORD on standard input, or as you type it
+    /// Store registry credentials for all jobs; reads USER:PASSWORD from stdin or a prompt
     Login {
-        /// Its host, such as nvcr.io
+        /// Registry host, e.g. nvcr.io
         registry: String,
     },
-    /// Remove the login of a registry
+    /// Delete the stored credentials for a registry
     Logout {
-        /// Its host
+        /// Registry host, e.g. nvcr.io
         registry: String,
     },
-    /// List the registries that have a login; nothing shows it
+    /// List the registries that have stored credentials, without showing the credentials
     Logins,
 }
 
 #[derive(Debug, Args)]
 pub struct ImageNodes {
-    /// The nodes
+    /// Select these nodes, by name
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "pool")]
     pub node: Vec<String>,
-    /// All nodes of this pool that are up
+    /// Select all nodes in this pool that are up
     #[arg(long)]
     pub pool: Option<String>,
 }

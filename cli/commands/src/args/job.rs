@@ -7,103 +7,106 @@ use std::str::FromStr;
 use yard_common::spec::policy::Priority;
 use yard_common::spec::time::DurationMs;
 
-/// Where a job comes from, and what is changed of it.
+/// The source of a job, and the flags that override its fields.
 #[derive(Clone, Debug, Default, Args)]
 #[command(group = ArgGroup::new("what").args(["file", "words"]).required(true).multiple(true))]
 pub struct SubmissionArgs {
-    /// A job file (YAML or JSON), a script with `#YARD key=value` lines, or `-` for standard input
+    /// Job file (YAML or JSON), script with optional `#YARD key=value` lines, or `-` for stdin
     pub file: Option<PathBuf>,
-    /// The command, or further words for the command of the file. Words are run as they are,
-    /// without a shell; one quoted word with spaces in it is a line for the shell
+    /// Command to run, or extra arguments for FILE's command. Runs without a shell, unless it is a
+    /// single quoted argument that contains spaces
     #[arg(last = true, value_name = "CMD")]
     pub words: Vec<String>,
-    /// Set any field of the job file, such as --set resources.memory=64GiB
+    /// Set any job file field, e.g. resources.memory=64GiB; repeatable
     #[arg(long, value_name = "FIELD=VALUE")]
     pub set: Vec<String>,
-    /// A task for each index, such as 0-199%16
+    /// Run a job array with one task per index, e.g. 0-199, or 0-199%16 for 16 at a time
     #[arg(long, value_name = "INDICES")]
     pub array: Option<String>,
-    /// A task for each row of a file: a table whose first line names the parameters, or JSON
+    /// Run one task per row of a parameter file: a table with a header line, or JSON
     #[arg(long, value_name = "FILE")]
     pub each: Option<PathBuf>,
-    /// With --each, give each task this many rows, in a file below $YARD_INPUT_ROWS
+    /// Number of --each rows per task, passed in a file under $YARD_INPUT_ROWS
     #[arg(long, value_name = "COUNT")]
     pub rows_per_task: Option<NonZeroUsize>,
-    /// Start once this job has succeeded: its id, name, or `last`; may be repeated
+    /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,
     #[command(flatten)]
     pub fields: FieldFlags,
-    /// Take warnings as errors
+    /// Treat warnings as errors
     #[arg(long)]
     pub strict: bool,
-    /// Print the job with every default and the files that --code uploads; submit nothing
+    /// Print the job with all defaults, and the files that --code would upload; do not submit
     #[arg(long)]
     pub dry_run: bool,
 }
 
-/// Flags for the fields that are set most; the rest goes with --set.
+/// Flags for the most common job fields. `--set` covers the others.
 #[derive(Clone, Debug, Default, Args)]
-#[command(next_help_heading = "Fields of the job")]
+#[command(next_help_heading = "Job fields")]
 pub struct FieldFlags {
-    /// Its name
+    /// Job name [default: the name of the file or program]
     #[arg(long)]
     pub name: Option<String>,
-    /// Where it waits
+    /// Workspace to submit to [default: default]
+    #[arg(long)]
+    pub workspace: Option<String>,
+    /// Queue to submit to [default: default]
     #[arg(long)]
     pub queue: Option<String>,
-    /// Where it runs
+    /// Pool of nodes to run on [default: any pool that the queue allows]
     #[arg(long)]
     pub pool: Option<String>,
-    /// -1000 to 1000, low, normal or high
+    /// Priority within the queue: -1000 to 1000, low, normal or high [default: normal]
     #[arg(long, allow_hyphen_values = true)]
     pub priority: Option<String>,
-    /// Of each attempt, such as 2d
+    /// Wall-clock limit per attempt, e.g. 2d [default: the queue's default, else no limit]
     #[arg(long, value_name = "DURATION")]
     pub time_limit: Option<String>,
-    /// Machines
+    /// Number of nodes, or a range such as 4..16 for an elastic job [default: 1]
     #[arg(long)]
     pub nodes: Option<String>,
-    /// Processes on each machine
+    /// Processes per node [default: 1, or one per GPU with some launchers]
     #[arg(long, value_name = "COUNT")]
     pub ranks_per_node: Option<String>,
-    /// Of each machine, such as 8 or h100:8
+    /// GPUs per node, e.g. 8 or h100:8 [default: 0]
     #[arg(long)]
     pub gpus: Option<String>,
-    /// Of each machine
+    /// CPUs per node, e.g. 8 or 0.5 [default: 1 per rank; with GPUs, their share of the node]
     #[arg(long)]
     pub cpus: Option<String>,
-    /// Of each machine, such as 64GiB
+    /// Memory per node, e.g. 64GiB [default: the same share of the node as the CPUs or GPUs]
     #[arg(long)]
     pub memory: Option<String>,
-    /// plain, torch, mpi and others
+    /// Launcher that starts the ranks, e.g. torch or mpi [default: plain]
     #[arg(long)]
     pub launch: Option<String>,
-    /// A variable of every rank; may be repeated
+    /// Set an environment variable for every rank; repeatable
     #[arg(long, value_name = "NAME=VALUE")]
     pub env: Vec<String>,
-    /// Where ranks start
+    /// Working directory on the nodes [default: the current directory, or the root of --code]
     #[arg(long, value_name = "PATH")]
     pub workdir: Option<String>,
-    /// Upload this directory and run the job in it. To edit a file of a running job:
-    /// yard files put FILE JOB:scratch/code/
+    /// Upload this directory and run the job in the uploaded copy
     #[arg(long, value_name = "DIR")]
     pub code: Option<String>,
-    /// Install the Python packages that this file of the code lists, such as requirements.txt
+    /// Install the Python packages listed in this uploaded file, e.g. requirements.txt
     #[arg(long, value_name = "FILE")]
     pub python: Option<String>,
-    /// Keep an output: NAME for the directory $YARD_OUTPUT_<NAME>, or ./PATH or NAME=PATH for a
-    /// path below the working directory; may be repeated
+    /// Declare an output: NAME for the directory `$YARD_OUTPUT_<NAME>`, or ./PATH or NAME=PATH for
+    /// a path under the working directory; repeatable
     #[arg(long, value_name = "OUTPUT", value_delimiter = ',')]
     pub outputs: Vec<String>,
-    /// Set an environment variable to the value of a secret from `yard secret set`, such as
-    /// HF_TOKEN=hub; may be repeated
+    /// Set an environment variable to a secret from `yard secret set`, e.g. HF_TOKEN=hub;
+    /// repeatable
     #[arg(long, value_name = "VARIABLE=SECRET")]
     pub secret: Vec<String>,
-    /// The container image that its ranks run in: python:3.12, docker-archive:FILE, FILE.sqsh
+    /// Container image, e.g. python:3.12, docker-archive:FILE or FILE.sqsh [default: the pool's
+    /// image, else none]
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// Start held
+    /// Submit the job as held, so that it does not start before `yard release`
     #[arg(long)]
     pub hold: bool,
 }
@@ -125,6 +128,7 @@ impl SubmissionArgs {
         } = self.clone();
         let fields = yard_sdk::JobFields {
             name: fields.name,
+            workspace: fields.workspace,
             queue: fields.queue,
             pool: fields.pool,
             priority: fields.priority,
@@ -152,10 +156,10 @@ impl SubmissionArgs {
 pub struct RunArgs {
     #[command(flatten)]
     pub submit: SubmissionArgs,
-    /// Run the command or script on this terminal, for a shell or debugger: --pty -- bash
+    /// Run the job interactively on this terminal, e.g. for a shell or debugger
     #[arg(long, conflicts_with_all = ["array", "each", "dry_run"])]
     pub pty: bool,
-    /// Download the outputs of all nodes and tasks when the job finishes: here, or --fetch=DIR
+    /// Download the outputs when the job finishes, into DIR or the current directory
     #[arg(
         long,
         value_name = "DIR",
@@ -165,33 +169,33 @@ pub struct RunArgs {
         conflicts_with_all = ["pty", "dry_run"]
     )]
     pub fetch: Option<PathBuf>,
-    /// With --fetch: write one directory for each node that has files, instead of one merged tree
+    /// With --fetch, write one directory per node instead of one merged tree
     #[arg(long, requires = "fetch")]
     pub per_node: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct ExecArgs {
-    /// The job, or one task of it
+    /// Running job or array task, e.g. 812, last or '812[3]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// The rank beside which it runs
+    /// Rank whose node and environment to use
     #[arg(long, value_name = "RANK", default_value_t = 0)]
     pub rank: u32,
-    /// Only in this attempt
+    /// Connect only to this attempt [default: the running attempt]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u32>,
-    /// On a terminal, also if this is none
+    /// Allocate a pseudo-terminal even if stdin or stdout is not a terminal
     #[arg(long, short = 't', conflicts_with = "no_pty")]
     pub pty: bool,
-    /// On pipes, also if this is a terminal
+    /// Use pipes even if stdin and stdout are a terminal
     #[arg(long, short = 'T')]
     pub no_pty: bool,
-    /// The process that has its files and signals
+    /// Internal: id of the process whose standard streams and signals to use
     #[arg(long, hide = true)]
     pub behind: Option<u32>,
-    /// Program and words, run without a shell; one quoted word with spaces in it is a line for
-    /// the shell; none: a shell
+    /// Command to run. Runs without a shell, unless it is a single quoted argument that contains
+    /// spaces [default: an interactive shell]
     #[arg(last = true, value_name = "CMD")]
     pub words: Vec<String>,
 }
@@ -205,45 +209,46 @@ impl ExecArgs {
 
 #[derive(Debug, Args)]
 pub struct ForwardArgs {
-    /// The job, or one task of it
+    /// Job or array task, e.g. 812, last or '812[3]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Ports of the job, each on the same one of 127.0.0.1 here or on LOCAL; 0: on any that is free
+    /// Job ports to forward. Each listens on 127.0.0.1, on the same port or on LOCAL (0 picks a
+    /// free port)
     #[arg(value_name = "[LOCAL:]PORT", required = true, num_args = 1..=16)]
     pub ports: Vec<PortPair>,
-    /// The rank on whose machine it listens
+    /// Rank whose node has the ports
     #[arg(long, value_name = "RANK", default_value_t = 0)]
     pub rank: u32,
-    /// Only of this attempt
+    /// Connect only to this attempt [default: the running attempt]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u32>,
-    /// How long to wait for a running job to open each port; then the exit code is 66
+    /// How long to wait for a running job to open each port before exiting with code 66
     #[arg(long, value_name = "DURATION", default_value = "1d")]
     pub timeout: DurationMs,
 }
 
 #[derive(Debug, Args)]
 pub struct TopArgs {
-    /// Only these jobs
+    /// Jobs to show, by id, name or `last` [default: all your running jobs]
     #[arg(value_name = "JOB")]
     pub jobs: Vec<String>,
-    /// Jobs of everybody
+    /// Include the jobs of all users
     #[arg(long, short)]
     pub all_users: bool,
-    /// A row for each machine
+    /// Show one row per node
     #[arg(long, short)]
     pub nodes: bool,
-    /// Once, also on a terminal
+    /// Print one sample and exit, even on a terminal
     #[arg(long)]
     pub once: bool,
 }
 
-/// A port here and a port there.
+/// A local port and the job's port that it is forwarded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortPair {
-    /// On this machine; 0: any.
+    /// The local port; 0 picks a free one.
     pub here: u16,
-    /// On the job's machine.
+    /// The port on the job's node.
     pub there: u16,
 }
 
@@ -267,102 +272,102 @@ impl FromStr for PortPair {
 pub struct SubmitArgs {
     #[command(flatten)]
     pub submit: SubmissionArgs,
-    /// Wait until it has ended, and end as it ended
+    /// Wait for the job to finish, and exit with its exit code
     #[arg(long)]
     pub wait: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct LsArgs {
-    /// Only these jobs
+    /// List only these jobs, by id, name or `last`
     #[arg(value_name = "JOB")]
     pub jobs: Vec<String>,
-    /// Jobs of everybody
+    /// Include the jobs of all users
     #[arg(long, short)]
     pub all_users: bool,
-    /// Also all that ended, as far back as is known
+    /// Include all finished jobs that the cluster still retains
     #[arg(long)]
     pub all: bool,
-    /// Only in these states, such as queued,running
+    /// List only jobs in these states, e.g. queued,running
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub state: Vec<String>,
-    /// Ended jobs as far back as this
+    /// Include jobs that finished within this period
     #[arg(long, value_name = "DURATION", default_value = "1d", conflicts_with = "all")]
     pub since: DurationMs,
-    /// Only of this queue
+    /// List only jobs in this queue
     #[arg(long)]
     pub queue: Option<String>,
-    /// More columns, as with -o wide
+    /// Show more columns, like -o wide
     #[arg(long, short)]
     pub wide: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct ShowArgs {
-    /// The job
+    /// Job id, name, `last` or `@N`
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Its attempts, newest first
+    /// List the job's attempts, newest first
     #[arg(long, conflicts_with = "tasks")]
     pub attempts: bool,
-    /// Its tasks
+    /// List the job's tasks
     #[arg(long)]
     pub tasks: bool,
-    /// Only tasks that failed
+    /// With --tasks, list only failed tasks
     #[arg(long, requires = "tasks")]
     pub failed: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// The job, or one task of it
+    /// Job or array task, e.g. 812, last or '812[3]'
     #[arg(value_name = "JOB")]
     pub job: String,
 }
 
 #[derive(Debug, Args)]
 pub struct LogsArgs {
-    /// The job, or tasks of it, e.g. 812 or '812[0-5]'
+    /// Job or array tasks, e.g. 812, last or '812[0-5]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Go on until the job has ended, over all further attempts
+    /// Stream the logs until the job finishes, including later attempts
     #[arg(long, short)]
     pub follow: bool,
-    /// Ranks such as 0,3, or `all`
+    /// Ranks to show, e.g. 0,3 or `all` [default: all; above 8 ranks, rank 0 and the first to fail]
     #[arg(long, value_name = "RANKS")]
     pub rank: Option<String>,
-    /// Only standard error
+    /// Show only stderr
     #[arg(long)]
     pub stderr: bool,
-    /// What was written before the ranks: by the prepare command, and on what could not be prepared
+    /// Show the logs of the preparation phase: the prepare command and preparation errors
     #[arg(long)]
     pub prepare: bool,
-    /// Of this attempt
+    /// Show the logs of this attempt [default: the latest]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u32>,
-    /// Of the attempt before the last
+    /// Show the logs of the attempt before the latest
     #[arg(long, conflicts_with = "attempt")]
     pub previous: bool,
-    /// Only the last lines of each rank
+    /// Show only this many of each rank's last lines [default: all lines]
     #[arg(long, value_name = "LINES")]
     pub tail: Option<u32>,
-    /// Only what was written since then: 10m, or a time such as 2027-01-31T08:00:00Z
+    /// Show only logs newer than a duration or a time, e.g. 10m or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
-    /// Each line with the time at which it was written, to about a second
+    /// Prefix each line with its time in UTC, accurate to about a second
     #[arg(long, short, conflicts_with = "raw")]
     pub timestamps: bool,
-    /// Bytes as they are: without tags, and with what moves the cursor of a terminal
+    /// Print the exact bytes, without rank prefixes and with terminal control sequences
     #[arg(long)]
     pub raw: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct JobsArgs {
-    /// The jobs
+    /// Job ids, names, `last` or `@N`; `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]
     pub jobs: Vec<String>,
-    /// Do not ask, however many they are
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
@@ -370,17 +375,18 @@ pub struct JobsArgs {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("news").required(true).args(["checkpoint", "progress"]))]
 pub struct ReportArgs {
-    /// A checkpoint that is whole: a URI, or a path from $YARD_CHECKPOINT_DIR
+    /// Location of a complete checkpoint: a URI, or a path relative to $YARD_CHECKPOINT_DIR
     #[arg(long, value_name = "URI", requires = "step")]
     pub checkpoint: Option<String>,
-    /// How far the job has come, as it counts
+    /// Training step of the checkpoint; must not decrease during an attempt
     #[arg(long, value_name = "N")]
     pub step: Option<u64>,
-    /// Wait until the checkpoint is published, so that older ones may be deleted. With --progress,
+    /// Wait until the checkpoint is published, so that older ones can be deleted. With --progress,
     /// wait until this node's volumes have uploaded all closed files
     #[arg(long)]
     pub wait: bool,
-    /// A checkpoint is still being written: a stop waits for another checkpoint.notice
+    /// Report that a checkpoint is still being written, which delays a stop by another
+    /// checkpoint.notice
     #[arg(long)]
     pub progress: bool,
 }
@@ -389,8 +395,8 @@ pub struct ReportArgs {
 pub struct CancelArgs {
     #[command(flatten)]
     pub jobs: JobsArgs,
-    /// Why; its owner reads it
-    #[arg(long, default_value = "")]
+    /// Reason to record, which the job's owner can see
+    #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
 }
 
@@ -398,8 +404,8 @@ pub struct CancelArgs {
 pub struct HoldArgs {
     #[command(flatten)]
     pub jobs: JobsArgs,
-    /// Why; its owner reads it
-    #[arg(long, default_value = "")]
+    /// Reason to record, which the job's owner can see
+    #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
 }
 
@@ -407,21 +413,21 @@ pub struct HoldArgs {
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["time_limit", "priority", "max_running"]))]
 pub struct SetArgs {
-    /// The job
+    /// Job id, name, `last` or `@N`
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// A new limit (2d), more (+12h) or less (-1h) of it, or none
+    /// New time limit per attempt (2d), a change to the limit (+12h, -1h), or `none`
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true)]
     pub time_limit: Option<String>,
-    /// -1000 to 1000, low, normal or high
+    /// New priority within the queue: -1000 to 1000, low, normal or high
     #[arg(long, allow_hyphen_values = true, value_parser = priority)]
     pub priority: Option<i32>,
-    /// Tasks of the array that may run at the same time; 0: as many as fit
+    /// Maximum number of array tasks that run concurrently; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
     pub max_running: Option<u32>,
 }
 
-/// A priority as a job file has it. Which numbers are legal, the cluster says.
+/// Parses a priority as in a job file. The cluster checks the range.
 fn priority(text: &str) -> Result<i32, String> {
     let of_word = |_| text.parse::<Priority>().map(|priority| priority.get().into());
     text.parse().or_else(of_word)
@@ -429,47 +435,47 @@ fn priority(text: &str) -> Result<i32, String> {
 
 #[derive(Debug, Args)]
 pub struct RetryArgs {
-    /// The job, or tasks of it
+    /// Finished job or array tasks, e.g. 812, last or '812[3,7]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Of an array or a sweep, only the tasks that failed
+    /// Resubmit only the failed tasks of an array or sweep
     #[arg(long)]
     pub failed: bool,
-    /// Upload this directory, and run it instead of the job's original code
+    /// Upload this directory and run it instead of the job's original code
     #[arg(long, value_name = "DIR")]
     pub code: Option<PathBuf>,
-    /// Start once this job has succeeded; may be repeated
+    /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {
-    /// The jobs
+    /// Job ids, names, `last` or `@N`; `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]
     pub jobs: Vec<String>,
-    /// Until one of them has ended
+    /// Return as soon as one of the jobs finishes
     #[arg(long)]
     pub any: bool,
-    /// At most so long; then the exit code is 124
+    /// Exit with code 124 after this long, e.g. 1h [default: no timeout]
     #[arg(long, value_name = "DURATION")]
     pub timeout: Option<DurationMs>,
 }
 
 #[derive(Debug, Args)]
 pub struct ResultsArgs {
-    /// The job
+    /// Job id, name, `last` or `@N`
     #[arg(value_name = "JOB")]
     pub job: String,
 }
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// From this index of the log on; without it, all that is remembered, or with --follow from now
-    /// on
+    /// Start at this index of the replicated log [default: the oldest retained event; with
+    /// --follow, now]
     #[arg(long, value_name = "INDEX")]
     pub from: Option<u64>,
-    /// Go on forever; else all up to now
+    /// Stream new events until interrupted
     #[arg(long, short)]
     pub follow: bool,
 }

@@ -7,8 +7,11 @@
 mod admin;
 mod daemon;
 mod files;
+mod help;
 mod images;
 mod job;
+#[cfg(test)]
+mod reference;
 pub mod typos;
 
 pub use admin::*;
@@ -18,22 +21,15 @@ pub use images::*;
 pub use job::*;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use yard_present::output::Format;
 
-/// Runs training jobs on your machines.
+/// Trainyard schedules machine learning jobs on your own machines
 #[derive(Debug, Parser)]
-#[command(
-    name = "yard",
-    version = "",
-    disable_help_subcommand = true,
-    after_help = "A job is named by its id (812), tasks of it (812[3-7]), `last`, `@2` for the \
-                  second last,\nits name, or `-` for a list on standard input.\n\
-                  Exit codes: 0 done, 1 refused, 64 usage or bad job file, 66 not found, 69 no \
-                  coordinator\nreachable, 77 denied; `run` and `wait` give the job's own."
-)]
+#[command(name = "yard", version = "")]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
@@ -51,8 +47,17 @@ impl Cli {
         long_version: &'static str,
         words: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
-        let versioned = command().version(version).long_version(long_version);
-        let found = versioned.try_get_matches_from(typos::spelt(words))?;
+        let words = typos::with_flag_dashes(words);
+        let parse = |command: clap::Command| {
+            command.version(version).long_version(long_version).try_get_matches_from(&words)
+        };
+        // The examples and the command groups are added only when help is about to be printed.
+        let found = parse(command()).or_else(|error| match error.kind() {
+            ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+                parse(help::documented())
+            }
+            _ => Err(error),
+        })?;
         Cli::from_arg_matches(&found)
     }
 }
@@ -60,7 +65,7 @@ impl Cli {
 /// Flags of every command.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Global {
-    /// How results are written: table, wide, json, jsonl, yaml, csv or name
+    /// Output format: table, wide, json, jsonl, yaml, csv or name [default: table]
     #[arg(
         short,
         long,
@@ -70,126 +75,126 @@ pub struct Global {
         hide_possible_values = true
     )]
     pub output: Option<Format>,
-    /// The cluster to use [env: YARD_CONTEXT]
+    /// Context (saved cluster login) to use [default: the current context] [env: YARD_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// Coordinators to ask instead of those of the context, as HOST:PORT,... [env: YARD_ADDR]
+    /// Coordinator addresses, as HOST:PORT,... [default: from the context] [env: YARD_ADDR]
     #[arg(long, global = true, value_name = "ADDRESSES")]
     pub address: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Submit a job, show its phases and its output, and end as it ends
+    /// Submit a job, stream its logs, and exit with its exit code
     Run(RunArgs),
     /// Submit a job and print its id
     Submit(SubmitArgs),
-    /// List jobs: queued, running, and ended in the last day
+    /// List your queued, running and recently finished jobs
     Ls(LsArgs),
-    /// Show a job: spec, placement, attempts
+    /// Show a job's state, placement, timeline and spec
     Show(ShowArgs),
-    /// Explain why a job waits, failed, or is as it is
+    /// Explain why a job is waiting, has failed, or is in its current state
     Why(WhyArgs),
-    /// Print what the ranks of a job wrote
+    /// Print or follow a job's logs (stdout and stderr)
     Logs(LogsArgs),
-    /// Files of jobs, and on volumes: list, copy, print, follow
+    /// List, download, upload and follow files of jobs and volumes
     #[command(subcommand)]
     Files(FilesCommand),
-    /// What running jobs use: CPU, memory, disk, output, silence
+    /// Show the CPU, memory, GPU, disk and network usage of running jobs
     Top(TopArgs),
-    /// Run a program beside a rank of a job that runs, as its user; a shell by default
+    /// Run a command or an interactive shell inside a running job
     Exec(ExecArgs),
-    /// Reach ports of a job that runs, such as TensorBoard or Jupyter
+    /// Forward local ports to a running job, e.g. for TensorBoard or Jupyter
     Forward(ForwardArgs),
-    /// Ask jobs that run for a checkpoint
+    /// Ask running jobs to save a checkpoint
     Checkpoint(JobsArgs),
-    /// Inside a job: report a checkpoint, from which its next attempt goes on
+    /// Report a checkpoint from inside a job, for the next attempt to resume from
     Report(ReportArgs),
-    /// End jobs, or tasks of them
+    /// Cancel jobs or array tasks
     Cancel(CancelArgs),
-    /// Start nothing more of a job until it is released
+    /// Keep jobs from starting until they are released; running tasks continue
     Hold(HoldArgs),
-    /// Let a held job start
+    /// Allow held jobs to start
     Release(JobsArgs),
-    /// Stop jobs after a checkpoint, and keep them queued until they are resumed
+    /// Checkpoint and stop jobs, and keep them queued until they are resumed
     Suspend(HoldArgs),
-    /// Let a suspended job start again
+    /// Allow suspended jobs to start again
     Resume(JobsArgs),
-    /// Stop what runs of jobs after a checkpoint, and queue it again at its place
+    /// Checkpoint and stop running jobs, and queue them again at the same position
     Requeue(JobsArgs),
-    /// Change a job that is queued or running
+    /// Change the time limit, priority or concurrency of an unfinished job
     Set(SetArgs),
-    /// Wait until jobs have ended, and end as they ended
+    /// Wait for jobs to finish, and exit with their exit code
     Wait(WaitArgs),
-    /// Submit a job that has ended once more, or what failed of it
+    /// Resubmit a finished job, or only its failed tasks
     Retry(RetryArgs),
-    /// One row for each task of an array
+    /// Show the parameters and result of each task of an array or sweep
     Results(ResultsArgs),
-    /// Remove jobs that have ended, with their logs and outputs
+    /// Delete finished jobs, with their logs and outputs
     Rm(JobsArgs),
-    /// Machines: list, show, drain, invite
+    /// List, inspect, drain, invite and remove nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Sets of machines of one shape
+    /// Manage pools: groups of nodes with shared settings
     #[command(subcommand)]
     Pool(PoolCommand),
-    /// Queues: order, limits, who may use which pool
+    /// Manage queues: priorities, time limits, quotas and allowed pools
     #[command(subcommand)]
     Queue(QueueCommand),
-    /// Workspaces: whose jobs are kept apart, and what they may have together
+    /// Manage workspaces, which separate teams, and their quotas
     #[command(subcommand)]
     Workspace(WorkspaceCommand),
-    /// Volumes that jobs mount by name
-    #[command(subcommand)]
+    /// Manage the named volumes that jobs can mount
+    #[command(subcommand, visible_alias = "volume")]
     Mount(MountCommand),
-    /// Directories of nodes that they serve to the others, as volumes
+    /// Export a node's directory to all nodes as a volume
     #[command(subcommand)]
     Fileserver(FileserverCommand),
-    /// Secrets that only jobs of a workspace get
+    /// Manage the secrets that a workspace's jobs can use
     #[command(subcommand)]
     Secret(SecretCommand),
-    /// Container images on nodes, and logins of registries
+    /// Manage cached container images and registry credentials
     #[command(subcommand)]
     Image(ImageCommand),
-    /// People: roles, logins, invitations
+    /// Manage users, roles, quotas and login tokens
     #[command(subcommand)]
     User(UserCommand),
-    /// Log in at a cluster with a token
+    /// Log in to a cluster with a token, and save the login as a context
     Login(LoginArgs),
-    /// The coordinators
+    /// Show cluster status; manage coordinators, upgrades and backups
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// A cluster of your own, on this machine
+    /// Start a development cluster on this machine
     Dev(DevArgs),
-    /// Make a cluster; run a coordinator
+    /// Create a cluster; install, run or recover a coordinator
     #[command(subcommand)]
     Coordinator(CoordinatorCommand),
-    /// Make a machine a node; run its agent
+    /// Join this machine to a cluster as a node; install or run its agent
     #[command(subcommand)]
     Agent(AgentCommand),
-    /// Find what is wrong here, and how to put it right
+    /// Diagnose problems with your login and the cluster, and suggest fixes
     Doctor,
-    /// Write a job file to start from
+    /// Write a template job file
     Init(InitArgs),
-    /// Print every field of a job file with its default
+    /// Print every job file field with its default
     Schema,
-    /// Say what an error code means, and what to do
+    /// Explain an error code and how to fix the error
     Explain {
-        /// The code, such as Y2001
+        /// Error code, e.g. Y2001
         #[arg(value_name = "CODE")]
         code: String,
     },
-    /// Settings of the cluster, and contexts of this machine
+    /// List and switch contexts; manage cluster settings
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Print what happens in the cluster
+    /// Print or follow the cluster's events
     Events(EventsArgs),
-    /// Print completions for a shell
+    /// Print a shell completion script
     Completion(CompletionArgs),
 }
 
 impl Command {
-    /// Whether the process stays, and serves others.
+    /// Whether the command runs a coordinator or an agent.
     pub fn is_daemon(&self) -> bool {
         matches!(
             self,
@@ -200,26 +205,26 @@ impl Command {
 
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// A coordinator, as HOST:PORT
+    /// Address of a coordinator
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
-    /// The token of `yard user invite`; `-` reads it from standard input, out of sight of `ps`
+    /// Token from `yard user invite`; `-` reads it from stdin, which hides it from `ps`
     pub token: String,
-    /// What the cluster is called here
+    /// Name of the context to save [default: derived from the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The file to write
+    /// Path of the job file to create
     #[arg(default_value = "job.yaml")]
     pub file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct CompletionArgs {
-    /// The shell
+    /// Shell to generate completions for
     #[arg(value_enum)]
     pub shell: clap_complete::Shell,
 }
@@ -227,13 +232,13 @@ pub struct CompletionArgs {
 /// Parses the value of `--output`.
 fn format_parser() -> impl TypedValueParser<Value = Format> {
     const FORMATS: [(&str, Format, &str); 7] = [
-        ("table", Format::Table, "Columns for people"),
+        ("table", Format::Table, "Human-readable table"),
         ("wide", Format::Wide, "More columns"),
         ("json", Format::Json, "One JSON document"),
         ("jsonl", Format::Jsonl, "One JSON object per line"),
         ("yaml", Format::Yaml, "YAML"),
         ("csv", Format::Csv, "Comma-separated, with a header"),
-        ("name", Format::Name, "Names or ids alone, one per line"),
+        ("name", Format::Name, "Only names or ids, one per line"),
     ];
     let values = FORMATS.map(|(name, _, help)| PossibleValue::new(name).help(help));
     PossibleValuesParser::new(values).map(|value| {
@@ -242,7 +247,7 @@ fn format_parser() -> impl TypedValueParser<Value = Format> {
     })
 }
 
-/// The whole command line, for completions.
+/// The definition of all commands, without the examples and groups of the help.
 pub fn command() -> clap::Command {
     Cli::command()
 }
@@ -250,7 +255,6 @@ pub fn command() -> clap::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::error::ErrorKind;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(line.split_whitespace())
@@ -262,26 +266,20 @@ mod tests {
     }
 
     #[test]
-    fn help_names_every_command_in_one_line_each() {
-        let help = command().render_help().to_string();
-        let commands: Vec<String> =
-            command().get_subcommands().map(|command| command.get_name().to_string()).collect();
-        assert_eq!(
-            commands.join(" "),
-            "run submit ls show why logs files top exec forward checkpoint report cancel hold \
-             release suspend resume requeue set wait retry results rm node pool queue workspace \
-             mount fileserver secret image user login cluster dev coordinator agent doctor init \
-             schema explain config events completion"
-        );
-        for command in commands {
-            let line = help.lines().find(|line| line.trim().starts_with(&format!("{command} ")));
-            let line = line.unwrap_or_else(|| panic!("{command} is not in the help"));
-            assert!(line.len() <= 100, "{line}");
-        }
+    fn volume_is_an_alias_of_mount() {
+        let command = parse("yard volume ls").unwrap().command;
+        assert!(matches!(command, Command::Mount(MountCommand::Ls { .. })), "{command:?}");
     }
 
     #[test]
-    fn the_life_of_a_token_says_its_bound() {
+    fn the_workspace_flag_sets_the_job_field() {
+        let cli = parse("yard submit --workspace vision -- true").unwrap();
+        let Command::Submit(submit) = cli.command else { panic!("submit") };
+        assert_eq!(submit.submit.source().fields.workspace.as_deref(), Some("vision"));
+    }
+
+    #[test]
+    fn the_help_states_the_maximum_token_lifetime() {
         let bound = yard_present::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
         for line in ["yard node invite --help", "yard user invite ann --help"] {
             let help = parse(line).unwrap_err().to_string();
@@ -300,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_be_followed_by_words() {
+    fn a_file_may_be_followed_by_arguments() {
         let cli = parse("yard submit job.yaml --array 0-9%2 --set env.A=b -- --lr 3").unwrap();
         let Command::Submit(submit) = cli.command else { panic!("submit") };
         assert_eq!(submit.submit.file.as_deref(), Some(std::path::Path::new("job.yaml")));
@@ -326,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_are_recognised() {
+    fn typos_get_suggestions() {
         let error = parse("yard sumbit job.yaml").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidSubcommand);
         assert!(error.to_string().contains("'submit'"), "{error}");
@@ -337,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_excludes_each_other_is_refused() {
+    fn invalid_combinations_are_rejected() {
         for line in [
             "yard logs 8 --attempt 2 --previous",
             "yard set 8",

@@ -1,5 +1,5 @@
 //! Typos on the command line: dashes of a word processor, flags of other programs, a command
-//! without its `--`. Each is answered with the line as it is written here.
+//! without its `--`. Each error suggests the corrected command line.
 
 use super::{SubmissionArgs, command};
 use crate::failure::Failure;
@@ -10,11 +10,11 @@ use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Features};
 use yard_present::text::quoted;
 
-/// What chats, mails and web pages make of `-` and `--`.
+/// The characters that chat programs and web pages substitute for `-` and `--`.
 const DASHES: [char; 7] =
     ['\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2014}', '\u{2015}', '\u{2212}'];
 
-/// Flags of Slurm, Docker and launchers, and what says the same of a job here.
+/// Flags of Slurm, Docker and launchers, with their equivalents in `yard`.
 const FOREIGN: [(&str, &str); 29] = [
     ("-N", "--nodes"),
     ("-J", "--name"),
@@ -46,8 +46,8 @@ const FOREIGN: [(&str, &str); 29] = [
     ("--requirements", "--python"),
     ("--pip", "--python"),
 ];
-/// Those that count over all machines or for each process there, and for each machine here.
-const PER_MACHINE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
+/// Foreign flags that count per job or per process, while their equivalents count per node.
+const PER_NODE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 
 /// What a word in front of `--` is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,17 +99,17 @@ fn line(words: &[String]) -> String {
     std::iter::once(program.into()).chain(words).collect::<Vec<_>>().join(" ")
 }
 
-/// Flags as they are called: `--time_limit` is `--time-limit`. None of ours has a `_`.
-pub(super) fn spelt(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+/// Rewrites `--time_limit` as `--time-limit`. No flag of `yard` contains `_`.
+pub(super) fn with_flag_dashes(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut is_ours = true;
-    let spelt = |word: OsString| {
+    let normalize = |word: OsString| {
         is_ours &= word != "--";
         match word.to_str().filter(|_| is_ours) {
             Some(text) if text.starts_with("--") => with_dashes(text).into(),
             _ => word,
         }
     };
-    words.into_iter().map(spelt).collect()
+    words.into_iter().map(normalize).collect()
 }
 
 fn with_dashes(flag: &str) -> String {
@@ -119,7 +119,7 @@ fn with_dashes(flag: &str) -> String {
     }
 }
 
-/// Refuses dashes that are none, before one is taken for a file.
+/// Rejects flags with typographic dashes, which the parser would treat as file names.
 ///
 /// # Errors
 /// If a flag is written with a typographic dash.
@@ -148,12 +148,12 @@ pub fn check_dashes(words: &[String]) -> Result<(), Failure> {
         }
     }
     let Some((typed, right)) = first else { return Ok(()) };
-    let message = format!("{typed} begins with a typographic dash, and not with {right}");
+    let message = format!("{typed} begins with a typographic dash; write {right}");
     Err(Failure::usage(message, line(&meant)))
 }
 
-/// What to write instead of words that were refused, where that is known better than by what looks
-/// alike. `is_file` says whether there is such a file.
+/// A correction for rejected arguments, if there is a better one than the most similar flag.
+/// `is_file` says whether there is such a file.
 pub fn advice(
     words: &[String],
     error: &clap::Error,
@@ -200,16 +200,16 @@ pub fn advice(
     let (first, refused) = (first?, refused?);
     let of_file = submits && is_file(&words[first]);
     let (begins, message) = match () {
-        () if of_file => (refused, "further words for the command go behind --"),
-        () if submits => (first, "a command goes behind --"),
-        () => (plain.next().unwrap_or(refused).min(refused), "a command goes behind --"),
+        () if of_file => (refused, "put arguments for the command after --"),
+        () if submits => (first, "put the command after --"),
+        () => (plain.next().unwrap_or(refused).min(refused), "put the command after --"),
     };
     if begins == refused && is_like_ours {
         return None;
     }
     let mut meant = words.to_vec();
     meant.insert(begins, "--".into());
-    Some(Failure::usage(format!("{unknown} is not expected here: {message}"), line(&meant)))
+    Some(Failure::usage(format!("unexpected argument {unknown}: {message}"), line(&meant)))
 }
 
 /// `--output model` was meant to declare an output, but the flag selects a format.
@@ -217,7 +217,7 @@ fn output_format(words: &[String], error: &clap::Error) -> Option<Failure> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let submits = || matches!(kinds(&whole(), words).1.as_str(), "run" | "submit");
-    let message = format!("--output selects a format, such as json or yaml, and {value} is none");
+    let message = format!("--output selects a format, such as json or yaml, not {value}");
     let hint = format!("write --outputs {}, or put the program's flags after --", quoted(&value));
     (flag.starts_with("--output ") && submits()).then(|| Failure::usage(message, hint))
 }
@@ -259,7 +259,7 @@ fn foreign(words: &[String], kinds: &[Kind], unknown: &str) -> Option<Failure> {
             }
         }
     }
-    let each = if PER_MACHINE.contains(typed) { ", for each machine" } else { "" };
+    let each = if PER_NODE.contains(typed) { ", per node" } else { "" };
     Some(Failure::usage(format!("{typed} is {ours} here{each}"), line(&meant)))
 }
 
@@ -279,7 +279,7 @@ fn is_program(word: &str) -> bool {
     word.contains(char::is_whitespace) || !word.contains('/') && !has_extension()
 }
 
-/// What to do about a file that is not there: perhaps it was never meant as a job file.
+/// The hint for a missing job file, which may have been meant as a command or a value.
 pub(crate) fn missing_file(source: &SubmissionArgs, failure: &Failure) -> String {
     let file = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
     // Or it is the file of parameters.
@@ -288,14 +288,14 @@ pub(crate) fn missing_file(source: &SubmissionArgs, failure: &Failure) -> String
     }
     match source.words.is_empty() {
         false if file.contains('=') => format!("a variable needs its own flag: --env {file}"),
-        false => format!("a value with a space goes into quotes; {file} was read as a job file"),
+        false => format!("put values that contain spaces in quotes; {file} was read as a job file"),
         true if is_program(&file) => {
             format!(
-                "a command goes behind --: yard run -- {}; a job file needs its path",
+                "to run a command: yard run -- {}; for a job file, check the path",
                 quoted(&file)
             )
         }
-        true => "is the path right?".into(),
+        true => "check the path".into(),
     }
 }
 
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_is_answered_with_the_line_that_was_meant() {
+    fn a_typo_gets_the_corrected_command_line() {
         for (typed, meant) in [
             ("yard run python3 train.py", "yard run -- python3 train.py"),
             ("yard run --gpus 1 python3 a.py --lr 3", "yard run --gpus 1 -- python3 a.py --lr 3"),
@@ -350,7 +350,7 @@ mod tests {
             ("yard run --inherit-env A x", "write --set inherit_env=VALUE"),
             ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
             ("yard run --frobnicate A x", "usage"),
-            // What looks like one of ours is told by the parser.
+            // The parser itself suggests similar flags.
             ("yard submit --node 2 -- x", "usage"),
             ("yard ls --al-users", "usage"),
             ("yard cancel 8 --reason –later", "fine"),
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_none_is_told_by_what_it_looks_like() {
+    fn the_hint_for_a_missing_file_depends_on_its_name() {
         let hint = |file: &str, words: &[&str]| {
             let words = words.iter().map(|word| (*word).to_string()).collect();
             let source =
@@ -369,7 +369,7 @@ mod tests {
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));
         assert!(hint("python3 a.py", &[]).contains("yard run -- 'python3 a.py';"));
-        assert_eq!(hint("jbo.yaml", &[]), "is the path right?");
+        assert_eq!(hint("jbo.yaml", &[]), "check the path");
         assert!(hint("B=2", &["x"]).contains("--env B=2"));
         assert!(hint("GiB", &["x"]).contains("quotes"));
     }

@@ -6,8 +6,9 @@ use yard_common::spec::Draft;
 
 /// Sets the fields that have flags of their own.
 pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Error> {
-    let fields: [(&str, &str, &Option<String>); 15] = [
+    let fields: [(&str, &str, &Option<String>); 16] = [
         ("name", "--name", &flags.name),
+        ("workspace", "--workspace", &flags.workspace),
         ("queue", "--queue", &flags.queue),
         ("pool", "--pool", &flags.pool),
         ("priority", "--priority", &flags.priority),

@@ -32,6 +32,8 @@ pub struct JobSource {
 pub struct JobFields {
     /// Sets `name`.
     pub name: Option<String>,
+    /// Sets `workspace`.
+    pub workspace: Option<String>,
     /// Sets `queue`.
     pub queue: Option<String>,
     /// Sets `pool`.

@@ -1,0 +1,211 @@
+//! The parts of the help that clap does not derive: command groups and examples.
+
+use clap::Command;
+
+/// The top-level commands by audience, in the order of the help.
+pub(super) const GROUPS: [(&str, &str); 6] = [
+    (
+        "Run jobs",
+        "run submit wait cancel retry set hold release suspend resume requeue checkpoint report \
+         exec forward rm",
+    ),
+    ("Inspect jobs", "ls show why logs top results events"),
+    ("Manage data", "files mount fileserver secret image"),
+    ("Administer the cluster", "node pool queue workspace user cluster"),
+    ("Run daemons", "dev coordinator agent"),
+    ("Set up and get help", "login config init schema completion doctor explain help"),
+];
+
+/// One section per command: a `[command path]` line, comments and command lines, a blank line.
+const EXAMPLES: &str = include_str!("examples.txt");
+
+/// The summary of `yard help`, a command that clap adds only while it parses.
+const HELP_SUMMARY: &str = "Print this overview, or the help and examples of a command";
+
+const FOOTER: &str = "\
+Examples:
+  # Start a cluster on this machine, and run a job on two nodes
+  yard dev --detach
+  yard run --nodes 2 -- hostname
+  # Show the flags and examples of a command
+  yard help node drain
+
+Select a job by id (812), name, `last` or `@2` (your second-latest), and array tasks as '812[3-7]'.
+`-` reads a list of jobs from stdin. Durations and sizes need a unit: 90s, 12h, 2d, 64GiB.
+
+Exit codes: 0 success, 1 rejected, 64 usage error or invalid job file, 66 not found,
+69 no coordinator reachable, 77 permission denied. `run` and `wait` exit with the job's code.";
+
+/// The definition of all commands, with the complete help.
+pub(super) fn documented() -> Command {
+    let root = super::command();
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\nCommands:\n{}\n\
+         Options:\n{{options}}{{after-help}}",
+        overview(&root)
+    );
+    root.help_template(template).after_help(FOOTER).mut_subcommands(|it| with_examples(it, ""))
+}
+
+/// The grouped list of commands. Scripts find commands in it as in clap's own list: it has no
+/// blank line, and only commands are indented by two spaces.
+fn overview(root: &Command) -> String {
+    let mut lines = Vec::new();
+    for (title, names) in GROUPS {
+        lines.push(format!(" {title}:\n"));
+        for name in names.split(' ') {
+            let text = root.find_subcommand(name).map_or_else(|| HELP_SUMMARY.into(), summary);
+            lines.push(format!("  {name:<12} {text}\n"));
+        }
+    }
+    lines.concat()
+}
+
+/// The one-line description of a command, with its aliases.
+pub(super) fn summary(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    command.get_visible_aliases().fold(about, |text, alias| format!("{text} (alias: {alias})"))
+}
+
+/// Adds the examples to a command and its subcommands. `parent` is a path such as `node`.
+fn with_examples(command: Command, parent: &str) -> Command {
+    let path = format!("{parent} {}", command.get_name());
+    let path = path.trim_start();
+    let command = command.mut_subcommands(|it| with_examples(it, path));
+    match examples(path) {
+        Some(text) => command.after_help(format!("Examples:\n  {}", text.replace('\n', "\n  "))),
+        None => command,
+    }
+}
+
+/// The examples of the command with this path, such as `node drain`.
+pub(super) fn examples(path: &str) -> Option<&'static str> {
+    sections().find(|(name, _)| *name == path).map(|(_, text)| text)
+}
+
+/// The command path and the text of each section of the examples.
+fn sections() -> impl Iterator<Item = (&'static str, &'static str)> {
+    EXAMPLES.trim_end().split("\n\n").filter_map(|it| it.strip_prefix('[')?.split_once("]\n"))
+}
+
+/// A command and all visible commands below it except `help`, each with its path.
+#[cfg(test)]
+pub(super) fn descendants<'a>(command: &'a Command, path: &str) -> Vec<(String, &'a Command)> {
+    let mut all = vec![(path.to_string(), command)];
+    for child in command.get_subcommands() {
+        if !child.is_hide_set() && child.get_name() != "help" {
+            all.extend(descendants(child, format!("{path} {}", child.get_name()).trim_start()));
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{Cli, command};
+    use clap::error::ErrorKind;
+    use std::ffi::OsString;
+
+    fn printed(line: &str) -> clap::Error {
+        Cli::of("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
+    }
+
+    /// The `yard` commands of a shell line that may have single quotes, pipes and redirections.
+    fn invocations(line: &str) -> Vec<Vec<String>> {
+        let mut is_quoted = false;
+        let words = line.split(|c: char| {
+            is_quoted ^= c == '\'';
+            c == ' ' && !is_quoted
+        });
+        let words: Vec<&str> = words.collect();
+        let mut found = Vec::new();
+        for stage in words.split(|word| ["|", "<", ">"].contains(word)) {
+            if stage.first() == Some(&"yard") {
+                found.push(stage.iter().map(|word| word.replace('\'', "")).collect());
+            }
+        }
+        found
+    }
+
+    /// The path of the command that the arguments select.
+    fn selected(arguments: &[String]) -> String {
+        let parsed = command().try_get_matches_from(arguments);
+        let matches = parsed.unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
+        let levels = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand());
+        levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn every_command_and_argument_has_help_that_stands_alone() {
+        let root = command();
+        for (path, command) in descendants(&root, "") {
+            let arguments = command.get_arguments().map(|it| (it.get_id().as_str(), it.get_help()));
+            for (name, help) in arguments.chain([("", command.get_about())]) {
+                let help = help.map(ToString::to_string).unwrap_or_default();
+                let first = help.split(' ').next().unwrap();
+                assert!(!["", "It", "Its", "Of"].contains(&first), "yard {path} {name}: {help:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_leaf_command_has_examples() {
+        let root = documented();
+        for (path, command) in descendants(&root, "") {
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(command.has_subcommands() || text.starts_with("Examples:\n"), "yard {path}");
+        }
+    }
+
+    #[test]
+    fn the_parser_accepts_every_example() {
+        assert_eq!(sections().count(), EXAMPLES.split("\n\n").count(), "a section has no header");
+        for (path, text) in sections() {
+            assert_eq!(examples(path), Some(text), "yard {path} has two sections");
+            for line in text.lines().filter(|line| !line.starts_with('#')) {
+                let paths: Vec<String> = invocations(line).iter().map(|it| selected(it)).collect();
+                assert!(paths.iter().any(|it| it == path), "not an example of {path}: {line}");
+            }
+        }
+        for arguments in FOOTER.lines().flat_map(|line| invocations(line.trim_start())) {
+            if let Err(error) = command().try_get_matches_from(arguments) {
+                assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let root = command();
+        let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+        defined.push("help");
+        defined.sort_unstable();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, it)| it.split(' ')).collect();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn the_overview_lists_every_command_in_one_block() {
+        for line in ["yard", "yard -h", "yard --help", "yard help"] {
+            let help = printed(line).to_string();
+            let (_, rest) = help.split_once("\nCommands:\n").unwrap();
+            let (block, options) = rest.split_once("\n\n").unwrap();
+            let rows = block.lines().filter_map(|row| row.strip_prefix("  "));
+            let listed: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
+            assert_eq!(listed.join(" "), GROUPS.map(|(_, names)| names).join(" "), "{line}");
+            assert!(block.lines().all(|row| row.len() <= 100), "{block}");
+            assert!(options.contains("--context") && options.contains("--version"), "{options}");
+        }
+    }
+
+    #[test]
+    fn the_help_command_prints_the_help_of_a_nested_command() {
+        let help = printed("yard help node drain");
+        assert_eq!(help.kind(), ErrorKind::DisplayHelp);
+        assert!(help.to_string().contains("\nExamples:\n"), "{help}");
+        assert_eq!(help.to_string(), printed("yard node drain --help").to_string());
+        assert_eq!(printed("yard help nothing").kind(), ErrorKind::InvalidSubcommand);
+    }
+}
