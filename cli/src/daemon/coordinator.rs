@@ -164,7 +164,7 @@ pub(crate) async fn enter(
             JoinError::Nobody { .. } => (
                 exit::UNREACHABLE,
                 "give the addresses of running coordinators, or wait longer with \
-                     --patience",
+                     `--patience`",
             ),
             _ => (exit::REFUSED, ""),
         };

@@ -241,12 +241,7 @@ pub fn describe(node: &v1::Node) -> String {
         ("setup", super::setup::node_line(node)),
         ("can", first_capabilities),
     ]);
-    // `can` is the last fact, so its continuation lines follow it, aligned with its value.
-    let value = out.lines().last().and_then(|line| line.strip_prefix("can"));
-    let indent = "can".len() + value.map_or(0, |value| value.len() - value.trim_start().len());
-    for line in capabilities {
-        out.push_str(&format!("{:indent$}{line}\n", ""));
-    }
+    out.push_str(&continue_last_fact(&out, capabilities));
     for gpu in &node.gpus {
         let health = match (gpu.held_back, gpu.healthy) {
             (true, _) => ", held back",
@@ -285,6 +280,14 @@ pub fn describe(node: &v1::Node) -> String {
         out.push_str(&format!("leftover of job {}, {doubt}\n", left.job_id));
     }
     out
+}
+
+/// Further lines for the last of some facts, aligned with its value.
+fn continue_last_fact(facts: &str, lines: impl Iterator<Item = String>) -> String {
+    let last = facts.lines().last().unwrap_or_default();
+    let value = last.split_once(' ').map_or("", |(_, value)| value.trim_start());
+    let indent = " ".repeat(last.len() - value.len());
+    lines.map(|line| indent.clone() + &line + "\n").collect()
 }
 
 /// The agent's capabilities, wrapped, then each missing one with its reason on a line of its own.
