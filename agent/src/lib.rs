@@ -28,6 +28,7 @@
 //! - `file_server` serves directories of this node to other nodes (docs/adr/0043).
 //! - `cluster` holds the addresses of the coordinators and connects to them.
 //! - `fatal`: the errors that stop the agent.
+//! - `limits`: the limits that this crate enforces.
 //!
 //! **Invariant:** what to do next is decided by `yard_core::agent`.
 #![forbid(unsafe_code)]
@@ -41,6 +42,7 @@ pub mod health;
 pub mod inventory;
 pub mod join;
 mod kill_all;
+pub mod limits;
 mod node_images;
 mod peers;
 pub mod service;

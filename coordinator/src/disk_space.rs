@@ -1,9 +1,9 @@
 //! How much space a member's disk has, as its consensus and whoever proposes see it.
 
+use crate::limits::LOG_LAST_BYTES;
 use crate::storage::{Gauge, Reserve, StorageError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use yard_common::limits::LOG_LAST_BYTES;
 
 /// The free space of a member's disk. Clones are the same.
 #[derive(Clone)]

@@ -46,6 +46,7 @@ mod disk_space;
 pub mod env;
 mod join;
 mod leader;
+pub mod limits;
 mod log_replicas;
 mod member;
 mod metrics;

@@ -33,6 +33,7 @@
 //! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
+//! - `limits`: the limits that this crate enforces.
 //!
 //! The scheduler is the crate `yard-scheduler`, in `core/scheduler/`.
 //!
@@ -54,6 +55,7 @@ pub mod health;
 pub mod job;
 pub mod launch;
 pub mod lease;
+pub mod limits;
 pub mod locality;
 pub mod mutant;
 pub mod notice;

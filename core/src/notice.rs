@@ -7,8 +7,8 @@
 //! **Invariant:** a response follows from the present events and the time alone. So an agent that
 //! was restarted, or whose answer was lost, comes to the same.
 
+use crate::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use minicbor::{Decode, Encode};
-use yard_common::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;

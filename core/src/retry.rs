@@ -10,13 +10,13 @@
 //!   decide the same. Tasks that fail together wait in the queue's order, which spreads them.
 
 use crate::feature;
+use crate::limits::{ELSEWHERE_MAX, RETRY_HEALTHY_MS, RETRY_RULES_MAX};
 use crate::mutant;
 use minicbor::{Decode, Encode};
 use std::num::NonZeroU16;
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::id::FeatureLevel;
-use yard_common::limits::{ELSEWHERE_MAX, RETRY_HEALTHY_MS, RETRY_RULES_MAX};
 use yard_common::spec::retry::RetryCause;
 use yard_common::state::TaskState;
 

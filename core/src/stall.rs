@@ -8,7 +8,7 @@
 //! Time counts between two looks, and of each gap no more than `STALL_GAP_MS_MAX`: while a machine
 //! sleeps, or its agent is away, nobody looks, and what nobody saw is no silence.
 
-use yard_common::limits::{
+use crate::limits::{
     STALL_AGAIN_MS, STALL_BYTES_PER_S, STALL_CPU_MILLI, STALL_GAP_MS_MAX, STALL_ODD_MAX,
 };
 

@@ -9,11 +9,18 @@ use yard_common::ErrorCode;
 const CODES: &str = "common/src/code.rs";
 const ERROR_PAGES: &str = "docs/errors/";
 /// Modules whose documentation says what each module right below them is for.
-const MAPS: [&str; 6] = [
+const MAPS: [&str; 13] = [
     "common/src/lib.rs",
     "core/src/lib.rs",
     "coordinator/src/lib.rs",
     "agent/src/lib.rs",
+    "agent/base/src/lib.rs",
+    "agent/data/src/lib.rs",
+    "agent/shim/src/lib.rs",
+    "agent/sys/src/lib.rs",
+    "client/sdk/src/lib.rs",
+    "client/present/src/lib.rs",
+    "cli/commands/src/lib.rs",
     "runtime/src/lib.rs",
     "sim/src/invariants/mod.rs",
 ];

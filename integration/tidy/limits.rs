@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether a file declares limits.
 fn declares_limits(file: &File) -> bool {
-    file.path.ends_with("/src/limits.rs") || file.path.starts_with("common/src/limits/")
+    file.path.ends_with("/src/limits.rs")
 }
 
 /// The name of the constant that a line declares for other modules.

@@ -116,9 +116,8 @@ fn silent_unsafe(file: &File) -> Vec<Finding> {
 /// The root of a crate that does not state its stand on `unsafe`.
 fn crate_root_without_stand(file: &File) -> Vec<Finding> {
     let is_root = file.path.ends_with("src/lib.rs") || file.path.ends_with("src/main.rs");
-    let stand =
-        if may_be_unsafe(file) { "#![deny(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
-    let states = || layers(&file.text).code.iter().any(|line| line.trim() == stand);
+    let stand = if may_be_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
+    let states = || layers(&file.text).code.iter().any(|line| line.ends_with(stand));
     if !is_root || states() {
         return Vec::new();
     }

@@ -5,6 +5,7 @@
 //! - [`internal`] is the protocol among agents and coordinators.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every call, for tables that must name each of them.
+//! - `limits`: the limits that this crate enforces.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
 //! (`compatibility` checks this against `published.txt`).
@@ -14,6 +15,7 @@
 mod compatibility;
 pub mod convert;
 mod descriptor;
+mod limits;
 mod secret;
 
 /// The public API.

@@ -22,6 +22,7 @@ mod template;
 pub use template::{Setting, template};
 
 use crate::files::{self, FileError};
+use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_PROBLEMS_MAX};
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,6 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 use yard_common::ErrorCode;
 use yard_common::decode::{self, LookAlike, NoText};
-use yard_common::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_PROBLEMS_MAX};
 use yard_common::spec::problem::{Problem, shown};
 use yard_common::spec::tree::{At, Origin};
 

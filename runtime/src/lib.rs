@@ -32,6 +32,7 @@ pub mod download;
 pub mod fd_limit;
 pub mod files;
 pub mod identity;
+mod limits;
 pub mod mask;
 pub mod passphrase;
 pub mod reserved_space;

@@ -2,11 +2,11 @@
 //!
 //! What is measured belongs to a job: it is walked over as `crate::tree` does.
 
+use crate::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES, DISK_RESERVE_PERCENT};
 use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
 use std::path::Path;
-use yard_common::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES, DISK_RESERVE_PERCENT};
 
 /// What a disk can be short of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@
 //! A torn tail, which a crash leaves, is told apart from damage: damage is a bad frame with a
 //! good one behind it.
 
+use crate::limits::RECORD_BYTES_MAX;
 use std::ops::Range;
 use thiserror::Error;
-use yard_common::limits::RECORD_BYTES_MAX;
 
 /// Bytes of the header.
 pub const HEADER_LEN: usize = 16;

@@ -11,6 +11,7 @@
 //!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.
 //! - `helper`: how a job calls its shim, also from inside an image.
 //! - `prepare_error`: why an assignment cannot be prepared.
+//! - `limits`: the limits that this crate enforces.
 #![forbid(unsafe_code)]
 
 pub mod account;
@@ -22,6 +23,7 @@ pub mod elf;
 pub mod frames;
 pub mod helper;
 pub mod lease_file;
+mod limits;
 pub mod listening_ports;
 pub mod logs;
 pub mod node_files;

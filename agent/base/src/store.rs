@@ -14,6 +14,7 @@
 //! before its end is refused: an agent must not go on under its old fence without its memory.
 
 use crate::frames::{self, Chain, End};
+use crate::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES_MAX};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -22,7 +23,6 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use yard_common::id::Sequence;
-use yard_common::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES_MAX};
 use yard_core::agent::{Change, PersistentState};
 use yard_runtime::reserved_space::{exchange, is_full, write_over};
 

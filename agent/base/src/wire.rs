@@ -1,11 +1,11 @@
 //! Messages over unix sockets: a length, then CBOR. Nothing here waits: both sides are loops.
 
+use crate::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use thiserror::Error;
-use yard_common::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 
 /// Why a connection is over.
 #[derive(Debug, Error)]

@@ -11,6 +11,7 @@
 //! - `reader` is a process without rights that speaks to a registry, or reads a user's file.
 //! - `root` is the process that makes the mount namespace of an attempt of those layers.
 //! - `operator` lists, pulls and removes for `yard image`, and keeps what is `wanted` by the pool.
+//! - `limits`: the limits that this crate enforces.
 //!
 //! **Invariants:** no byte counts before its digest has been compared. A layer serves images of the
 //! registry that it came from, or files of the same account, and no others: to know a digest opens
@@ -20,6 +21,7 @@
 
 mod compression;
 mod layer;
+mod limits;
 mod login;
 mod manifest;
 mod operator;

@@ -2,12 +2,12 @@
 //! I/O.
 
 use crate::Failure;
+use crate::limits::IMAGE_LAYERS_MAX;
 use minicbor::{Decode, Encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use yard_common::image::{Digest, Reference};
-use yard_common::limits::IMAGE_LAYERS_MAX;
 
 /// Annotations by which a layout names its images.
 const NAMES: [&str; 2] = ["org.opencontainers.image.ref.name", "io.containerd.image.name"];

@@ -1,6 +1,7 @@
 //! An image on its way to the node: what its reference names, and then all that this is made of.
 
 use crate::layer::{self, Slot, Tally};
+use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::manifest::{self, Blob, Config, Document, architecture};
 use crate::pulled::Pulled;
 use crate::reader::Request;
@@ -17,7 +18,6 @@ use std::sync::{Arc, Mutex};
 use yard_agent_base::disk;
 use yard_agent_sys::Identity;
 use yard_common::image::{Digest, Format, Local, Reference, Remote};
-use yard_common::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use yard_core::agent::AssignmentId;
 use yard_core::launch::Pull as Policy;
 use yard_runtime::digest::Sha256;

@@ -2,6 +2,7 @@
 //! them an image that is here starts without a look at its documents, and also while its registry
 //! does not answer.
 
+use crate::limits::IMAGE_RECORDS_MAX;
 use crate::pulled::Pulled;
 use minicbor::{Decode, Encode};
 use std::fs::{self, DirBuilder};
@@ -9,7 +10,6 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::paths::Paths;
-use yard_common::limits::IMAGE_RECORDS_MAX;
 use yard_runtime::digest::{Sha256, hex};
 
 /// All of them.

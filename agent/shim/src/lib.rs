@@ -10,6 +10,7 @@
 //! - `log_export` writes logs to a directory of the user, as that user (docs/adr/0022).
 //! - For the agent: `exec_client` connects `yard exec` to a shim, and `samples` measures the
 //!   resources that assignments use.
+//! - `limits`: the limits that this crate enforces.
 #![forbid(unsafe_code)]
 
 pub mod checkpoints;
@@ -17,6 +18,7 @@ pub mod exec_client;
 mod gang;
 pub mod gang_tree;
 pub mod launch;
+mod limits;
 pub mod log_export;
 pub mod network_check;
 mod pmi;

@@ -11,6 +11,7 @@ mod processes;
 mod sockets;
 
 use crate::launch::{Orders, mark};
+use crate::limits::{DETAIL_BYTES_MAX, SAMPLED_MAX};
 use processes::ProcessRanks;
 use sockets::Traffic;
 use std::collections::BTreeMap;
@@ -26,7 +27,6 @@ use yard_agent_base::shim_dir::DETAIL;
 use yard_agent_sys::boot_ms;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{DETAIL_BYTES_MAX, SAMPLED_MAX};
 use yard_core::agent::AssignmentId;
 use yard_core::stall::{Activity, IdleTimer, StallReport, StallReporter, StallThreshold};
 use yard_runtime::files;

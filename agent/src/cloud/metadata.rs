@@ -1,5 +1,6 @@
 //! A metadata service: plain HTTP, a connection for each question, no proxy and no redirection.
 
+use crate::limits::METADATA_BYTES_MAX;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{DATE, HOST};
@@ -12,7 +13,6 @@ use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use yard_agent_sys::{boot_ms, wall_ms};
-use yard_common::limits::METADATA_BYTES_MAX;
 use yard_common::spec::time::read_rfc3339;
 
 /// How long an answer may take, unless a provider says otherwise.

@@ -4,8 +4,8 @@
 mod server;
 
 use super::*;
+use crate::limits::METADATA_BYTES_MAX;
 use server::*;
-use yard_common::limits::METADATA_BYTES_MAX;
 
 /// What is planned, as lines: kind, name, seconds until then, and what else is known.
 async fn told(plugin: &mut Plugin, server: &MetadataServer) -> Result<Vec<String>, String> {

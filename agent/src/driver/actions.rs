@@ -5,6 +5,7 @@ use super::event_loop::EventLoop;
 use super::handle::{DriverError, Released};
 use super::orphans::Orphans;
 use super::shims::{Shim, make_directory};
+use crate::limits::{DETAIL_BYTES_MAX, RELEASED_MAX};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -21,7 +22,6 @@ use yard_agent_shim::shim::read_checkpoint;
 use yard_agent_shim::shim::record::History;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
-use yard_common::limits::{DETAIL_BYTES_MAX, RELEASED_MAX};
 use yard_core::agent::{
     Action, AssignmentId, Desired, DesiredAssignment, Ending, Input, ShimEvent,
 };

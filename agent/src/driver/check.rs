@@ -5,6 +5,7 @@
 
 use super::event_loop::EventLoop;
 use super::shims::Shim;
+use crate::limits::CHECK_GOOD_MS;
 use std::io::Write;
 use tokio::sync::mpsc;
 use yard_agent_base::shim_dir::DETAIL;
@@ -14,7 +15,6 @@ use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::gpu::GPU_PARTS;
-use yard_common::limits::CHECK_GOOD_MS;
 use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
 
 /// Which assignments are checked, and by whom.

@@ -2,6 +2,7 @@
 //! wait. Directories that hold much, or do not go at once, are left to the [`Sweeper`].
 
 use super::trash::{Litter, Sweeper};
+use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_AGAIN_MS};
 use std::collections::BTreeMap;
 use std::fs::rename;
 use std::io;
@@ -15,7 +16,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::cgroup::Group;
 use yard_agent_base::tree::{Removed, remove};
-use yard_common::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_AGAIN_MS};
 
 /// How often, and how many times, a group is tried whose shim is about to end.
 const AGAIN: Duration = Duration::from_millis(5);

@@ -3,6 +3,7 @@
 //! one with millions of files is looked at seldom, and the others are not. All together take a
 //! twentieth of the time at most, however many there are.
 
+use crate::limits::DISK_LOOK_MS;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,7 +13,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use yard_agent_base::disk;
-use yard_common::limits::DISK_LOOK_MS;
 use yard_core::agent::AssignmentId;
 
 /// How much longer than measuring them takes all rest: it takes its share of the disk, too.

@@ -4,6 +4,7 @@ use super::check::{Checks, PreflightFailure};
 use super::event_loop::EventLoop;
 use super::stages::Stages;
 use super::trash::Litter;
+use crate::limits::DRIVER_QUEUE_LEN_MAX;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -18,7 +19,6 @@ use yard_agent_base::store::StoreError;
 use yard_agent_data::packages;
 use yard_agent_shim::launch::{Assignment, NodeSettings};
 use yard_common::id::{JobId, Sequence};
-use yard_common::limits::DRIVER_QUEUE_LEN_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{AssignmentId, Chain, Desired, DesiredError, Fence, Lease, Report};
 use yard_core::stall::StallReport;
@@ -284,7 +284,7 @@ impl Handle {
     /// # Errors
     /// If the driver has ended.
     pub async fn connected(&self, heard: Sequence) -> Result<mpsc::Receiver<Report>, DriverError> {
-        let bound = yard_common::limits::AGENT_SENDS_MAX as usize;
+        let bound = crate::limits::AGENT_SENDS_MAX as usize;
         let (reports, stream) = mpsc::channel(bound);
         self.ask(Request::Connected(heard, reports)).await?;
         Ok(stream)

@@ -4,6 +4,7 @@
 //! Each is in groups of version 1 of its own, which get the name of the assignment when there is
 //! one. Ranks are born in the group of version 2, which therefore need not exist before.
 
+use crate::limits::STANDBY_SHIMS;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -15,7 +16,6 @@ use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_shim::shim::GROUP;
 use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
-use yard_common::limits::STANDBY_SHIMS;
 use yard_core::agent::AssignmentId;
 
 /// Between a job that took one and the start of the next, and between two starts: what a job does

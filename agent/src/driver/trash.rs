@@ -4,6 +4,7 @@
 //! works on. If it dies or hangs over that, or the agent or the machine was stopped meanwhile, and
 //! that twice, it is set aside, people are told, and nobody touches it until they ask for it.
 
+use crate::limits::{CONDITION_BYTES_MAX, SWEEP_AGAIN_MS, SWEEP_SILENT_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::rename;
@@ -19,7 +20,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::tree::{AGAIN, ASIDE, NOW, is_free};
 use yard_agent_sys::wall_ms;
-use yard_common::limits::{CONDITION_BYTES_MAX, SWEEP_AGAIN_MS, SWEEP_SILENT_MS};
 
 /// How long a process that was killed may take to end; one that hangs is left to the kernel.
 const END: Duration = Duration::from_secs(1);

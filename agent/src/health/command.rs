@@ -4,6 +4,7 @@
 //! It runs as the agent, with no environment, its own process group, and not for long: one that
 //! does not end in time has failed, and all of its group is killed.
 
+use crate::limits::{CHECK_GOOD_MS, CHECK_MS, CHECK_OUTPUT_BYTES_MAX};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::process::Stdio;
@@ -12,7 +13,6 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{self, Child};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
-use yard_common::limits::{CHECK_GOOD_MS, CHECK_MS, CHECK_OUTPUT_BYTES_MAX};
 
 /// How long a good answer counts: a thousand jobs that come at once need no thousand checks.
 const GOOD: Duration = Duration::from_millis(CHECK_GOOD_MS);

@@ -68,7 +68,7 @@ impl Default for Options {
         Options {
             library: None,
             every: Duration::from_secs(10),
-            patience: Duration::from_millis(yard_common::limits::GPU_PROBE_MS),
+            patience: Duration::from_millis(crate::limits::GPU_PROBE_MS),
             before_jobs: true,
             rules: Rules::default(),
             command: Vec::new(),

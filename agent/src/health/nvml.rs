@@ -6,6 +6,7 @@
 use super::own_processes::OwnProcesses;
 use super::probe::Progress;
 use crate::inventory::gpu::{model_name, profile};
+use crate::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{
     Clock, EccCounter, MemoryError, TemperatureSensor, TopologyLevel,
@@ -21,7 +22,6 @@ use std::collections::BTreeMap;
 use yard_agent_sys::gpu_memory_before_510;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
-use yard_common::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};
 use yard_core::health::{Answer, Link, Reading, Recovery};
 
 /// Links between GPUs that a GPU may have.

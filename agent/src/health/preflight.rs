@@ -4,10 +4,10 @@ use super::command::Command;
 use super::probe::Watch;
 use crate::driver::{PreflightFailure, PreflightRequest};
 use crate::inventory::GpuFinding;
+use crate::limits::CHECK_MS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::cause::PrepareStep;
-use yard_common::limits::CHECK_MS;
 use yard_core::health::{Answer, Reading, barred_by};
 
 /// Between two looks at GPUs that may become clean by themselves.

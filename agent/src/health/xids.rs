@@ -5,6 +5,7 @@
 use super::kmsg::{HeardUntil, Kmsg, same_device};
 use super::{Options, Release};
 use crate::inventory::gpu;
+use crate::limits::GPU_EVENTS_MAX;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use yard_agent_base::node_files::NodeFiles;
 use yard_common::id::BootId;
-use yard_common::limits::GPU_EVENTS_MAX;
 
 /// How long one wait for an error lasts.
 const WAIT_MS: u32 = 500;

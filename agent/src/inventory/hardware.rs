@@ -1,8 +1,8 @@
 //! Hardware facts for people, which no job is placed by: processors, networks, disks.
 
+use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORKS_MAX};
 use std::fs;
 use std::path::Path;
-use yard_common::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORKS_MAX};
 
 /// The machine, but for its GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

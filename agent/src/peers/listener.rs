@@ -4,6 +4,9 @@ use super::admission::{Refused, admit, node_of};
 use super::blobs::Wanted;
 use super::fetch::Sending;
 use super::{Arbiter, SHIM, connect_soon, orders, say};
+use crate::limits::{
+    IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
+};
 use crate::trees::Trees;
 use std::io;
 use std::net::SocketAddr;
@@ -24,9 +27,6 @@ use yard_agent_images::Images;
 use yard_agent_shim::shim::gang::Message;
 use yard_agent_sys::wall_ms;
 use yard_common::id::AllocationId;
-use yard_common::limits::{
-    IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
-};
 use yard_convert::LinkCall;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;

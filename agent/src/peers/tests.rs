@@ -4,6 +4,7 @@ use super::admission::{Refused, admit};
 use super::link::Parent;
 use super::{Arbiter, Links, Listener, fetch};
 use crate::cluster::roster::Roster;
+use crate::limits::PEER_READERS_MAX;
 use crate::trees::Trees;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
@@ -28,7 +29,6 @@ use yard_common::id::{
     AllocationId, AttemptNumber, BootId, ClusterId, FeatureLevel, JobId, LeaseId, MemberId, NodeId,
     PrincipalId,
 };
-use yard_common::limits::PEER_READERS_MAX;
 use yard_common::spec::JobSpec;
 use yard_convert::LinkCall;
 use yard_core::agent::{AssignmentId, Chain, Isolation};

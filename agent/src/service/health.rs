@@ -2,10 +2,10 @@
 
 use crate::driver::{Check, Checks};
 use crate::health;
+use crate::limits::{CHECK_WORDS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use yard_common::limits::{CHECK_WORDS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX};
 use yard_core::health::{Action, Rules};
 use yard_runtime::config::Section;
 

@@ -1,6 +1,10 @@
 //! Settings of an agent, from its configuration file. Who it is stands in its directory instead.
 
 use crate::health::{self, OwnProcesses};
+use crate::limits::{
+    LABELS_MAX, MAINTENANCE_MS_MAX, MEMBERS_MAX, NODE_DEVICES_MAX, REFUSED_ADDRESSES_MAX,
+    ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
+};
 use crate::peers::Listener;
 use crate::session::Visits;
 use crate::{cloud, driver, inventory, setup, staging};
@@ -19,10 +23,6 @@ use yard_agent_images as images;
 use yard_agent_images::Images;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
-use yard_common::limits::{
-    LABELS_MAX, MAINTENANCE_MS_MAX, MEMBERS_MAX, NODE_DEVICES_MAX, REFUSED_ADDRESSES_MAX,
-    ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
-};
 use yard_common::spec::text::{AbsPath, LabelKey, LabelValue, Name};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::identity::Identity;

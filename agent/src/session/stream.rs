@@ -11,6 +11,10 @@ use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
 use crate::fatal::Fatal;
 use crate::file_server::Wanted;
+use crate::limits::{
+    CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
+    REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX,
+};
 use crate::setup::SetupRequest;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -29,10 +33,6 @@ use yard_agent_sys::wall_ms;
 use yard_common::ErrorCode;
 use yard_common::condition::ConditionKind;
 use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
-use yard_common::limits::{
-    CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
-    REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX,
-};
 use yard_convert::wire::{Payload, PayloadError};
 use yard_convert::{ToProto, file_server_told, setup_told};
 use yard_core::agent::{AssignmentId, Desired, Report};
@@ -177,7 +177,7 @@ pub(super) async fn serve(
         reports: None,
         batch: None,
         sent: 0,
-        lease_ms: yard_common::limits::LEASE_MS,
+        lease_ms: crate::limits::LEASE_MS,
         life: Incarnation(0),
         level: FeatureLevel(0),
         facts_at: None,

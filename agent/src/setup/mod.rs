@@ -16,6 +16,7 @@ pub(crate) mod output;
 mod run;
 
 use crate::fatal::Fatal;
+use crate::limits::{SETUP_PAUSE_MS, SETUP_PAUSE_MS_MAX};
 use minicbor::{Decode, Encode};
 use run::{Outcome, Run};
 use std::time::Duration;
@@ -26,7 +27,6 @@ use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_agent_base::paths::Paths;
 use yard_agent_sys::wall_ms;
 use yard_common::id::{BootId, Incarnation};
-use yard_common::limits::{SETUP_PAUSE_MS, SETUP_PAUSE_MS_MAX};
 use yard_core::command::{Setup, SetupId, SetupReport, SetupStage};
 use yard_runtime::shutdown::CancellationToken;
 

@@ -5,12 +5,12 @@
 //! setup/7.old    what it wrote before that, once that was half of what is kept
 //! ```
 
+use crate::limits::{SETUP_LOG_BYTES_MAX, SETUP_LOGS_MAX};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use yard_agent_base::paths::Paths;
-use yard_common::limits::{SETUP_LOG_BYTES_MAX, SETUP_LOGS_MAX};
 
 /// Half of what is kept of a run.
 const PART_BYTES_MAX: u64 = SETUP_LOG_BYTES_MAX / 2;

@@ -7,6 +7,7 @@
 use super::SetupContext;
 use super::output::Output;
 use crate::driver::Orphans;
+use crate::limits::SETUP_KILL_MS;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, User, geteuid};
@@ -19,7 +20,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
-use yard_common::limits::SETUP_KILL_MS;
 use yard_common::spec::interpreter::plain_text;
 use yard_core::command::Setup;
 

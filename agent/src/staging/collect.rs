@@ -2,6 +2,7 @@
 //! keeps them, and queues the outputs for copying.
 
 use super::{Stage, Staged, Waiting, copy_queue};
+use crate::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::process::Stdio;
@@ -13,7 +14,6 @@ use yard_agent_base::output_size::is_empty;
 use yard_agent_base::task_files::make_dir;
 use yard_agent_data::outputs::{Notes, PLAN, Plan, collects, has_work, kept};
 use yard_agent_sys::wall_ms;
-use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
 use yard_core::launch::{LaunchSpec, OutputSpec};
 
 pub(super) struct Collect;

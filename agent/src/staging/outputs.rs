@@ -8,6 +8,9 @@ use super::collect::{new_record, short};
 use super::copy_queue::Key;
 use super::{Context, Stage, Staged, Waiting};
 use crate::cluster::link;
+use crate::limits::{
+    CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
+};
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -25,9 +28,6 @@ use yard_agent_base::output_record::{KeptOutput, Record};
 use yard_agent_base::output_size::{DirectorySize, size_of};
 use yard_agent_data::outputs::kept;
 use yard_common::id::MemberId;
-use yard_common::limits::{
-    CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
-};
 use yard_core::agent::log_replica_members;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::put_output_request::What;

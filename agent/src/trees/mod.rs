@@ -6,6 +6,7 @@
 
 pub(crate) mod part;
 
+use crate::limits::TREES_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -18,7 +19,6 @@ use tokio::time::Instant;
 use yard_agent_base::download::{Progress, Readable};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::{disk, process};
-use yard_common::limits::TREES_BYTES_MAX;
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files::{FileError, private_folder};
 

@@ -2,10 +2,10 @@
 //! while a server is silent.
 
 use super::server::Server;
-use yard_common::condition::ConditionKind;
-use yard_common::limits::{
+use crate::limits::{
     CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNT_USES_BYTES_MAX, MOUNTS_TOLD_MAX, VOLUMES_AWAY_MAX,
 };
+use yard_common::condition::ConditionKind;
 use yard_core::agent::AssignmentId;
 use yard_core::command::Capability;
 use yard_core::command::capability::CUSTOM;

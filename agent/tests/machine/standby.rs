@@ -5,9 +5,9 @@ use crate::machine::world::{
     set, shim_directory, wanted,
 };
 use std::path::{Path, PathBuf};
+use yard_agent::limits::STANDBY_SHIMS;
 use yard_agent_base::cgroup::GroupLimits;
 use yard_common::ExitCause;
-use yard_common::limits::STANDBY_SHIMS;
 use yard_core::agent::DesiredPhase;
 
 /// What a process has started.

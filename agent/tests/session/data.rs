@@ -3,7 +3,7 @@
 use crate::session::cluster::Cluster;
 use crate::session::member::Event;
 use crate::session::node::{Root, detail, joined, reference, set, started, told};
-use yard_common::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
+use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_core::agent::ReportKind;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::member_data::What as Want;

@@ -23,11 +23,11 @@ mod volumes;
 
 pub(crate) use auth::AuthLayer;
 
+use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_BYTES_MAX};
 use crate::member::Member;
 use std::ops::Deref;
 use std::sync::Arc;
 use tonic::service::Routes;
-use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_BYTES_MAX};
 use yard_proto::internal::agent_service_server::AgentServiceServer;
 use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;

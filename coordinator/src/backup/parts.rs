@@ -1,5 +1,6 @@
 //! What a backup is made of.
 
+use crate::limits::{BACKUP_PART_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 use crate::packs::TABLE_BYTES_MAX;
 use crate::storage::Position;
 use minicbor::{Decode, Encode};
@@ -8,7 +9,6 @@ use std::path::PathBuf;
 use thiserror::Error;
 use yard_common::ErrorCode;
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
-use yard_common::limits::{BACKUP_PART_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 use yard_core::state::State;
 use yard_runtime::identity::IdentityError;
 use yard_runtime::passphrase::{Recipe, RecipeError};

@@ -5,13 +5,13 @@ use super::parts::{
     PART_HEADER, PREAMBLE, SealedKeys,
 };
 use super::write::crc_of;
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::packs::{BackupPiece, Import};
 use crate::version::Build;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use yard_common::id::JobId;
-use yard_common::limits::SNAPSHOT_CHUNK_BYTES;
 use yard_common::state::JobState;
 use yard_core::state::{Job, State};
 use yard_runtime::digest::Sha256;

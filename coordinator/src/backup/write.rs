@@ -4,9 +4,9 @@ use super::parts::{
     BackupHead, End, FORMAT, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, Keys, Kind, MAGIC, PART_HEADER,
     SealedKeys,
 };
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::packs::{BackupPiece, Packs, needed};
 use std::io;
-use yard_common::limits::SNAPSHOT_CHUNK_BYTES;
 use yard_core::state::State;
 use yard_runtime::digest::Sha256;
 use yard_runtime::identity::Authority;

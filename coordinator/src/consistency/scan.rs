@@ -3,12 +3,12 @@
 
 use super::wire::{ScanRequest, ScanResult};
 use crate::env::{Env, run_blocking};
+use crate::limits::{SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::Shared;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
-use yard_common::limits::{SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
 use yard_core::state::Schema;
 
 /// Orders that were carried out here. Clones are the same.

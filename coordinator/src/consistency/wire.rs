@@ -1,10 +1,10 @@
 //! Messages of the consistency checks, as bytes: CBOR with numbered fields.
 
+use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::Acked;
 use crate::storage::{Position, Vote};
 use minicbor::{Decode, Encode};
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
-use yard_common::limits::{MEMBER_MESSAGE_BYTES_MAX, SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
 use yard_core::state::{Schema, State};
 
 /// What a member has made of the log up to one entry.

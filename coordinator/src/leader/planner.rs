@@ -5,6 +5,7 @@
 //! checked again by apply, and its cache is dropped.
 
 use crate::env::run_blocking;
+use crate::limits::PLAN_WORK_MAX;
 use crate::member::Member;
 use crate::proposer::ProposeError;
 use std::io;
@@ -12,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use yard_common::limits::PLAN_WORK_MAX;
 use yard_core::command::{Actor, Command, Reply};
 use yard_core::state::State;
 use yard_runtime::backoff::Backoff;

@@ -8,6 +8,10 @@
 mod stream;
 
 use crate::env::{Env, Folder, run_blocking};
+use crate::limits::{
+    LOG_READ_BYTES_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_LIFE_MS, LOG_REPLICAS_SPARED_BYTES,
+    LOG_REPLICAS_STREAMS_MAX,
+};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,10 +20,6 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use stream::Extent;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_LIFE_MS, LOG_REPLICAS_SPARED_BYTES,
-    LOG_REPLICAS_STREAMS_MAX,
-};
 
 /// A stream of a rank. Displays as the name of its file: `812.3.1.0.out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,6 +12,7 @@
 use super::Member;
 use super::attempts::{Kept, Noted};
 use crate::env::{Env, File, Folder, run_blocking};
+use crate::limits::{ATTEMPTS_BOOK_BYTES_MAX, ATTEMPTS_SPARED_BYTES};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -20,7 +21,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::AllocationId;
-use yard_common::limits::{ATTEMPTS_BOOK_BYTES_MAX, ATTEMPTS_SPARED_BYTES};
 
 /// How often changes are written down. What comes and goes within it is written once.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -9,14 +9,12 @@ mod kept;
 
 pub(crate) use self::kept::{End, Fault, Kept, Noted};
 
+use crate::limits::{ATTEMPTS_KEPT_MAX, ATTEMPTS_PAGE_BYTES, CHAIN_TASKS_MAX, PAYLOAD_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_common::limits::{
-    ATTEMPTS_KEPT_MAX, ATTEMPTS_PAGE_BYTES, CHAIN_TASKS_MAX, PAYLOAD_BYTES_MAX,
-};
 use yard_convert::wire::Payload;
 use yard_core::agent::{ChainLink, ReportKind};
 use yard_core::command::{Command, Envelope, NodeReport, Plan, Reply, ShareChoice, Stamp};

@@ -4,12 +4,12 @@
 //! Each may take as long as a whole round, on a thread that blocks. What waits for its turn waits
 //! for a short while, so that people who ask at the same moment are served, and a flood is not.
 
+use crate::limits::EXPLAINS_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
-use yard_common::limits::EXPLAINS_MAX;
 
 /// How long one waits for its turn.
 const TURN: Duration = Duration::from_secs(1);

@@ -6,6 +6,7 @@
 //! anything.
 
 use crate::env::Env;
+use crate::limits::PROMISE_BATCHES_MAX;
 use crate::member::Member;
 use crate::proposer::Handle;
 use crate::raft::FatalError;
@@ -15,7 +16,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{MemberId, NodeId};
-use yard_common::limits::PROMISE_BATCHES_MAX;
 use yard_convert::wire::{Sweep, Swept};
 use yard_core::lease::grantor::STILL_MS;
 use yard_core::lease::{

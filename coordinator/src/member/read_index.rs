@@ -1,6 +1,7 @@
 //! Linearizable reads on any member: one question to the leader for all that wait.
 
 use crate::env::Env;
+use crate::limits::READS_WAITING_MAX;
 use crate::peers::{Asked, Peers};
 use crate::proposer::{Handle, Leadership, ReadError};
 use crate::timeouts::Timeouts;
@@ -11,7 +12,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LogIndex, MemberId};
-use yard_common::limits::READS_WAITING_MAX;
 use yard_runtime::backoff::Backoff;
 
 /// Why a read cannot be confirmed.

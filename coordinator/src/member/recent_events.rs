@@ -2,11 +2,11 @@
 //!
 //! Bounded: what falls out at the old end can be watched no more, and the watcher is told so.
 
+use crate::limits::EVENTS_KEPT_MAX;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::LogIndex;
-use yard_common::limits::EVENTS_KEPT_MAX;
 use yard_core::command::Stamp;
 use yard_core::event::Event;
 

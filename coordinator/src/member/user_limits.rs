@@ -4,16 +4,16 @@
 //! Who asks for more waits for its own calls to be answered. What waits was read before, and is
 //! bounded in bytes: nobody waits for a request that others keep from coming.
 
+use crate::limits::{
+    JOB_FILES_READ_MAX, LONG_FILES_BURST, LONG_FILES_PER_SECOND, USER_CALLS_MAX,
+    USER_WAITING_BYTES_MAX, USER_WATCHES_MAX, WAITING_CALL_BYTES,
+};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use yard_common::id::PrincipalId;
-use yard_common::limits::{
-    JOB_FILES_READ_MAX, LONG_FILES_BURST, LONG_FILES_PER_SECOND, USER_CALLS_MAX,
-    USER_WAITING_BYTES_MAX, USER_WATCHES_MAX, WAITING_CALL_BYTES,
-};
 
 /// Looks of watches that nobody notices.
 const WATCH_BURST: Duration = Duration::from_millis(2);

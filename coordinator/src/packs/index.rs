@@ -3,13 +3,13 @@
 use super::pack::{self, Label, Place, Table, Writer};
 use super::{Bounds, PacksError, Part, Reader, TreeId};
 use crate::env::{Env, Folder};
+use crate::limits::CODE_LIST_BYTES_MAX;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use yard_common::id::{JobId, NodeId, PrincipalId};
-use yard_common::limits::CODE_LIST_BYTES_MAX;
 use yard_proto::internal::OutputCopy;
 use yard_runtime::archive::{Content, Kind, Manifest};
 use yard_runtime::digest::Hash;

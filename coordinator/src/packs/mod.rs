@@ -19,6 +19,10 @@ mod spread;
 mod tests;
 
 use crate::env::{Env, Folder, run_blocking};
+use crate::limits::{
+    CODE_READERS_MAX, LOG_READ_BYTES_MAX, PACK_KEPT_MS, PACK_LIFE_MS, PACKED_MAX, PACKS_BYTES_MAX,
+    PACKS_MAX, PACKS_OWNER_BYTES_MAX, PACKS_SPARED_BYTES,
+};
 pub(crate) use backup::{BackupPiece, Import};
 use bytes::Bytes;
 use index::{Index, Shortage};
@@ -34,10 +38,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use yard_common::id::{JobId, NodeId, PrincipalId};
-use yard_common::limits::{
-    CODE_READERS_MAX, LOG_READ_BYTES_MAX, PACK_KEPT_MS, PACK_LIFE_MS, PACKED_MAX, PACKS_BYTES_MAX,
-    PACKS_MAX, PACKS_OWNER_BYTES_MAX, PACKS_SPARED_BYTES,
-};
 use yard_proto::internal::OutputCopy;
 use yard_runtime::archive::{Content, Manifest};
 use yard_runtime::digest::{Hash, hex};

@@ -11,11 +11,11 @@
 
 use super::PacksError;
 use crate::env::{File, Folder};
+use crate::limits::{CODE_FILES_MAX, LOG_FLUSH_BYTES_MAX};
 use minicbor::{Decode, Encode};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
-use yard_common::limits::{CODE_FILES_MAX, LOG_FLUSH_BYTES_MAX};
 use yard_runtime::archive::Content;
 use yard_runtime::digest::{Hash, Sha256};
 

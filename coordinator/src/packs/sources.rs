@@ -9,10 +9,10 @@
 //! each call that is open or ended a moment ago.
 
 use crate::env::Env;
+use crate::limits::{CODE_FIRST_READERS_MAX, CODE_NODE_READERS_MAX};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_common::id::{NodeId, PoolId};
-use yard_common::limits::{CODE_FIRST_READERS_MAX, CODE_NODE_READERS_MAX};
 use yard_proto::internal::TreeSource;
 use yard_runtime::digest::Hash;
 

@@ -1,11 +1,11 @@
 //! Batches of commands that become one entry.
 
 use super::handle::ProposeError;
+use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
 use bytes::Bytes;
 use minicbor::Encoder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use yard_common::id::{LeaderId, RequestId};
-use yard_common::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
 use yard_core::command::{Actor, Envelope, Rejection, Reply, Stamp};
 
 /// What a caller learns.

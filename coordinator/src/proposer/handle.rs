@@ -7,6 +7,7 @@ use super::room::is_short;
 use crate::consistency::{ConsistencyChecker, MemberStatus};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
+use crate::limits::COMMAND_BYTES_MAX;
 use crate::raft::{
     AnswerError, Consensus, FatalError, Fault, LeaderView, MembersError, NotDone, Question, Shared,
     Update,
@@ -21,7 +22,6 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId, RequestId};
-use yard_common::limits::COMMAND_BYTES_MAX;
 use yard_core::command::{Actor, Cluster, Command, Raise, Rejection, Reply, rule};
 use yard_core::feature;
 use yard_core::state::State;

@@ -4,6 +4,7 @@ use super::batch::{Answer, Proposal, Waiters, encode, gather};
 use super::handle::ProposeError;
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
+use crate::limits::BATCHES_IN_FLIGHT_MAX;
 use crate::raft::{Consensus, NotDone, Outcomes, Role, Roles, Shared};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -14,7 +15,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_common::limits::BATCHES_IN_FLIGHT_MAX;
 use yard_core::command::{Actor, Cluster, Command, Rejection, Stamp};
 
 /// How often a leader looks whether a majority still answers it.

@@ -9,6 +9,7 @@ use super::watchdog::Watchdog;
 use crate::consistency::{self, ConsistencyChecker};
 use crate::disk_space::DiskSpace;
 use crate::env::{Env, Guard};
+use crate::limits::{LOG_RESERVE_BYTES, PROPOSALS_KIB_MAX, PROPOSALS_MAX, READS_WAITING_MAX};
 use crate::raft::{self, Acks, Consensus, FatalError, Fault, Shared, Transport};
 use crate::storage::{Identity, Log, StorageError, Store};
 use crate::version::Build;
@@ -20,7 +21,6 @@ use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use yard_common::limits::{LOG_RESERVE_BYTES, PROPOSALS_KIB_MAX, PROPOSALS_MAX, READS_WAITING_MAX};
 
 /// What a member needs to start.
 #[derive(Clone, Debug)]

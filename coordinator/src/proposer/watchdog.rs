@@ -2,13 +2,13 @@
 //! disk that does not answer.
 
 use crate::disk_space::DiskSpace;
+use crate::limits::LOG_SNAPSHOT_BYTES;
 use crate::raft::{Consensus, FatalError, Fault, Role, Shared};
 use crate::storage::Log;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
-use yard_common::limits::LOG_SNAPSHOT_BYTES;
 
 /// Period of its looks, in milliseconds.
 const PERIOD_MS: u64 = 100;

@@ -2,12 +2,12 @@
 
 use super::rollback::Rollback;
 use crate::consistency::{ScanRequest, StateHashes};
+use crate::limits::{OPINIONS_KEPT_MAX, OUTCOMES_MAX};
 use crate::storage::{Entry, Members, Position, SnapshotMeta};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, broadcast, watch};
 use yard_common::id::LogIndex;
-use yard_common::limits::{OPINIONS_KEPT_MAX, OUTCOMES_MAX};
 use yard_core::clock::ClusterClock;
 use yard_core::command::{Command, Envelope};
 use yard_core::event::Applied;

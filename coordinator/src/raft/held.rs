@@ -5,11 +5,11 @@ use super::fault::{FatalError, Fault};
 use super::state_machine::{StateMachine, load};
 use super::types::entry_to_raft;
 use crate::env::run_blocking;
+use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Log, Members, Position, Snapshots};
 use crate::version::Build;
 use std::sync::Arc;
 use yard_common::id::LogIndex;
-use yard_common::limits::ENTRIES_READ_BYTES_MAX;
 use yard_core::state::State;
 
 /// A state and what it stands for.

@@ -12,6 +12,7 @@ use super::wire::{
 use super::{RaftNode, state_machine};
 use crate::disk_space::DiskSpace;
 use crate::env::run_blocking;
+use crate::limits::MEMBER_MESSAGE_BYTES_MAX;
 use crate::storage::{
     Payload, Position, SnapshotMeta, SnapshotWriter, Snapshots, StorageError, Vote,
 };
@@ -25,7 +26,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::Mutex;
-use yard_common::limits::MEMBER_MESSAGE_BYTES_MAX;
 
 /// Why a message of a member got no answer.
 #[derive(Debug, Error)]

@@ -2,13 +2,13 @@
 
 use super::types::{index_to_ours, members_to_ours};
 use super::{Config, Consensus, MembersError};
+use crate::limits::MEMBER_LAG_ENTRIES_MAX;
 use crate::storage::Peer;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Instant, RaftMetrics};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{LogIndex, MemberId};
-use yard_common::limits::MEMBER_LAG_ENTRIES_MAX;
 use yard_core::voters::Standing;
 
 /// Who did not answer any of so many heartbeats in a row does not answer.

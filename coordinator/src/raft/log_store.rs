@@ -6,6 +6,7 @@ use super::types::{
     Config, RaftEntry, entry_to_ours, entry_to_raft, index_to_ours, position_to_ours,
     position_to_raft, vote_to_ours, vote_to_raft,
 };
+use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Log, StorageError};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -16,7 +17,6 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use tokio::time::Instant;
 use yard_common::id::LogIndex;
-use yard_common::limits::ENTRIES_READ_BYTES_MAX;
 
 /// The log of this member.
 #[derive(Clone)]

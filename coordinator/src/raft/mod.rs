@@ -44,6 +44,7 @@ use self::state_machine::StateMachine;
 use self::types::{Commands, Config, leader_to_ours, leader_to_raft};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
+use crate::limits::LOG_KEPT_ENTRIES;
 use crate::storage::{Log, Peer, Snapshot, Snapshots};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
@@ -62,7 +63,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_common::limits::LOG_KEPT_ENTRIES;
 
 /// openraft with our types.
 type RaftNode = openraft::Raft<Config, StateMachine>;

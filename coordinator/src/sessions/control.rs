@@ -8,6 +8,7 @@
 use super::arbiters::TermsTold;
 use super::report_batches::Batches;
 use super::{Answers, StreamHandle};
+use crate::limits::{FACTS_BYTES_MAX, SESSION_SILENT_MS};
 use crate::member::Member;
 use crate::proposer::ProposeError;
 use futures_util::future::BoxFuture;
@@ -18,7 +19,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
-use yard_common::limits::{FACTS_BYTES_MAX, SESSION_SILENT_MS};
 use yard_convert::detail::{detail, messages};
 use yard_convert::wire::Payload;
 use yard_convert::{FromProto, ToProto, facts_len, setup_for};

@@ -7,6 +7,7 @@
 //! silent ends.
 
 use super::Answers;
+use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_SILENT_MS, STREAM_QUEUE_LEN_MAX};
 use crate::member::Member;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -21,9 +22,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 use yard_common::id::{MemberId, NodeId};
-use yard_common::limits::{
-    RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_SILENT_MS, STREAM_QUEUE_LEN_MAX,
-};
 use yard_proto::internal::RelayPiece;
 use yard_runtime::tls::Tunnel;
 

@@ -3,13 +3,13 @@
 //! A few are on their way at a time; what comes meanwhile gathers and goes with the next, so that
 //! a machine with many short tasks does not wait for the disk once for each of them.
 
+use crate::limits::{AGENT_SENDS_MAX, REPORT_BATCHES_MAX, REPORT_RANGES_MAX};
 use crate::proposer::{Handle, ProposeError};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use std::task::Poll;
 use yard_common::id::{NodeId, Sequence};
-use yard_common::limits::{AGENT_SENDS_MAX, REPORT_BATCHES_MAX, REPORT_RANGES_MAX};
 use yard_core::agent::Report;
 use yard_core::command::{Actor, Command, NodeReport, Rejection, Reply};
 

@@ -1,6 +1,7 @@
 //! Questions to agents: the agent dials back to the member that asks, with a ticket.
 
 use super::Answers;
+use crate::limits::{TICKET_LIFE_MS, TICKETS_MAX, TICKETS_USER_MAX};
 use crate::member::Member;
 use crate::peers::Asked;
 use bytes::Bytes;
@@ -14,7 +15,6 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 use yard_common::id::{NodeId, PrincipalId};
-use yard_common::limits::{TICKET_LIFE_MS, TICKETS_MAX, TICKETS_USER_MAX};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
 

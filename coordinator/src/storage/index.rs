@@ -4,10 +4,10 @@
 use super::StorageError;
 use super::record::{Entry, Position, Vote};
 use crate::env::File;
+use crate::limits::LOG_CACHE_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use yard_common::id::LogIndex;
-use yard_common::limits::LOG_CACHE_BYTES_MAX;
 
 /// Where an entry is on the disk.
 #[derive(Clone)]

@@ -11,6 +11,7 @@ use super::segment::{Segment, Sizes, check_head, name_of, number_of};
 use super::snapshot::{self, Snapshots};
 use super::writer::Writer;
 use crate::env::{Env, Folder, Guard, run_blocking};
+use crate::limits::LOG_JOBS_MAX;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::io;
@@ -19,7 +20,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
 use yard_common::id::LogIndex;
-use yard_common::limits::LOG_JOBS_MAX;
 
 /// Locked by the process that uses the folder.
 const LOCK: &str = "lock";

@@ -6,11 +6,11 @@ use super::record::{FORMAT, Identity, PromisesHead, to_bytes};
 use super::segment::{check_head, write_again};
 use super::snapshot::write_whole;
 use crate::env::{Env, File, Folder, run_blocking};
+use crate::limits::PROMISES_ROOM_BYTES;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaseId, NodeId};
-use yard_common::limits::PROMISES_ROOM_BYTES;
 use yard_core::lease::PromiseRecord;
 
 /// The file.

@@ -5,8 +5,8 @@ use super::frame::{self, Scan};
 use super::open::TEMPORARY;
 use super::record::{FORMAT, Identity, Record, SegmentHead};
 use crate::env::{File, Folder};
+use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
-use yard_common::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 
 /// Bytes between the end of a frame and the end of its file: room for the last frame, and for the
 /// header of any other, which so can be read if the file was cut behind it.

@@ -12,10 +12,10 @@ use super::record::{
 };
 use super::segment::check_head;
 use crate::env::{Env, File, Folder};
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_common::limits::SNAPSHOT_CHUNK_BYTES;
 
 /// Bytes of a snapshot that are written before they are flushed.
 const FLUSH_BYTES: u64 = 8 << 20;

@@ -8,12 +8,12 @@ use super::reserved_space::{self, Reserve};
 use super::segment::{Segment, Sizes, next_crc, put};
 use super::{StorageError, frame::OVERHEAD};
 use crate::env::{Env, Folder};
+use crate::limits::LOG_FLUSH_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc;
 use yard_common::id::LogIndex;
-use yard_common::limits::LOG_FLUSH_BYTES_MAX;
 
 /// Something to be made durable, in order.
 pub(super) struct Job {

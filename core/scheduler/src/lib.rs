@@ -20,6 +20,7 @@
 //!   kind are sorted by what is free (module `free_nodes`), so that a round costs as much as it
 //!   places, not as much as waits. Both indexes live in the [`Cache`], which is derived from the
 //!   view alone: a plan with it equals a plan without it.
+//! - `limits`: the limits that this crate enforces.
 //!
 //! [`explain()`] reports why a task waits, and [`lint()`] checks a plan against these rules. Like
 //! `yard-core`, this crate has no clock, randomness, threads or I/O; `core/clippy.toml` applies.
@@ -34,6 +35,7 @@ mod free_nodes;
 mod gang_placement;
 mod gpus;
 mod job_classes;
+mod limits;
 mod lint;
 mod more_nodes;
 mod placement_request;
@@ -49,10 +51,10 @@ pub use explain::{
 };
 pub use lint::{Rule, Violation, lint};
 
+use crate::limits::{CHAIN_TASKS_MAX, CLAIMS_MAX};
 use round::Round;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, NodeId, TaskId};
-use yard_common::limits::{CHAIN_TASKS_MAX, CLAIMS_MAX};
 use yard_core::command::Plan;
 use yard_core::locality::Locality;
 use yard_core::state::{HoldingKey, State};

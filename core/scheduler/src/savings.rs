@@ -9,13 +9,13 @@
 
 use crate::free_nodes::FreeKey;
 use crate::gang_placement::Gang;
+use crate::limits::{LOCALITY_LARGE_BYTES, LOCALITY_LOOKS_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{Round, Truncated};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuGrant};
 use yard_common::id::{JobId, NodeId};
-use yard_common::limits::{LOCALITY_LARGE_BYTES, LOCALITY_LOOKS_MAX};
 use yard_core::locality::{Locality, LocalityKey};
 use yard_core::mutant;
 use yard_core::state::Job;

@@ -8,13 +8,13 @@ use super::machine::{Action, Input, Lease, ShimEvent};
 use super::persistent_state::{Change, PersistentState};
 use super::record::{Order, Record};
 use super::report::{Report, ReportKind};
+use crate::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
 use crate::mutant;
 use crate::stall::StallReport;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::Sequence;
-use yard_common::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
 use yard_common::state::AssignmentState;
 
 /// What one agent knows and decides. See the [module](super) for the rules that it keeps.

@@ -9,10 +9,10 @@ use super::desired::{AssignmentId, DesiredPhase};
 use super::persistent_state::PersistentState;
 use super::record::Record;
 use super::report::{Report, ReportKind};
+use crate::limits::AGENT_OUTBOX_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::Sequence;
-use yard_common::limits::AGENT_OUTBOX_MAX;
 
 /// A checkpoint, as a job has reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

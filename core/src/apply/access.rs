@@ -8,11 +8,11 @@ use super::validation::{at_most_bytes, between, legal_name, legal_plain_name, ro
 use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
 use crate::detail;
 use crate::feature;
+use crate::limits;
 use crate::state::{Principal, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
-use yard_common::limits;
 use yard_common::name::is_user_name;
 
 /// Characters of a login, as `useradd` allows them.

@@ -8,10 +8,10 @@ use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
 use crate::event::Event;
 use crate::feature;
+use crate::limits::{CHECKPOINT_URI_BYTES_MAX, CHECKPOINTS_ENDED_MAX};
 use crate::mutant;
 use crate::state::{Checkpoint, State};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
-use yard_common::limits::{CHECKPOINT_URI_BYTES_MAX, CHECKPOINTS_ENDED_MAX};
 
 impl State {
     /// A node of an attempt that holds its resources reports a checkpoint.

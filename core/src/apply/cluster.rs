@@ -9,15 +9,15 @@ use crate::command::{
 use crate::detail;
 use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
+use crate::limits::{
+    LABEL_BYTES_MAX, RESTORE_IDS_LEAST, RESTORE_IDS_PER_S, RESTORE_JOBS_LEAST, RESTORE_JOBS_PER_S,
+    RESTORE_NODES_MAX, RESTORE_USERS_MAX, VOTERS_MAX,
+};
 use crate::state::State;
 use crate::table::Ordered;
 use std::collections::BTreeSet;
 use yard_common::id::{
     AllocationId, ClusterId, Incarnation, JobId, LeaseId, MemberId, NodeId, PoolId, PrincipalId,
-};
-use yard_common::limits::{
-    LABEL_BYTES_MAX, RESTORE_IDS_LEAST, RESTORE_IDS_PER_S, RESTORE_JOBS_LEAST, RESTORE_JOBS_PER_S,
-    RESTORE_NODES_MAX, RESTORE_USERS_MAX, VOTERS_MAX,
 };
 
 /// Name of the workspace, pool and queue that every cluster has.

@@ -3,13 +3,13 @@
 use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
 use crate::detail;
-use crate::mutant;
-use crate::state::{HeldBack, Node, State, Timer};
-use yard_common::id::NodeId;
-use yard_common::limits::{
+use crate::limits::{
     CONDITION_BYTES_MAX, CONDITIONS_MAX, CORDON_DOUBLINGS_MAX, CORDON_MS, HELD_BACK_MAX,
     REASON_BYTES_MAX,
 };
+use crate::mutant;
+use crate::state::{HeldBack, Node, State, Timer};
+use yard_common::id::NodeId;
 
 impl State {
     /// Holds a GPU back. What runs on it goes on.

@@ -15,12 +15,12 @@ use crate::detail;
 use crate::feature;
 use crate::launch::{MountSpec, overlap, stored_volume};
 use crate::lease::{LEASE_MS_MAX, LEASE_MS_MIN};
-use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
-use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
-use yard_common::limits::{
+use crate::limits::{
     DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
     HOLDERS_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
 };
+use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
+use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
 
 impl State {
     pub(super) fn run_holder(

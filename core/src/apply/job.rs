@@ -5,11 +5,11 @@ use super::validation::at_most_bytes;
 use crate::command::{Actor, Adjust, Envelope, JobCommand, Object, Rejection, Reply, Stamp};
 use crate::detail;
 use crate::feature;
+use crate::limits::REASON_BYTES_MAX;
 use crate::mutant;
 use crate::state::{Cancel, Phase, State, TaskStatus};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, LeaderId, MemberId, TaskIndex, TaskRange};
-use yard_common::limits::REASON_BYTES_MAX;
 
 impl State {
     pub(super) fn run_job(

@@ -2,13 +2,13 @@
 
 use super::Context;
 use crate::feature;
+use crate::limits::{
+    MISSING_ASKED, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, MISSING_WAITS_MAX,
+};
 use crate::retry::{Elsewhere, Tries, decide};
 use crate::state::{Allocation, PathStatus, Phase, State, TaskStatus, Timer, Verdict};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
-use yard_common::limits::{
-    MISSING_ASKED, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, MISSING_WAITS_MAX,
-};
 use yard_common::state::NodeState;
 
 impl State {

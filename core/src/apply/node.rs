@@ -12,11 +12,11 @@ use crate::event::Event;
 use crate::feature;
 use crate::job::{Floor, IsolationClass, Size};
 use crate::lease::{Lift, Lost};
+use crate::limits;
 use crate::mutant;
 use crate::state::{Allocation, Drain, Node, State, Timer};
 use crate::table::{Ordered, Shared};
 use yard_common::id::{Generation, LeaseId, NodeId, PoolId, Sequence, TokenId};
-use yard_common::limits;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, ExitCause};
 

@@ -6,15 +6,15 @@ use crate::agent::ChainLink;
 use crate::command::{Condition, Inventory, Object};
 use crate::detail::cordon;
 use crate::feature;
+use crate::limits::{
+    NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX, NODE_LOSSES_MAX, WIDESPREAD_ONE_IN,
+};
 use crate::mutant;
 use crate::state::{Allocation, Cordon, Failure, Node, State};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskRange};
-use yard_common::limits::{
-    NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX, NODE_LOSSES_MAX, WIDESPREAD_ONE_IN,
-};
 
 /// By when a node has told that its disk is full, from the first attempt on that failed there.
 const DISK_TOLD_MS: u64 = 10_000;

@@ -4,12 +4,12 @@ use super::Context;
 use super::validation::at_most_bytes;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
+use crate::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use crate::mutant;
 use crate::notice::{KEPT_MS, NoticeKind, NoticePlan};
 use crate::state::{Notice, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::NodeId;
-use yard_common::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use yard_common::state::NodeState;
 
 /// How long before an event ranks are killed, in milliseconds: their end is still to be reported.

@@ -9,12 +9,12 @@ use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Demand, FreeResources, Unfit};
 use crate::job::{Decides, IsolationClass, JobPlan, Shape};
+use crate::limits::{BARRIER_SLACK_MS, CHAIN_TASKS_MAX, GANG_NODES_MAX, PLAN_PLACEMENTS_MAX};
 use crate::mutant;
 use crate::state::{Allocation, Holding, Job, Phase, Share, State, TaskStatus, Timer};
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId, TaskRange};
-use yard_common::limits::{BARRIER_SLACK_MS, CHAIN_TASKS_MAX, GANG_NODES_MAX, PLAN_PLACEMENTS_MAX};
 use yard_common::state::{AssignmentState, AttemptState};
 
 /// A placement that was checked: all that is left is to take it.

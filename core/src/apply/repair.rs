@@ -3,12 +3,12 @@
 
 use super::Context;
 use crate::feature;
+use crate::limits::{REPAIRS_MAX, RETRY_CLAIM_MS};
 use crate::mutant;
 use crate::state::{Allocation, Phase, Repair, Share, State, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange};
-use yard_common::limits::{REPAIRS_MAX, RETRY_CLAIM_MS};
 
 impl State {
     /// Whether an attempt stops for what may have come of the loss of a node: ranks that miss a

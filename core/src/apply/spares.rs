@@ -8,11 +8,11 @@ use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Unfit};
 use crate::job::JobPlan;
+use crate::limits::GROW_WINDOW_MS;
 use crate::mutant;
 use crate::state::{Held, Holding, Repair, Share, Spare, State, UsageKey};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId};
-use yard_common::limits::GROW_WINDOW_MS;
 use yard_common::state::NodeState;
 
 /// Takes the spares out of the shares of a placement: the last ones of their group. A repair uses

@@ -5,10 +5,10 @@
 
 use super::Context;
 use crate::event::Event;
+use crate::limits::STALL_DEFER_MS;
 use crate::state::{Share, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::AllocationId;
-use yard_common::limits::STALL_DEFER_MS;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
 impl State {

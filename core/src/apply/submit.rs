@@ -6,6 +6,7 @@ use crate::command::{Actor, Object, Rejection, Reply, Submit};
 use crate::detail;
 use crate::event::Event;
 use crate::job::{Group, JobPlan, RequiredOutcome, Shape};
+use crate::limits;
 use crate::mutant;
 use crate::state::{Experiment, Holding, Job, Payers, Phase, State, Tasks, Timer, Waits};
 use crate::table::Shared;
@@ -13,7 +14,6 @@ use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{
     ExperimentId, FeatureLevel, JobId, PrincipalId, RequestId, TaskRange, WorkspaceId,
 };
-use yard_common::limits;
 use yard_common::state::{JobState, TaskState};
 
 impl State {

@@ -3,12 +3,12 @@
 use super::Context;
 use crate::command::Stamp;
 use crate::feature;
+use crate::limits::TIMERS_PER_APPLY_MAX;
 use crate::mutant;
 use crate::state::{Share, State, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
-use yard_common::limits::TIMERS_PER_APPLY_MAX;
 use yard_common::state::NodeState;
 
 /// How far the calendar may move against the cluster's time until dates are looked at anew, in

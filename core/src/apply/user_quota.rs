@@ -6,10 +6,10 @@ use super::validation::reached;
 use crate::command::{LimitScope, Object, Rejection, Reply, Submit};
 use crate::detail;
 use crate::feature;
+use crate::limits::{ENDED_BYTES_MAX, ENDED_JOBS_MAX, ENDED_LIFE_MS, FORGET_PER_APPLY_MAX};
 use crate::state::{Excess, Holding, Job, Payers, State, weight_of};
 use yard_common::amount::Bytes;
 use yard_common::id::{JobId, PrincipalId};
-use yard_common::limits::{ENDED_BYTES_MAX, ENDED_JOBS_MAX, ENDED_LIFE_MS, FORGET_PER_APPLY_MAX};
 
 impl State {
     /// Begins to count what there is by owner.

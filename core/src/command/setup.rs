@@ -2,11 +2,11 @@
 
 use crate::detail::{self, Detail};
 use crate::encoding::hash_on;
-use minicbor::{Decode, Encode};
-use std::fmt;
-use yard_common::limits::{
+use crate::limits::{
     SETUP_BYTES_MAX, SETUP_MS_MAX, SETUP_MS_MIN, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX,
 };
+use minicbor::{Decode, Encode};
+use std::fmt;
 
 /// What the machines of a pool run at join, once a boot, and when it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

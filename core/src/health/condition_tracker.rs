@@ -7,12 +7,10 @@ use super::reading::{Answer, Reading};
 use super::recovery::repairs;
 use super::xid::{Rules, Verdict, decide, rule_of};
 use crate::command::Condition;
+use crate::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX, GPU_FAULT_WINDOW_MS, GPU_FAULTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::gpu::GpuDevice;
-use yard_common::limits::{
-    CONDITION_BYTES_MAX, CONDITIONS_MAX, GPU_FAULT_WINDOW_MS, GPU_FAULTS_MAX,
-};
 
 /// What a condition is of: the kind, and the device if it is about one.
 type Key = (ConditionKind, Option<u16>);

@@ -6,10 +6,10 @@ use super::{
 };
 use crate::command::capability;
 use crate::launch::{self, Sources, launcher, needs_shared};
+use crate::limits::{LOOK_PATH_BYTES_MAX, RETRY_HEALTHY_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
 use yard_common::id::{PoolId, TaskRange};
-use yard_common::limits::{LOOK_PATH_BYTES_MAX, RETRY_HEALTHY_MS};
 use yard_common::spec::gang::{self, Nodes, RanksPerNode, Resources};
 use yard_common::spec::policy;
 use yard_common::spec::retry::{self as spec_retry, Budget};

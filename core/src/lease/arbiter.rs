@@ -16,12 +16,12 @@
 //! fence's time of that, whatever is cut and whoever is away. No clocks are compared.
 
 use super::roll::{RollId, arbiters, may_go_on};
+use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
 use crate::mutant;
 use crate::state::State;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use yard_common::id::{Incarnation, LeaseId, NodeId};
-use yard_common::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
 
 /// A lease of a node, with all before it.
 pub type NodeLease = (NodeId, LeaseId);

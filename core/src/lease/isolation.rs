@@ -3,9 +3,9 @@
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
 use crate::job::{Isolation, IsolationClass, JobPlan};
+use crate::limits::{FENCE_ALONE_MS, FENCE_MS, TOLERANCE_MS};
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
-use yard_common::limits::{FENCE_ALONE_MS, FENCE_MS, TOLERANCE_MS};
 
 /// A fence is so many of the longest lease of any pool at least: arbiters vouch once their own
 /// lease is over, and they are asked more than once before ranks get their stop signal.

@@ -4,11 +4,11 @@
 use super::arbiter::{NodeLease, Receipt, covers};
 use crate::command::Cluster;
 use crate::feature;
+use crate::limits::ARBITER_PROMISES_MAX;
 use crate::mutant;
 use crate::state::State;
 use std::collections::BTreeMap;
 use yard_common::id::NodeId;
-use yard_common::limits::ARBITER_PROMISES_MAX;
 use yard_common::state::NodeState;
 
 /// The time between two rolls for each node of the fleet, in milliseconds: every one of them writes

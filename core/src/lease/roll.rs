@@ -6,11 +6,11 @@
 //! ([`FailureDetector`](super::FailureDetector)), and gives a node up only as both allow.
 
 use crate::command::capability;
+use crate::limits::ARBITERS_MAX;
 use crate::state::{Node, State};
 use crate::table::Shared;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Incarnation, NodeId};
-use yard_common::limits::ARBITERS_MAX;
 use yard_common::state::NodeState;
 
 /// Which roll; rises only, across restores of the cluster too.

@@ -5,10 +5,8 @@
 //! `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks it in exact integers.
 
 use super::membership::Membership;
+use crate::limits::{DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS};
 use thiserror::Error;
-use yard_common::limits::{
-    DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS,
-};
 
 /// By how much the rate of a machine's boot clock may be off, in parts per million: 0.1 %.
 /// Crystal clocks are off by less than 100; a larger error is a broken machine.

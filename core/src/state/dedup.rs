@@ -6,10 +6,10 @@
 
 use super::by_owner::ByOwner;
 use crate::command::{Actor, Reply};
+use crate::limits::{DEDUP_ENTRIES_MAX, DEDUP_LIFE_MS};
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, RequestId};
-use yard_common::limits::{DEDUP_ENTRIES_MAX, DEDUP_LIFE_MS};
 
 /// Answered requests.
 #[derive(Clone, Debug, Default, Encode, Decode)]

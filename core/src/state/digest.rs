@@ -7,10 +7,10 @@
 
 use super::State;
 use crate::encoding::hash_on;
+use crate::limits::DIGEST_RECORDS_PER_APPLY;
 use crate::table::Table;
 use minicbor::{Decode, Encode};
 use yard_common::id::{Dense, TaskRange};
-use yard_common::limits::DIGEST_RECORDS_PER_APPLY;
 
 /// Runs of one job that are hashed in one go: an array may have a million.
 const RUNS_PER_STEP: usize = 16;

@@ -6,10 +6,10 @@
 //! Whether it is the machine or the job shows once the job does well elsewhere. If it fails on
 //! several machines at a time, it is the job.
 
+use crate::limits::{FAILED_NODES_MAX, FAILURES_IN_A_ROW, NODE_FAILURE_WINDOW_MS};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, NodeId, TaskIndex, TaskRange};
-use yard_common::limits::{FAILED_NODES_MAX, FAILURES_IN_A_ROW, NODE_FAILURE_WINDOW_MS};
 
 /// The nodes on which attempts of a job failed, the latest last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

@@ -2,10 +2,10 @@
 //! registries (docs/adr/0050).
 
 use super::{Allocation, Job, Phase, Secret, SecretName, State};
+use crate::limits::IMAGE_PINS_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, AttemptNumber, NodeId, PoolId, QueueId, WorkspaceId};
 use yard_common::image::Digest;
-use yard_common::limits::IMAGE_PINS_MAX;
 
 /// What the reference of a job has named. All tasks of an array have the same in their first
 /// attempt, and in their second.

@@ -8,13 +8,13 @@ use super::task::Tasks;
 use super::task_duration::TaskDuration;
 use crate::command::{Actor, Stamp};
 use crate::job::JobPlan;
+use crate::limits::{CANCELS_KEPT_MAX, ENDED_JOB_BYTES_LEAST, JOB_RECORD_BYTES};
 use crate::table::{Ordered, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
     ExperimentId, JobId, NodeId, PrincipalId, QueueId, RequestId, ShapeId, TaskIndex, TaskRange,
     WorkspaceId,
 };
-use yard_common::limits::{CANCELS_KEPT_MAX, ENDED_JOB_BYTES_LEAST, JOB_RECORD_BYTES};
 use yard_common::state::{JobState, TaskState};
 
 /// A job.

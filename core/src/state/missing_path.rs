@@ -7,9 +7,9 @@
 use super::{Job, State};
 use crate::command::{Lack, PathCheck, PathResult};
 use crate::fit;
+use crate::limits::{MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MAX, MISSING_MS};
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, NodeId, TaskRange};
-use yard_common::limits::{MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MAX, MISSING_MS};
 
 /// A path that a job did not find.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -133,7 +133,7 @@ impl State {
         // Of too many, those that jobs missed first are left out.
         let missing = self.missing.iter().rev().filter(|one| one.knows(id));
         let missing = missing.map(|one| one.look.clone());
-        pool.chain(missing).take(yard_common::limits::LOOKS_MAX).collect()
+        pool.chain(missing).take(crate::limits::LOOKS_MAX).collect()
     }
 
     /// The nodes that lack what a job needs, while others that it may use have it.

@@ -2,10 +2,10 @@
 //! checked.
 
 use crate::command::{HolderLimit, LimitScope};
+use crate::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
-use yard_common::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
 use yard_common::{Amounts, PendingReason};
 
 /// What is held at present.

@@ -6,11 +6,11 @@
 
 use super::{Allocation, Node, State};
 use crate::fit;
+use crate::limits::{REPAIR_GRACE_MS, REPAIR_HOLD_MS, REPAIR_REAP_MS};
 use minicbor::{Decode, Encode};
 use yard_common::cause::Fault;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex};
-use yard_common::limits::{REPAIR_GRACE_MS, REPAIR_HOLD_MS, REPAIR_REAP_MS};
 use yard_common::{Amounts, ExitCause};
 
 /// What is left of a gang, while its task waits for the next attempt.

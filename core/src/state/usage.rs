@@ -3,11 +3,11 @@
 //! Rows by day, owner, queue and GPU model. Durations are counted in `cluster_ms`, so that a wrong
 //! wall clock bills nobody; the wall clock only says which day it was.
 
+use crate::limits::USAGE_ROWS_MAX;
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{PrincipalId, QueueId};
-use yard_common::limits::USAGE_ROWS_MAX;
 
 /// Milliseconds of a day.
 const DAY_MS: u64 = 24 * 3_600 * 1_000;

@@ -4,10 +4,10 @@ use crate::support::*;
 use std::collections::BTreeSet;
 use yard_common::ErrorCode;
 use yard_common::id::*;
-use yard_common::limits;
 use yard_common::state::{JobState, NodeState};
 use yard_core::command::*;
 use yard_core::feature;
+use yard_core::limits;
 use yard_core::state::{SecretName, State};
 
 const SECRET: [u8; 32] = [3; 32];

@@ -395,7 +395,7 @@ fn who_cancelled_is_remembered_and_why() {
     lab.cancel(job, None);
     assert_eq!(&*lab.state.jobs[job].cancel_of(9).unwrap().reason, "no 9", "the first one counts");
     assert_eq!(&*lab.state.jobs[job].cancel_of(99).unwrap().reason, "");
-    assert_eq!(lab.state.jobs[job].cancels.len(), yard_common::limits::CANCELS_KEPT_MAX);
+    assert_eq!(lab.state.jobs[job].cancels.len(), yard_core::limits::CANCELS_KEPT_MAX);
 }
 
 #[test]

@@ -3,13 +3,13 @@
 use crate::support::{self, *};
 use yard_common::ExitCause;
 use yard_common::id::*;
-use yard_common::limits::*;
 use yard_common::state::JobState;
 use yard_core::agent::{CheckpointReport, DesiredPhase, Exit, ReportKind};
 use yard_core::command::*;
 use yard_core::event::Event;
 use yard_core::feature;
 use yard_core::job::{CheckpointPolicy, JobPlan};
+use yard_core::limits::*;
 use yard_core::state::pending_of;
 
 const ALL: TaskRange = TaskRange { first: 0, len: 1 };

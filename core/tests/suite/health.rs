@@ -7,10 +7,10 @@ use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
-use yard_common::limits::{CONDITION_BYTES_MAX, CORDON_MS, HELD_BACK_MAX, REASON_BYTES_MAX};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::RequestedAmount;
+use yard_core::limits::{CONDITION_BYTES_MAX, CORDON_MS, HELD_BACK_MAX, REASON_BYTES_MAX};
 
 const BROKEN: ExitCause = ExitCause::PrepareFailed(PrepareStep::GpuCheck);
 

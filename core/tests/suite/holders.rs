@@ -2,7 +2,6 @@
 
 use crate::support::*;
 use yard_common::id::*;
-use yard_common::limits;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ErrorCode};
 use yard_core::command::*;
@@ -10,6 +9,7 @@ use yard_core::feature;
 use yard_core::launch::{
     Gang, GangNode, Sources, compile, is_beside, pool_volumes, volume, with_pool,
 };
+use yard_core::limits;
 
 #[track_caller]
 fn operator(lab: &mut Lab, command: Holder) -> Reply {

@@ -4,10 +4,10 @@ use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_common::image::Digest;
-use yard_common::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::JobPlan;
+use yard_core::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
 use yard_core::state::SecretName;
 
 fn in_image(mut plan: JobPlan) -> JobPlan {

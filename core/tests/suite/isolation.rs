@@ -4,11 +4,11 @@
 use crate::support::*;
 use std::collections::BTreeSet;
 use yard_common::id::*;
-use yard_common::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
 use yard_common::state::NodeState;
 use yard_core::command::*;
 use yard_core::job::{Isolation, IsolationClass, JobPlan};
 use yard_core::lease::{FailureDetector, LeaseVote, LossWait, Promise, Verdict};
+use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
 use yard_core::notice::{NoticeKind, NoticePlan};
 
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };

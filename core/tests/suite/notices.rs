@@ -3,11 +3,11 @@
 use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
-use yard_common::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::fit::{self, Unfit};
 use yard_core::job::IsolationClass;
+use yard_core::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use yard_core::notice::{KEPT_MS, NoticeKind, NoticePlan};
 
 const LEAD_MS: u64 = 60_000;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use yard_common::ErrorCode;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
-use yard_common::limits;
 use yard_core::command::*;
+use yard_core::limits;
 
 /// One refusal of each kind, with its text.
 fn refusals() -> Vec<(Rejection, &'static str)> {

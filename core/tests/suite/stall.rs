@@ -3,12 +3,12 @@
 use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::id::*;
-use yard_common::limits::STALL_DEFER_MS;
 use yard_common::state::{JobState, TaskState};
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::event::Event;
 use yard_core::job::JobPlan;
+use yard_core::limits::STALL_DEFER_MS;
 
 const ALL: TaskRange = TaskRange { first: 0, len: 1 };
 

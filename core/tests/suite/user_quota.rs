@@ -2,14 +2,14 @@
 
 use crate::support::*;
 use yard_common::id::*;
-use yard_common::limits::{
-    DEPENDENCIES_MAX, ENDED_BYTES_MAX, ENDED_JOBS_MAX, JOB_RECORD_BYTES, OWNER_JOB_BYTES_MAX,
-    SPEC_BYTES_MAX,
-};
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{Dependencies, JobPlan};
+use yard_core::limits::{
+    DEPENDENCIES_MAX, ENDED_BYTES_MAX, ENDED_JOBS_MAX, JOB_RECORD_BYTES, OWNER_JOB_BYTES_MAX,
+    SPEC_BYTES_MAX,
+};
 use yard_core::state::HoldingKey;
 
 /// What a job of [`Lab::submission`] takes: its file is `{}`.

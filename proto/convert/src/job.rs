@@ -1,11 +1,11 @@
 //! Jobs as people see them.
 
 use crate::ToProto;
+use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
 use crate::task::allocations;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::{JobId, NodeId};
-use yard_common::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
 use yard_common::state::{JobState, TaskState};
 use yard_common::{ExitCause, PendingReason};
 use yard_core::job::{Group, JobPlan, RequestedAmount};

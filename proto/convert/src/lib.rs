@@ -5,6 +5,7 @@
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
 //! - [`detail`] builds the description of an assignment that its agent receives.
 //! - [`LinkCall`] identifies the gang link that a call is for.
+//! - `limits`: the limits that this crate enforces.
 //!
 //! A conversion to a message cannot fail. A conversion from a message that can fail returns a
 //! [`ConvertError`](yard_proto::convert::ConvertError), which names the field and the valid values.
@@ -31,6 +32,7 @@ mod traits;
 mod user;
 
 pub mod detail;
+mod limits;
 pub mod wire;
 
 pub use checkpoint::task_checkpoint;

@@ -4,13 +4,13 @@
 //! What comes from outside is checked before it is used: the length first, then that the bytes are
 //! exactly one value, then the bounds that the type itself has. No bytes panic.
 
-use bytes::Bytes;
-use minicbor::{Decode, Encode};
-use yard_common::id::{LeaderId, LeaseId, LogIndex, MemberId, NodeId, RequestId};
-use yard_common::limits::{
+use crate::limits::{
     AGENT_SENDS_MAX, LAUNCH_BYTES_MAX, LOCALITY_KEPT_MAX, NODES_MAX, PAYLOAD_BYTES_MAX,
     SMALL_PAYLOAD_BYTES_MAX,
 };
+use bytes::Bytes;
+use minicbor::{Decode, Encode};
+use yard_common::id::{LeaderId, LeaseId, LogIndex, MemberId, NodeId, RequestId};
 use yard_core::agent::{Desired, Fence, Report};
 use yard_core::command::{Actor, Command, Inventory, PathCheck, Rejection, Reply};
 use yard_core::launch::LaunchSpec;

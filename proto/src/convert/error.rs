@@ -5,13 +5,13 @@
 //! of a response, of which clients take little: what does not fit [`STATUS_BYTES_MAX`] is left out.
 
 use super::ConvertError;
+use crate::limits::STATUS_BYTES_MAX;
 use crate::v1;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Status};
 use tonic_types::pb;
 use yard_common::ErrorCode;
-use yard_common::limits::STATUS_BYTES_MAX;
 use yard_common::spec::Problems;
 
 /// Whose reasons these are.

@@ -7,6 +7,7 @@ use super::token::fill_random;
 use super::trust::authority_uri;
 use super::{IdentityError, Peer, Principal, PrincipalKind, Token, TokenKind, Trust};
 use crate::files;
+use crate::limits::{CSR_BYTES_MAX, PEM_FILE_BYTES_MAX};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -18,7 +19,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 use yard_common::id::ClusterId;
-use yard_common::limits::{CSR_BYTES_MAX, PEM_FILE_BYTES_MAX};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// Life of a certificate unless asked otherwise, in milliseconds: 30 days.

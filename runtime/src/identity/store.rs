@@ -7,6 +7,7 @@ use super::authority::new_key;
 use super::trust::to_pem;
 use super::{IdentityError, Peer, Trust};
 use crate::files;
+use crate::limits::PEM_FILE_BYTES_MAX;
 use crate::tls;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::pem::PemObject;
@@ -16,7 +17,6 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use yard_common::limits::PEM_FILE_BYTES_MAX;
 use zeroize::Zeroizing;
 
 /// Name of the file with the CAs, in a folder of an identity.

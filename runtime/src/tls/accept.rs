@@ -10,6 +10,10 @@ use super::stream::{Accepted, Caller};
 use super::{ALPN, ServerTls};
 use crate::fd_limit;
 use crate::identity::Peer;
+use crate::limits::{
+    CONNECTIONS_EACH_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, UNAUTHENTICATED_EACH_MAX,
+    UNAUTHENTICATED_MAX, UNAUTHENTICATED_MS,
+};
 use futures_util::{Stream, StreamExt};
 use rustix::net::sockopt;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,10 +29,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
-use yard_common::limits::{
-    CONNECTIONS_EACH_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, UNAUTHENTICATED_EACH_MAX,
-    UNAUTHENTICATED_MAX, UNAUTHENTICATED_MS,
-};
 
 /// How long to wait when there is no descriptor, or no place, for the next connection.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -3,6 +3,7 @@
 use super::accept::tune;
 use super::{ALPN, ClientTls};
 use crate::identity::{Peer, Principal, PrincipalKind};
+use crate::limits::HANDSHAKE_MS;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
-use yard_common::limits::HANDSHAKE_MS;
 
 /// How long opening a TCP connection may take.
 const DIAL: Duration = Duration::from_secs(3);

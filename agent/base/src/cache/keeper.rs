@@ -5,6 +5,10 @@ use super::entry::WHOLE;
 use super::order::in_use;
 use super::{is_key, locality};
 use crate::disk;
+use crate::limits::{
+    CACHE_DISK_PERCENT, CACHE_SPARED_PERCENT, DISK_DEPTH_MAX, DISK_ENTRY_BYTES, LOCALITY_BYTES_MIN,
+    LOCALITY_KEPT_MAX,
+};
 use crate::paths::Paths;
 use crate::tree::{Root, WalkEvent, remove, stat_at, walk};
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
@@ -17,10 +21,6 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
-use yard_common::limits::{
-    CACHE_DISK_PERCENT, CACHE_SPARED_PERCENT, DISK_DEPTH_MAX, DISK_ENTRY_BYTES, LOCALITY_BYTES_MIN,
-    LOCALITY_KEPT_MAX,
-};
 use yard_core::locality::{Kept, LocalityKey};
 use yard_runtime::shutdown::CancellationToken;
 

@@ -5,12 +5,12 @@
 //! What cannot be written is missing, and nobody waits for it.
 
 use super::Piece;
+use crate::limits::{LOG_BOUND_BYTES_LEAST, LOG_READ_BYTES_MAX};
 use crate::task_files::open_output;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use yard_common::limits::{LOG_BOUND_BYTES_LEAST, LOG_READ_BYTES_MAX};
 
 /// The directory of the parts of a stream has the name of its file, and this.
 pub(super) const SUFFIX: &str = ".parts";

@@ -9,6 +9,10 @@
 //! undeclared files are never removed before they expire, except by `yard rm`. A directory is
 //! renamed before it is removed, so that readers never see half of an attempt.
 
+use crate::limits::{
+    ENDED_LIFE_MS, FILE_ENTRIES_SCAN_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
+    LOGS_REMOVED_MAX,
+};
 use crate::output_record::Record;
 use crate::output_size::{is_empty, size_of};
 use crate::paths::{OUTPUTS, Paths};
@@ -23,10 +27,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
-use yard_common::limits::{
-    ENDED_LIFE_MS, FILE_ENTRIES_SCAN_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
-    LOGS_REMOVED_MAX,
-};
 use yard_common::spec::storage::Logs;
 use yard_runtime::files;
 use yard_runtime::reserved_space::is_full;

@@ -3,12 +3,12 @@
 
 use super::stream_layout::StreamLayout;
 use super::{AttemptLogs, Stream, open_plain};
+use crate::limits::{LOG_BOUND_BYTES_LEAST, LOG_EXPORT_LAG_BYTES_MAX};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;
 use std::io;
 use std::path::Path;
-use yard_common::limits::{LOG_BOUND_BYTES_LEAST, LOG_EXPORT_LAG_BYTES_MAX};
 
 /// Holes begin and end at such offsets: file systems make none of parts of a block.
 const BLOCK: u64 = 4_096;

@@ -6,11 +6,11 @@
 //! half an hour of a busy stream is known to the second, and what is weeks old to minutes.
 
 use super::{Kind, WriteOrder, Writer};
+use crate::limits::LOG_MARKS_MAX;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use yard_common::limits::LOG_MARKS_MAX;
 use yard_runtime::files;
 
 /// Two numbers.

@@ -7,11 +7,11 @@
 
 use super::times::Mark;
 use super::{Kind, Writer, parse_name};
+use crate::limits::LOG_TURNS_MAX;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use yard_common::limits::LOG_TURNS_MAX;
 use yard_runtime::files;
 
 /// The file in the directory of an attempt.

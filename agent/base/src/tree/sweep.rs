@@ -6,6 +6,7 @@
 //! one now and then to show that it lives.
 
 use super::{Removed, remove};
+use crate::limits::{SWEEP_TOLD_MAX, SWEEP_TURN_MS};
 use rustix::process::{Signal, nice, set_parent_process_death_signal};
 use std::collections::BTreeSet;
 use std::fs::rename;
@@ -13,7 +14,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use yard_common::limits::{SWEEP_TOLD_MAX, SWEEP_TURN_MS};
 
 /// The end of the name of what is being removed.
 pub const NOW: &str = ".now";

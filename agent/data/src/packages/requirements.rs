@@ -7,8 +7,8 @@ use super::index::{Variables, expanded};
 use super::overlay::Project;
 use super::wanted::{replace, text_of};
 use super::{Failure, local};
+use crate::limits::PACKAGE_FILES_MAX;
 use std::path::{Component, Path, PathBuf};
-use yard_common::limits::PACKAGE_FILES_MAX;
 
 const INCLUDE: [&str; 2] = ["-r", "--requirement"];
 const CONSTRAINT: [&str; 2] = ["-c", "--constraint"];

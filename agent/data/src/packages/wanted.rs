@@ -6,10 +6,10 @@ use super::overlay::Project;
 use super::pyproject::{self, Lock, Pyproject};
 use super::requirements::{self, Reader, Requirements};
 use super::{Failure, local};
+use crate::limits::PACKAGE_FILE_BYTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
-use yard_common::limits::PACKAGE_FILE_BYTES_MAX;
 use yard_common::spec::python::PackageFile;
 use yard_common::spec::python::PythonOptions;
 

@@ -8,6 +8,7 @@ mod program;
 
 pub use program::main;
 
+use crate::limits::{LOOK_HANGS_MS, LOOK_MS, LOOK_PATH_BYTES_MAX, LOOK_THERE_MS, LOOKS_MAX};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use yard_agent_sys::wall_ms;
-use yard_common::limits::{LOOK_HANGS_MS, LOOK_MS, LOOK_PATH_BYTES_MAX, LOOK_THERE_MS, LOOKS_MAX};
 use yard_core::command::{Lack, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
 

@@ -5,6 +5,7 @@
 //! made, and no attribute that overlayfs would obey, but for the marks of what a layer removes.
 
 use crate::Failure;
+use crate::limits::IMAGE_HEADER_BYTES_MAX;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
     chownat, fchmod, fchown, fsetxattr, futimens, linkat, mkdirat, mknodat, open, openat, openat2,
@@ -21,7 +22,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use tar::EntryType;
 use yard_agent_base::disk;
-use yard_common::limits::IMAGE_HEADER_BYTES_MAX;
 
 /// A file whose name begins so removes the rest of its name from the layers below.
 const WHITEOUT: &[u8] = b".wh.";

@@ -1,13 +1,13 @@
 //! Finds the checkpoints of a format in a directory, and decides which of them are complete.
 
 use super::integrity::{self, Pickle};
+use crate::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use yard_common::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The file that Lightning overwrites at each save.

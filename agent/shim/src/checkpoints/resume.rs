@@ -5,12 +5,12 @@
 
 use super::layout::{self, Complete, LAST, Scan, name};
 use super::{Location, Order, Resume, sharing};
+use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use yard_agent_volumes::mounts::Failure;
-use yard_common::limits::CHECKPOINT_NOTES_MAX;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// Where checkpoints are moved that must not be loaded. No framework searches it.

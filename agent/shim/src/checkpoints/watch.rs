@@ -4,6 +4,7 @@
 use super::layout::{self, Candidate, Complete};
 use super::sharing::{self, Problem};
 use super::{Order, integrity};
+use crate::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
@@ -16,7 +17,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use yard_agent_base::helper::call::{self, Report};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
-use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The shim sends it when the ranks have exited: scan once more, and exit. Its default action is

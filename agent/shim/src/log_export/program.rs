@@ -8,6 +8,7 @@
 use super::Target;
 use super::directory::ExportDirectory;
 use super::message::{Answer, ToWriter, read_frame, write_frame};
+use crate::limits::LOG_EXPORT_FILES_MAX;
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Pid, getppid};
@@ -18,7 +19,6 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_sys::{Identity, become_user};
-use yard_common::limits::LOG_EXPORT_FILES_MAX;
 
 /// Runs it with the arguments after its name.
 #[must_use]

@@ -1,9 +1,9 @@
 //! The server of one node.
 
 use super::line::{Command, SPAWN_END};
+use crate::limits::PMI_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
-use yard_common::limits::PMI_BYTES_MAX;
 
 /// The only space of keys there is.
 const SPACE: &str = "yard";

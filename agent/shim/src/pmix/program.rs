@@ -1,6 +1,7 @@
 //! The server of one node: `yard pmix-server LIBRARY`. Its standard input is a socket to the shim.
 
 use super::{FromServer, ToServer};
+use crate::limits::PMI_BYTES_MAX;
 use minicbor::bytes::ByteVec;
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +13,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
 use yard_agent_sys::{Answer, Event, PmixError, Server, Space};
-use yard_common::limits::PMI_BYTES_MAX;
 
 /// Signals that stop ranks, or tell them something. They need their server to their end.
 const PASSED_BY: [Signal; 6] = [

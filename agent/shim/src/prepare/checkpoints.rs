@@ -3,9 +3,9 @@
 
 use super::{Step, StepProgram, scripts};
 use crate::launch::Sandbox;
+use crate::limits::CHECKPOINT_DIR_MS;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_common::cause::PrepareStep;
-use yard_common::limits::CHECKPOINT_DIR_MS;
 use yard_core::launch::Checkpoint;
 
 const FIX: &str = "yard: checkpoint.dir must be a place where the user of the job may write";

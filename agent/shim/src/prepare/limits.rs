@@ -2,6 +2,7 @@
 
 use super::Step;
 use crate::launch::{Orders, Sandbox};
+use crate::limits::ASSIGNMENT_PIDS_MIN;
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use yard_agent_base::cgroup::{CpuBound, Group, GroupLimits};
@@ -9,7 +10,6 @@ use yard_agent_base::paths::tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::CPUS;
 use yard_agent_sys::ProcessLimit;
-use yard_common::limits::ASSIGNMENT_PIDS_MIN;
 use yard_core::launch::{self, Bound};
 
 /// As many open files as are "as many as possible": more than any program has, and few enough for

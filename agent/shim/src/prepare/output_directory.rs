@@ -3,9 +3,9 @@
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
+use crate::limits::LOG_EXPORT_DIR_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
-use yard_common::limits::LOG_EXPORT_DIR_MS;
 
 pub(super) struct OutputDirectory;
 

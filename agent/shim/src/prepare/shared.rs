@@ -4,12 +4,12 @@
 
 use super::{Finished, Step, StepProgram};
 use crate::launch::Sandbox;
+use crate::limits::LOG_EXPORT_DIR_MS;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
-use yard_common::limits::LOG_EXPORT_DIR_MS;
 use yard_core::launch::SHARED_TEMP;
 
 /// The name by which log filters select this module.

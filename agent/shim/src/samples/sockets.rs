@@ -5,6 +5,7 @@
 //! and `/proc` which process holds it. What is not seen: UDP, RDMA, unix sockets, shared memory,
 //! and connections that began and ended between two looks.
 
+use crate::limits::STALL_SOCKETS_MAX;
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
@@ -13,7 +14,6 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsRawFd;
-use yard_common::limits::STALL_SOCKETS_MAX;
 
 /// Bytes of one answer of the kernel; it makes them no longer than 32 KiB.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;

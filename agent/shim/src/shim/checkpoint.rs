@@ -4,13 +4,13 @@
 use super::run::Shim;
 use super::task::Running;
 use crate::launch::{Part, Sandbox};
+use crate::limits::CHECKPOINT_PAUSE_MS;
 use std::io::Write;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_output;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
-use yard_common::limits::CHECKPOINT_PAUSE_MS;
 
 const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint request that \
     precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \

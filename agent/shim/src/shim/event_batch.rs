@@ -6,8 +6,8 @@
 //! that was held back before it.
 
 use super::message::{End, FromShim};
+use crate::limits::SHIM_HOLD_MS;
 use yard_agent_sys as sys;
-use yard_common::limits::SHIM_HOLD_MS;
 
 /// What is held back.
 #[derive(Debug, Default)]

@@ -8,6 +8,7 @@
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
 use super::task::start_on;
+use crate::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeSet;
@@ -19,7 +20,6 @@ use yard_agent_base::process;
 use yard_agent_base::wire::{Wire, is_trusted};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
-use yard_common::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
 
 /// How long a program has to end after it was hung up.
 const HANG_UP_MS: u64 = 2_000;

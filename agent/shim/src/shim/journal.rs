@@ -7,9 +7,9 @@ use super::ShimError;
 use super::event_batch::EventBatch;
 use super::message::{FromShim, State};
 use super::record::{Entry, History, Writer};
+use crate::limits::SHIM_FLUSH_MS;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
-use yard_common::limits::SHIM_FLUSH_MS;
 use yard_core::agent::CheckpointReport;
 
 /// How often a record that waits for room on the disk is tried again.

@@ -5,6 +5,7 @@
 
 use super::rank_server::Due;
 use crate::launch::Sandbox;
+use crate::limits::PMI_LINE_BYTES_MAX;
 use crate::pmi::{Act, Server};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::VecDeque;
@@ -12,7 +13,6 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use yard_agent_sys as sys;
-use yard_common::limits::PMI_LINE_BYTES_MAX;
 
 /// Bytes that are read of a rank before the others have their turn.
 const READ_BYTES: usize = 16 * 1024;

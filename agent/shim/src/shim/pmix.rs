@@ -5,6 +5,7 @@ use super::rank_server::{Due, RankServer};
 use super::run::Shim;
 use super::task::start_one;
 use crate::launch::Sandbox;
+use crate::limits::PMI_BYTES_MAX;
 use crate::pmix::{Act, FromServer, Ranks, ToServer, Variables};
 use minicbor::bytes::ByteVec;
 use nix::libc;
@@ -19,7 +20,6 @@ use yard_agent_base::process;
 use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Space, StartError, StartStep, WaitStatus};
-use yard_common::limits::PMI_BYTES_MAX;
 
 /// How long it may take to be ready: a library on a slow share.
 const READY_MS: u64 = 60_000;

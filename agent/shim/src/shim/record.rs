@@ -6,6 +6,7 @@
 //! Order: `Starting` before a fork, `Started` with the processes after it, `RankEnded` and `Ended`
 //! before anything is reaped.
 
+use crate::limits::{SHIM_RECORD_FILE_BYTES_MAX, SHIM_STARTS_AHEAD};
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +16,6 @@ use thiserror::Error;
 use yard_agent_base::frames::{self, Chain as Link, End};
 use yard_common::ExitCause;
 use yard_common::id::{BootId, JobId};
-use yard_common::limits::{SHIM_RECORD_FILE_BYTES_MAX, SHIM_STARTS_AHEAD};
 use yard_core::agent::{AssignmentId, Ending, Found};
 use yard_runtime::reserved_space::is_full;
 

@@ -10,6 +10,7 @@ use super::ShimError;
 use super::run::Shim;
 use super::task::start_one;
 use crate::launch::Part;
+use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_IN_HAND_MAX, HELPERS_MAX};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
@@ -18,7 +19,6 @@ use yard_agent_base::helper::message::{JobReport, RshReply, RshRequest};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::wire::{Wire, WireError, is_trusted};
 use yard_agent_sys::WaitStatus;
-use yard_common::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_IN_HAND_MAX, HELPERS_MAX};
 
 /// The exit code of a program that did not run, as `ssh` has it.
 const NOT_RUN: i32 = 255;

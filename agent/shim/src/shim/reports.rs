@@ -8,6 +8,9 @@ use super::CHECKPOINT;
 use super::checkpoint_watcher::CheckpointWatcher;
 use super::message::FromShim;
 use super::run::Shim;
+use crate::limits::{
+    CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
+};
 use std::path::{Component, Path};
 use yard_agent_base::helper::message::{JobReport, RshReply};
 use yard_agent_base::process;
@@ -15,9 +18,6 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_agent_volumes::mounts::Uploads;
-use yard_common::limits::{
-    CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
-};
 use yard_core::agent::CheckpointReport;
 
 /// Progress is told so many times within a notice at most: enough to keep it from running out.

@@ -7,6 +7,7 @@
 //! the message, then by the shim.
 
 use super::message::FromShim;
+use crate::limits::SHIM_PATH_BYTES_MAX;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::ffi::OsString;
 use std::fs::File;
@@ -18,7 +19,6 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::cgroup::{self, CgroupError};
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
-use yard_common::limits::SHIM_PATH_BYTES_MAX;
 
 /// A process that stands by.
 pub(super) struct Standby {

@@ -13,6 +13,7 @@ use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
 use crate::launch::{CheckpointRequest, Part, Process, Sandbox, TaskPlan};
+use crate::limits::{SHIM_STARTS_AHEAD, SIBLING_GRACE_MS};
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,7 +31,6 @@ use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep, start_words};
 use yard_common::id::AttemptNumber;
-use yard_common::limits::{SHIM_STARTS_AHEAD, SIBLING_GRACE_MS};
 
 /// How long ranks may take to find each other: a port that is taken later is in nobody's way.
 const MEETING_MS: u64 = 600_000;

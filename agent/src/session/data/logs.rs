@@ -7,12 +7,12 @@
 use super::attempt_ref::{AttemptRef, Progress};
 use super::merged::{Next, Source, next};
 use super::{Answers, Cut, DataError, Said, blocking};
+use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
 use crate::session::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Reader, Writer};
-use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
 use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;

@@ -3,11 +3,11 @@
 //! **Invariant:** no user, and no few of them, keep the others out. Each has a share at the most,
 //! and the last permits are for those who have next to none.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use yard_common::limits::{
+use crate::limits::{
     DATA_CALLS_FEW, DATA_CALLS_KEPT, DATA_CALLS_MAX, DATA_CALLS_USER_MAX, DATA_REFUSALS_MAX,
 };
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How many requests may be open, and whose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use super::Done;
 use super::export_worker::{ExportRound, ExportWorker, Item};
 use super::limits::Attempt;
 use super::progress::Progress;
+use crate::limits::{LOG_EXPORT_ENDING_MAX, LOG_EXPORT_STILL_MS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
@@ -18,7 +19,6 @@ use yard_agent_base::logs::{AttemptLogs, Kind, Retention, Writer};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
 use yard_agent_shim::log_export::{LogExport, Target};
-use yard_common::limits::{LOG_EXPORT_ENDING_MAX, LOG_EXPORT_STILL_MS};
 
 /// Pause of a worker after something went wrong.
 const PAUSE: Duration = Duration::from_secs(5);

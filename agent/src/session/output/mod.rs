@@ -13,6 +13,7 @@ mod replicate;
 
 use super::Shared;
 use crate::fatal::Fatal;
+use crate::limits::{LATE_TOLD_MAX, LOG_REPLICA_ENDING_MAX};
 use export::LogExporter;
 use export_worker::ExportRound;
 use limits::{Attempt, OutputMonitor};
@@ -26,7 +27,6 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use yard_agent_base::logs::Retention;
 use yard_agent_shim::log_export::LogExport;
 use yard_agent_sys::wall_ms;
-use yard_common::limits::{LATE_TOLD_MAX, LOG_REPLICA_ENDING_MAX};
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 

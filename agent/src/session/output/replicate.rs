@@ -6,6 +6,10 @@
 
 use super::limits::Attempt;
 use crate::cluster::link;
+use crate::limits::{
+    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_ENDING_MAX, LOG_REPLICA_HEAD_BYTES,
+    LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES, LOG_REPLICA_TAIL_BYTES, LOG_REPLICAS,
+};
 use crate::session::Shared;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +19,6 @@ use tokio::time::{Instant, timeout};
 use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Reader, Writer};
 use yard_agent_base::paths::Paths;
 use yard_common::id::MemberId;
-use yard_common::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_ENDING_MAX, LOG_REPLICA_HEAD_BYTES,
-    LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES, LOG_REPLICA_TAIL_BYTES, LOG_REPLICAS,
-};
 use yard_core::agent::log_replica_members;
 use yard_proto::internal::{CopyLogsRequest, LogCopy};
 use yard_proto::v1::LogStream;

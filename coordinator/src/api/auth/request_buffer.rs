@@ -5,6 +5,7 @@
 //! those whose turn it is, and all calls of the user would wait for each other.
 
 use crate::api::shared::refusal::Refusal;
+use crate::limits::PUBLIC_BYTES_MAX;
 use crate::member::user_limits::UserPermit;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -13,7 +14,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
-use yard_common::limits::PUBLIC_BYTES_MAX;
 
 /// A body of which the beginning is here, and mostly all of it.
 struct BufferedRequest {

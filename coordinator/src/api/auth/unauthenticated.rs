@@ -4,6 +4,7 @@
 //! `UNAUTHENTICATED_CALLS_MAX` messages of `UNAUTHENTICATED_BYTES_MAX` for one connection: a
 //! message is refused when its head says that it is longer, before there is room made for it.
 
+use crate::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_CALLS_MAX};
 use bytes::{Buf, Bytes};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::collections::BTreeMap;
@@ -13,7 +14,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
-use yard_common::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_CALLS_MAX};
 
 /// Bytes before each message: whether it is compressed, and its length.
 const HEAD_BYTES: usize = 5;

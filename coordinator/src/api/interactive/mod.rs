@@ -13,6 +13,10 @@ use crate::api::jobs::position;
 use crate::api::shared::attempt_location::name_of;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
+use crate::limits::{
+    EXEC_CHUNK_BYTES_MAX, EXEC_WORDS_BYTES_MAX, EXEC_WORDS_MAX, TERMINAL_NAME_BYTES_MAX,
+    TERMINAL_SIZE_MAX,
+};
 use crate::sessions::{Answer, Answers, ask_on};
 use futures_util::{Stream, StreamExt};
 use std::future::ready;
@@ -21,10 +25,6 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_common::limits::{
-    EXEC_CHUNK_BYTES_MAX, EXEC_WORDS_BYTES_MAX, EXEC_WORDS_MAX, TERMINAL_NAME_BYTES_MAX,
-    TERMINAL_SIZE_MAX,
-};
 use yard_core::command::{Command, Interaction, JobCommand, Role};
 use yard_core::state::Job;
 use yard_proto::internal::agent_data::What;

@@ -1,10 +1,10 @@
 //! Pending reasons for lists of jobs, as far as they are seen without the scheduler.
 
 use super::submit::lacking;
+use crate::limits::SHAPES_JUDGED_MAX;
 use std::collections::BTreeMap;
 use yard_common::PendingReason;
 use yard_common::id::{QueueId, ShapeId};
-use yard_common::limits::SHAPES_JUDGED_MAX;
 use yard_common::state::{JobState, TaskState};
 use yard_core::state::{Job, State};
 use yard_proto::v1;

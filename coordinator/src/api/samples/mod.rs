@@ -6,11 +6,11 @@ use crate::api::shared::attempt_location::{assignment_ref, name_of, unexpected_r
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
+use crate::limits::{SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX, SAMPLES_MAX};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
-use yard_common::limits::{SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX, SAMPLES_MAX};
 use yard_convert::TaskIndices;
 use yard_core::state::{Allocation, Job, Share, State};
 use yard_proto::internal::agent_data::What;

@@ -2,10 +2,10 @@
 
 use super::read::View;
 use crate::api::Api;
+use crate::limits::LEAVING_TOLD_MAX;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
-use yard_common::limits::LEAVING_TOLD_MAX;
 use yard_common::spec::time::DurationMs;
 use yard_core::fit::{self, Unfit};
 use yard_core::notice::NoticeKind;
@@ -110,7 +110,7 @@ fn until(at_ms: u64, now_ms: u64) -> Option<DurationMs> {
     let ms = at_ms.checked_sub(now_ms).filter(|ms| *ms > 0)?;
     let unit_ms = if ms > 600_000 { 60_000 } else { 1_000 };
     let rounded = ms.div_ceil(unit_ms).saturating_mul(unit_ms);
-    DurationMs::new(rounded.min(yard_common::limits::DURATION_MS_MAX))
+    DurationMs::new(rounded.min(crate::limits::DURATION_MS_MAX))
 }
 
 #[cfg(test)]

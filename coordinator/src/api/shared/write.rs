@@ -3,6 +3,7 @@
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
+use crate::limits::{COMMAND_BYTES_MAX, FORWARD_TRIES_MAX};
 use crate::peers::{Asked, PeerError};
 use crate::proposer::{Leadership, ProposeError};
 use std::time::Duration;
@@ -10,7 +11,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, RequestId};
-use yard_common::limits::{COMMAND_BYTES_MAX, FORWARD_TRIES_MAX};
 use yard_convert::wire::Forward;
 use yard_core::command::{Actor, Command, Rejection, Reply};
 use yard_proto::convert;

@@ -4,8 +4,8 @@ use crate::replication::support::{ADMIN, Member, Net, add_user, has_user, reques
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::MemberId;
-use yard_common::limits::MEMBER_LAG_ENTRIES_MAX;
 use yard_coordinator::env::{Crash, MemoryDisk};
+use yard_coordinator::limits::MEMBER_LAG_ENTRIES_MAX;
 use yard_coordinator::proposer::{Leadership, ProposeError, ReadError};
 use yard_coordinator::raft::MembersError;
 

@@ -5,7 +5,7 @@ use crate::service::cluster::{Cluster, PATIENCE};
 use futures_util::future::{Either, select, select_all};
 use tokio::time::timeout;
 use tonic::Code;
-use yard_common::limits::{STREAMS_PER_CONNECTION_MAX, USER_CALLS_MAX, USER_WATCHES_MAX};
+use yard_coordinator::limits::{STREAMS_PER_CONNECTION_MAX, USER_CALLS_MAX, USER_WATCHES_MAX};
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 

@@ -3,9 +3,9 @@
 
 use super::waiting::Domain;
 use super::{Linter, Rule};
+use crate::limits::LOCALITY_LOOKS_MAX;
 use yard_common::gpu::GpuCount;
 use yard_common::id::NodeId;
-use yard_common::limits::LOCALITY_LOOKS_MAX;
 use yard_core::command::Placement;
 use yard_core::fit;
 use yard_core::locality::LocalityKey;

@@ -5,14 +5,14 @@ use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::*;
-use yard_common::limits::{
-    ELSEWHERE_MAX, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, RETRY_HEALTHY_MS,
-};
 use yard_core::command::{
     Actor, Command, Holder, Lack, NodeCommand, PathResult, PoolChange, Rejection,
 };
 use yard_core::feature;
 use yard_core::job::{JobPlan, RequiredPaths};
+use yard_core::limits::{
+    ELSEWHERE_MAX, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, RETRY_HEALTHY_MS,
+};
 use yard_scheduler::{Budget, Cache, Policy, explain, lint, plan};
 
 const NO_DIRECTORY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);

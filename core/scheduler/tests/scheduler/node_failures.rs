@@ -5,10 +5,10 @@ use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
 use yard_common::id::*;
-use yard_common::limits::{CORDON_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
 use yard_core::command::{Actor, Command, Condition, Grant, Inventory, NodeCommand, Role};
 use yard_core::feature;
 use yard_core::job::JobPlan;
+use yard_core::limits::{CORDON_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
 use yard_scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
 
 const FAILED: ExitCause = ExitCause::Exited(1);

@@ -5,11 +5,11 @@ use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
-use yard_common::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{JobPlan, Sizing};
+use yard_core::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
 use yard_core::state::{HoldingKey, Phase};
 use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
 

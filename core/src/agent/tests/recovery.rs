@@ -4,9 +4,9 @@ use super::machine::{Progress, Shim};
 use super::script::*;
 use super::world::{LEASE_MS, World};
 use crate::agent::*;
+use crate::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
-use yard_common::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
 
 #[test]
 fn a_set_that_is_not_newer_is_ignored() {

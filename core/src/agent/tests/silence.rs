@@ -4,9 +4,9 @@ use super::machine::Progress;
 use super::script::*;
 use super::world::World;
 use crate::agent::*;
+use crate::limits::AGENT_OUTBOX_MAX;
 use crate::stall::StallReport;
 use yard_common::ExitCause;
-use yard_common::limits::AGENT_OUTBOX_MAX;
 
 fn hears(world: &mut World, position: u32, news: StallReport) -> Vec<String> {
     world.step(Input::Silence { id: FIRST, position, news });

@@ -1,10 +1,10 @@
 //! Repairs and spares: for whom they are, and that each has an end.
 
 use super::{Findings, Rule};
+use crate::limits::REPAIRS_MAX;
 use crate::state::{Phase, State, Timer};
 use std::collections::BTreeSet;
 use yard_common::id::AllocationId;
-use yard_common::limits::REPAIRS_MAX;
 use yard_common::state::NodeState;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {

@@ -3,13 +3,13 @@
 use crate::api::Api;
 use crate::api::shared::attempt_location::share_locations;
 use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
+use crate::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
 use crate::sessions::ask;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_common::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, LogSource, LogWant, member_data};
 use yard_proto::v1::LogStream;

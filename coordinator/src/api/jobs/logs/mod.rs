@@ -8,6 +8,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::jobs::position;
 use crate::api::shared::attempt_location::{AttemptLocation, ShareLocation, streams};
 use crate::api::shared::refusal::Refusal;
+use crate::limits::LOG_RANKS_MAX;
 use crate::sessions::Answers;
 use futures_util::StreamExt;
 use futures_util::stream;
@@ -15,7 +16,6 @@ use merge::in_order;
 use node_logs::{NodeLogs, first_answer};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AttemptNumber;
-use yard_common::limits::LOG_RANKS_MAX;
 use yard_proto::internal::{LogSource, LogWant};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 

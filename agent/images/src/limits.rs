@@ -1,0 +1,12 @@
+//! Limits that only this crate enforces.
+
+// --- Images ----------------------------------------------------------------------------------
+
+/// Layers of an image. Docker builds at most 127.
+pub(crate) const IMAGE_LAYERS_MAX: usize = 256;
+/// An index, a manifest or a configuration of an image; registries take 4 MiB of a manifest.
+pub(crate) const IMAGE_DOCUMENT_BYTES_MAX: usize = 8 << 20;
+/// What a layer says of one file before its content: long names, and extended attributes.
+pub(crate) const IMAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
+/// References of which a node remembers what they named, and for whom.
+pub(crate) const IMAGE_RECORDS_MAX: usize = 512;

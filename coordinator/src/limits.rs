@@ -1,0 +1,224 @@
+//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+
+pub use yard_common::limits::*;
+
+// --- Replicated log --------------------------------------------------------------------------
+
+/// Commands that wait to be proposed; beyond it callers are told to come back.
+pub const PROPOSALS_MAX: usize = 4_096;
+/// Bytes of those, in KiB; beyond it callers are told to come back.
+pub const PROPOSALS_KIB_MAX: u32 = 64 * 1024;
+/// Bytes of one command in the log; a larger one is refused.
+pub const COMMAND_BYTES_MAX: usize = 4 << 20;
+/// Commands of one entry; the rest goes into the next.
+pub const BATCH_COMMANDS_MAX: usize = 512;
+/// Bytes of the commands of one entry, unless a single one is larger; the rest goes into the next.
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Entries that a leader has on their way; what comes meanwhile gathers for the next.
+pub const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// Reads that wait for one confirmation of the leader; beyond it callers are told to come back.
+pub const READS_WAITING_MAX: usize = 65_536;
+/// Writes of the log that wait for the disk; beyond it whoever writes waits.
+pub const LOG_JOBS_MAX: usize = 1_024;
+/// Bytes of entries that share a flush; the rest goes with the next.
+pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
+/// Bytes of one file of the log; then the next one begins.
+pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
+/// Bytes by which a file of the log grows ahead of what is written.
+pub const LOG_GROW_BYTES: u64 = 1 << 20;
+/// Bytes of a file that is kept for the log of a member whose disk is full; then the member takes
+/// nothing any more.
+pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
+/// Bytes of the last file of the log that a member with a full disk keeps for its votes.
+pub const LOG_LAST_BYTES: u64 = 256 << 10;
+/// Bytes of the latest entries kept in memory; older ones are read from the disk.
+pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;
+/// Bytes of the log after which a snapshot is taken, unless the last snapshot is larger.
+pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
+/// Entries kept behind a snapshot, for members that are a little late.
+pub const LOG_KEPT_ENTRIES: u64 = 1_000;
+/// Bytes of entries read at a time, and sent in one message, unless a single one is larger.
+pub const ENTRIES_READ_BYTES_MAX: usize = 1 << 20;
+/// Bytes of a snapshot that are written, checked and sent as one piece.
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+/// Bytes of one message between members.
+pub const MEMBER_MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Bytes of the file of promises beyond those that it begins with; then it is written anew.
+pub const PROMISES_ROOM_BYTES: u64 = 64 << 10;
+/// Entries of which a member remembers what came of them, to compare it with the others.
+pub const OPINIONS_KEPT_MAX: usize = 16_384;
+/// Slices of the state that are hashed in one go; the rest is hashed in turn.
+pub const SLICES_PER_SCAN_MAX: u16 = 4;
+/// Scans of slices that a member remembers, to compare them with those of the others.
+pub const SCANS_KEPT_MAX: usize = 4;
+/// Entries that a subscriber may be behind; beyond it the subscriber reads the state again.
+pub const OUTCOMES_MAX: usize = 4_096;
+
+// --- Machines --------------------------------------------------------------------------------
+
+/// Machines that an answer names which could not be asked.
+pub const MISSING_NODES_MAX: usize = 100;
+
+// --- Output of ranks -------------------------------------------------------------------------
+
+/// Bytes of copies that a member keeps; the oldest go.
+pub const LOG_REPLICAS_BYTES_MAX: u64 = 4 << 30;
+/// Streams of which a member keeps copies; the oldest go.
+pub const LOG_REPLICAS_STREAMS_MAX: usize = 50_000;
+/// Bytes that copies leave free on a member's disk; below that none are taken, and the oldest go.
+pub const LOG_REPLICAS_SPARED_BYTES: u64 = 1 << 30;
+/// How long a member keeps a copy after it was written last, in milliseconds: 14 days.
+pub const LOG_REPLICAS_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
+
+// --- An agent and its coordinator ------------------------------------------------------------
+
+/// Machines that are asked for samples at once, and samples of one answer.
+pub const SAMPLE_NODES_MAX: usize = 256;
+/// Jobs that are named when samples are asked for.
+pub const SAMPLE_JOBS_MAX: usize = 1_000;
+/// See [`EXEC_WORDS_MAX`].
+pub const EXEC_WORDS_BYTES_MAX: usize = 128 * 1024;
+/// Bytes of the name of a kind of terminal.
+pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
+/// Tasks of an array whose outputs are one input of another job; a larger array is refused.
+pub const INPUT_TASKS_MAX: u32 = 10_000;
+
+// --- Connections and files -------------------------------------------------------------------
+
+/// A request of somebody whom only a token in it can introduce.
+pub const UNAUTHENTICATED_BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
+/// Calls at a time on a connection whose peer has shown no certificate; further ones are refused.
+pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
+
+// --- Wire ------------------------------------------------------------------------------------
+
+/// Shapes of queued jobs on one page that are held against the machines; jobs of further ones get
+/// no reason.
+pub const SHAPES_JUDGED_MAX: usize = 64;
+
+// --- Members ---------------------------------------------------------------------------------
+
+/// One message of the public API to a member: a job file, and what goes with it.
+pub const PUBLIC_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
+/// One message between members, with what is around its payload.
+pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
+/// Headers of one request.
+pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
+/// Entries of the log that a member may lack to be let vote: it has them within a moment.
+pub const MEMBER_LAG_ENTRIES_MAX: u64 = 1_000;
+/// Tries to find out what came of a command, while the leader changes.
+pub const FORWARD_TRIES_MAX: usize = 32;
+/// Batches of promises that wait for the disk; the next one waits in its sweep.
+pub const PROMISE_BATCHES_MAX: usize = 16;
+/// Batches of reports of one node that are being committed; what comes meanwhile goes with the
+/// next.
+pub const REPORT_BATCHES_MAX: usize = 4;
+/// Tickets for data streams that no agent has shown yet; further questions are refused.
+pub const TICKETS_MAX: usize = 16_384;
+/// Those of one user. The output of a job is a question to each of its machines.
+pub const TICKETS_USER_MAX: usize = 4_096;
+/// How long such a ticket is good, in milliseconds.
+pub const TICKET_LIFE_MS: u64 = 30 * 1_000;
+/// Connections to the leader that a member carries for agents; further ones are refused.
+pub const RELAYS_MAX: usize = 16_384;
+/// How long an agent may say nothing on its control stream, in milliseconds; then it is ended.
+pub const SESSION_SILENT_MS: u64 = 15 * 1_000;
+/// Calls of one user that a member answers at a time; further ones wait.
+pub const USER_CALLS_MAX: usize = 64;
+/// Bytes of what waits of one user; beyond it callers are told to come back.
+pub const USER_WAITING_BYTES_MAX: usize = 64 << 20;
+/// What each call counts there beside its request, in bytes.
+pub const WAITING_CALL_BYTES: usize = 4 * 1024;
+/// Watches of one user at one member; further ones are refused.
+pub const USER_WATCHES_MAX: usize = 512;
+/// Job files that a member reads at a time, apart from what must not wait.
+pub const JOB_FILES_READ_MAX: usize = 2;
+/// Bytes of long job files that a member takes of one user in a second, for long: each takes its
+/// time of a processor, and is sent and flushed ahead of all that comes later.
+pub const LONG_FILES_PER_SECOND: u32 = 512 * 1024;
+/// Bytes of them that may come at once before that counts.
+pub const LONG_FILES_BURST: usize = 16 << 20;
+/// Bytes of a job file that is read at once: to hand it to another thread takes longer.
+pub const JOB_FILE_SMALL_BYTES: usize = 8 * 1024;
+/// Latest events that a member keeps for watches; older ones can be watched no more.
+pub const EVENTS_KEPT_MAX: usize = 65_536;
+/// Events that a watch takes at a time, unless one position of the log has more.
+pub const WATCH_EVENTS_MAX: usize = 256;
+/// Jobs that one watch may name.
+pub const WATCH_JOBS_MAX: usize = 1_000;
+/// Allocations of which a member remembers where they ran and how they ended; the oldest go first.
+pub const ATTEMPTS_KEPT_MAX: usize = 50_000;
+/// The file in which a member writes that down; of what would be longer the oldest are left out.
+pub const ATTEMPTS_BOOK_BYTES_MAX: u64 = 64 << 20;
+/// Bytes of what a member tells another of that at once; one allocation more may be in it.
+pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
+/// Bytes that this file leaves free on a member's disk; below that nothing is written to it.
+pub const ATTEMPTS_SPARED_BYTES: u64 = 256 << 20;
+/// Jobs that are looked at for one page of a list; the page then ends early.
+pub const LIST_SCAN_MAX: usize = 100_000;
+/// Plays of the scheduler at a time, to explain a job or to try one out; further ones are refused.
+pub const EXPLAINS_MAX: usize = 2;
+/// Lines at the end of a failed rank's stderr that an explanation shows.
+pub const FAILURE_TAIL_LINES: u32 = 20;
+/// Bytes of them; the latest are kept.
+pub const FAILURE_TAIL_BYTES_MAX: usize = 16 * 1024;
+/// Ranks whose logs are read in one call.
+pub const LOG_RANKS_MAX: usize = 4_096;
+/// Work of one round of the scheduler: jobs and nodes looked at. The next round goes on from there.
+pub const PLAN_WORK_MAX: u64 = 4_000_000;
+
+// --- Backups and restores --------------------------------------------------------------------
+
+/// Backups that a member writes at a time; further ones are refused.
+pub const BACKUPS_MAX: usize = 1;
+/// Pieces of a backup that wait for whoever reads it.
+pub const BACKUP_PIECES_MAX: usize = 2;
+/// Bytes of a part of a backup that is no piece of the state: its head, the keys.
+pub const BACKUP_PART_BYTES_MAX: usize = 256 * 1024;
+
+// --- Code ------------------------------------------------------------------------------------
+
+/// Machines that a member sends code at a time; others wait for their turn.
+pub const CODE_READERS_MAX: usize = 8;
+/// Those of them that get the same files while nodes can read from each other; the others do.
+pub const CODE_FIRST_READERS_MAX: usize = 2;
+/// Nodes that are sent to the same node for the same files.
+pub const CODE_NODE_READERS_MAX: usize = 2;
+/// Bytes of code that a member keeps. What no live job needs goes, that which was used longest ago
+/// first; then nothing more is taken.
+pub const PACKS_BYTES_MAX: u64 = 16 << 30;
+/// One owner's part of it: a quarter.
+pub const PACKS_OWNER_BYTES_MAX: u64 = PACKS_BYTES_MAX / 4;
+/// Uploads that a member keeps, likewise.
+pub const PACKS_MAX: usize = 10_000;
+/// Files of all of them: a member has an entry in memory for each.
+pub const PACKED_MAX: usize = 4_000_000;
+/// Bytes that code leaves free on a member's disk, for the log and for copies of output.
+pub const PACKS_SPARED_BYTES: u64 = 2 * super::LOG_REPLICAS_SPARED_BYTES;
+/// How long code stays at least after it was uploaded or asked for, in milliseconds: an hour. The
+/// job that it is for may not be there before.
+pub const PACK_KEPT_MS: u64 = 3_600 * 1_000;
+/// How long it stays at most without a job that needs it, in milliseconds: 14 days.
+pub const PACK_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
+
+// --- Notices ---------------------------------------------------------------------------------
+
+/// Nodes of which it is told for one job that they are drained, or have a notice.
+pub const LEAVING_TOLD_MAX: usize = 8;
+
+// --- Volumes ---------------------------------------------------------------------------------
+
+/// Jobs that are named of those that have a volume which a node serves.
+pub const FILE_SERVER_JOBS_MAX: usize = 16;
+
+const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
+const _: () = assert!(COMMAND_BYTES_MAX as u64 <= PROPOSALS_KIB_MAX as u64 * 1024);
+const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
+const _: () = assert!(SNAPSHOT_CHUNK_BYTES < MEMBER_MESSAGE_BYTES_MAX);
+const _: () = assert!(LOG_LAST_BYTES < LOG_GROW_BYTES && LOG_LAST_BYTES < LOG_RESERVE_BYTES);
+const _: () = assert!(LOG_RANKS_MAX <= TICKETS_USER_MAX && TICKETS_USER_MAX < TICKETS_MAX);
+const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
+const _: () = assert!(USER_CALLS_MAX * PUBLIC_BYTES_MAX < 100 << 20);
+const _: () = assert!(2 * PUBLIC_BYTES_MAX + WAITING_CALL_BYTES < USER_WAITING_BYTES_MAX);
+const _: () = assert!(USER_CALLS_MAX < PROPOSALS_MAX / 8, "a user leaves room for others");
+const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_BYTES_MAX);

@@ -1,0 +1,223 @@
+//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+
+pub use yard_common::limits::*;
+
+// --- Names and text --------------------------------------------------------------------------
+
+/// A reason that a user gives for a cancel, hold or drain.
+pub const REASON_BYTES_MAX: usize = 512;
+
+// --- Jobs ------------------------------------------------------------------------------------
+
+/// Jobs that may wait for one job.
+pub const DEPENDENTS_MAX: usize = 10_000;
+/// Arrays that may wait for one array index by index; each costs work at every exit of it.
+pub const EACH_DEPENDENTS_MAX: usize = 16;
+/// Jobs of one user that have not ended, unless an operator set another limit for that user;
+/// further ones are refused.
+pub const OWNER_JOBS_MAX: u64 = 200_000;
+/// What those take of the memory of each coordinator, in bytes, unless an operator set another
+/// limit for that user: their files, and those of the jobs that they wait for; further jobs are
+/// refused.
+pub const OWNER_JOB_BYTES_MAX: u64 = 512 << 20;
+/// What a job counts there beside its file, in bytes: one with a short file takes room too.
+pub const JOB_RECORD_BYTES: u64 = 1_024;
+
+// --- Cluster ---------------------------------------------------------------------------------
+
+/// Pools, queues, workspaces, each.
+pub const HOLDERS_MAX: usize = 10_000;
+/// Nodes on which attempts of a job failed that it remembers, to go elsewhere.
+pub const FAILED_NODES_MAX: usize = 8;
+/// Tasks of a job that fail one after the other on one node, while others succeed elsewhere, until
+/// the job stays away from it.
+pub const FAILURES_IN_A_ROW: u32 = 3;
+/// Times that a node is lost within `NODE_FAILURE_WINDOW_MS`, together with what it ran, until it
+/// is cordoned.
+pub const NODE_LOSSES_MAX: usize = 3;
+/// What concerns more than one node in so many has no cause on any one of them.
+pub const WIDESPREAD_ONE_IN: usize = 5;
+/// Reports of one agent that wait for the coordinator; beyond it nothing new is prepared. What is
+/// already there goes on: it adds a bounded number.
+pub const AGENT_OUTBOX_MAX: usize = 16_384;
+/// Length of the unix login of a user: a domain may be part of it.
+pub const LOGIN_BYTES_MAX: usize = 128;
+/// Users.
+pub const PRINCIPALS_MAX: usize = 100_000;
+/// Role grants of one user.
+pub const GRANTS_MAX: usize = 256;
+/// Join and login tokens that are not used yet.
+pub const TOKENS_MAX: usize = 100_000;
+/// Revoked identities.
+pub const REVOCATIONS_MAX: usize = 100_000;
+/// Settings, secrets and volumes, each.
+pub const DEFINITIONS_MAX: usize = 100_000;
+/// A setting's value, a volume definition.
+pub const DEFINITION_BYTES_MAX: usize = 64 * 1024;
+/// Experiments of the cluster.
+pub const EXPERIMENTS_MAX: usize = 1_000_000;
+
+// --- One command -----------------------------------------------------------------------------
+
+/// Timers that one command lets fire; the rest fires with the next.
+pub const TIMERS_PER_APPLY_MAX: usize = 1_024;
+/// Ended jobs that one command forgets.
+pub const FORGET_PER_APPLY_MAX: usize = 256;
+/// Records that one command adds to the rolling digest.
+pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
+
+// --- Memory and time -------------------------------------------------------------------------
+
+/// Remembered requests that made no job; the oldest of whoever made most are forgotten first.
+pub const DEDUP_ENTRIES_MAX: usize = 100_000;
+/// How long those are remembered, in milliseconds: 10 minutes.
+pub const DEDUP_LIFE_MS: u64 = 10 * 60 * 1_000;
+/// Ended jobs in the state; the oldest of whoever has most leave first.
+pub const ENDED_JOBS_MAX: usize = 100_000;
+/// What they take of the memory of each coordinator, in bytes; the same leave first.
+pub const ENDED_BYTES_MAX: u64 = 1 << 30;
+/// What each of them counts there at least, in bytes: so there are never more than that.
+pub const ENDED_JOB_BYTES_LEAST: u64 = ENDED_BYTES_MAX.div_ceil(ENDED_JOBS_MAX as u64);
+/// Rows of the usage roll-up: (day, owner, queue, model). The oldest days leave first.
+pub const USAGE_ROWS_MAX: usize = 1_000_000;
+/// How long an agent may take until an assignment is ready beyond the job's own
+/// `prepare_timeout`, in milliseconds.
+pub const BARRIER_SLACK_MS: u64 = 60 * 1_000;
+
+// --- What machines must have -----------------------------------------------------------------
+
+/// Paths that jobs did not find somewhere and that are remembered; the oldest are forgotten first.
+pub const MISSING_MAX: usize = 128;
+/// How long one that nobody was found to have is remembered, in milliseconds: 10 minutes.
+pub const MISSING_MS: u64 = 10 * 60 * 1_000;
+/// How long one that some nodes have and others lack is remembered after a job missed it last, in
+/// milliseconds: a day. To learn of it anew costs one attempt.
+pub const MISSING_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
+/// Nodes that are asked whether they have what another one lacks.
+pub const MISSING_ASKED: usize = 2;
+/// How long their answer is waited for, in milliseconds; then it is missing everywhere.
+pub const MISSING_ASKED_MS: u64 = 1_500;
+/// Tasks that wait for an answer and go on as soon as it is there; others go on after that time.
+pub const MISSING_WAITS_MAX: usize = 1_024;
+/// How often a task goes elsewhere for what a node lacks; then it has failed.
+pub const ELSEWHERE_MAX: u16 = 2;
+
+// --- The setup of a pool ---------------------------------------------------------------------
+
+/// How long it may take, in milliseconds: at least.
+pub const SETUP_MS_MIN: u64 = 1_000;
+/// At most: a day.
+pub const SETUP_MS_MAX: u64 = 24 * 3_600 * 1_000;
+
+// --- Backups and restores --------------------------------------------------------------------
+
+/// Numbers of jobs that a restore leaves out at least, and for each second since the backup: those
+/// that were given out meanwhile are not given out again.
+pub const RESTORE_JOBS_LEAST: u64 = 1_000_000;
+/// See [`RESTORE_JOBS_LEAST`].
+pub const RESTORE_JOBS_PER_S: u64 = 10_000;
+/// The same for users and nodes: their certificates go on being believed.
+pub const RESTORE_IDS_LEAST: u64 = 10_000;
+/// See [`RESTORE_IDS_LEAST`].
+pub const RESTORE_IDS_PER_S: u64 = 4;
+/// The most ids of nodes that one restore leaves out: tables of nodes are kept by id.
+pub const RESTORE_NODES_MAX: u64 = 1 << 20;
+/// The most ids of users that one restore leaves out: eight years of seconds.
+pub const RESTORE_USERS_MAX: u64 = 1 << 30;
+
+// --- Silence of attempts ---------------------------------------------------------------------
+
+/// Time between two looks at an assignment that counts as silence, at most: what nobody saw, since
+/// the machine slept or its agent was away, is none.
+pub const STALL_GAP_MS_MAX: u64 = 10_000;
+/// Between two warnings of one assignment at least: each is an entry of the log.
+pub const STALL_AGAIN_MS: u64 = 60_000;
+/// How much later an attempt that was to end for its silence is looked at again, if a machine of it
+/// is out of touch just then.
+pub const STALL_DEFER_MS: u64 = 10_000;
+/// Of a CPU, what a rank may use and be silent, in thousandths.
+pub const STALL_CPU_MILLI: u64 = 10;
+/// Bytes that a rank may read and write, or send and get, each second, and be silent.
+pub const STALL_BYTES_PER_S: u64 = 1_024;
+
+// --- What people are told --------------------------------------------------------------------
+
+/// Requests that ended tasks, of which a job remembers who made them, and why.
+pub const CANCELS_KEPT_MAX: usize = 8;
+
+// --- Checkpoints -----------------------------------------------------------------------------
+
+/// Tasks of a job whose checkpoints are remembered beyond their end. Of more, that of a task goes
+/// when the task ends.
+pub const CHECKPOINTS_ENDED_MAX: usize = 16;
+
+// --- Fencing ---------------------------------------------------------------------------------
+
+/// Nodes that decide together whether one of them goes on while nobody leads, itself included.
+/// Larger fleets ask so many, spread over all of them.
+pub const ARBITERS_MAX: usize = 15;
+/// Promises that an arbiter keeps; the oldest go. It is asked for some fifteen nodes, and a promise
+/// matters until the ranks of that node have ended.
+pub const ARBITER_PROMISES_MAX: usize = 256;
+/// The same under a single coordinator: where agents cannot ask each other, its restart would
+/// end all jobs.
+pub const FENCE_ALONE_MS: u64 = 3_600_000;
+/// The longest one.
+pub const FENCE_MS_MAX: u64 = FENCE_ALONE_MS;
+/// How long before their end by the fence ranks get their stop signal, at most. Each second of it
+/// is one less in which a network may heal.
+pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
+
+// --- Health ----------------------------------------------------------------------------------
+
+/// Conditions of one node: some for each device, and those of the machine.
+pub const CONDITIONS_MAX: usize = 4 * NODE_DEVICES_MAX + 16;
+/// GPUs of one node that operators hold back.
+pub const HELD_BACK_MAX: usize = NODE_DEVICES_MAX;
+/// How long a node is cordoned, in milliseconds, until it may come back by a clean check: 10
+/// minutes. Doubles with each cordon that no success came between.
+pub const CORDON_MS: u64 = 10 * 60 * 1_000;
+/// How often it doubles.
+pub const CORDON_DOUBLINGS_MAX: u32 = 6;
+/// Faults of GPUs that an agent remembers; the oldest are forgotten first.
+pub const GPU_FAULTS_MAX: usize = 1_024;
+/// How long a fault of a GPU counts, in milliseconds: a day.
+pub const GPU_FAULT_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
+
+// --- Images ----------------------------------------------------------------------------------
+
+/// Digests that a job remembers: one for each time that its tag has moved between attempts.
+pub const IMAGE_PINS_MAX: usize = 16;
+
+// --- Notices ---------------------------------------------------------------------------------
+
+/// The name of a notice, for people.
+pub const NOTICE_BYTES_MAX: usize = 128;
+
+// --- Repairs ---------------------------------------------------------------------------------
+
+/// How long an attempt has to run until the retries after failures of machines begin anew.
+pub const RETRY_HEALTHY_MS: u64 = 3_600_000;
+/// Gangs that are repaired at a time; further ones wait in their queues as any other task.
+pub const REPAIRS_MAX: usize = 256;
+/// How long a repair waits until its own nodes are rid of the last attempt, though others are free.
+pub const REPAIR_REAP_MS: u64 = 5_000;
+/// How long ranks may go on after a machine of their gang failed, in milliseconds, if the job's own
+/// grace is not shorter.
+pub const REPAIR_GRACE_MS: u64 = 2_000;
+/// How long after a checkpoint an elastic gang may be stopped to grow, in milliseconds.
+pub const GROW_WINDOW_MS: u64 = 5_000;
+
+const _: () = assert!(EACH_DEPENDENTS_MAX <= DEPENDENTS_MAX);
+const _: () = assert!(DEDUP_LIFE_MS < ENDED_LIFE_MS);
+const _: () = assert!(ENDED_JOBS_MAX as u64 <= JOBS_MAX);
+const _: () = assert!(OWNER_JOBS_MAX < JOBS_MAX);
+const _: () = assert!(OWNER_JOBS_MAX * JOB_RECORD_BYTES < OWNER_JOB_BYTES_MAX);
+const _: () = assert!(
+    (DEPENDENCIES_MAX as u64 + 1) * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES)
+        < OWNER_JOB_BYTES_MAX,
+    "any single job fits"
+);
+const _: () = assert!(SETUP_MS_MIN <= SETUP_MS && SETUP_MS <= SETUP_MS_MAX);
+const _: () = assert!(STALL_GAP_MS_MAX < STALL_AGAIN_MS);
+const _: () = assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_MS < REPAIR_HOLD_MS);
