@@ -27,7 +27,7 @@ pub enum AmountError {
     #[error("the unit is missing")]
     UnitMissing,
     /// A unit that is not known.
-    #[error("unknown unit {0}; known are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
+    #[error("unknown unit {0}; valid units are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
     UnitUnknown(String),
     /// More digits after the point than the smallest step.
     #[error("smaller than the smallest step of {0}")]

@@ -299,11 +299,25 @@ impl PrepareStep {
     }
 }
 
+/// The name of a standard Linux signal, such as `SIGSEGV` for 11. Real-time signals have none.
+#[must_use]
+pub fn signal_name(signal: i32) -> Option<&'static str> {
+    const NAMES: &str = "SIGHUP SIGINT SIGQUIT SIGILL SIGTRAP SIGABRT SIGBUS SIGFPE SIGKILL \
+        SIGUSR1 SIGSEGV SIGUSR2 SIGPIPE SIGALRM SIGTERM SIGSTKFLT SIGCHLD SIGCONT SIGSTOP SIGTSTP \
+        SIGTTIN SIGTTOU SIGURG SIGXCPU SIGXFSZ SIGVTALRM SIGPROF SIGWINCH SIGIO SIGPWR SIGSYS";
+    NAMES.split(' ').nth(usize::try_from(signal).ok()?.checked_sub(1)?)
+}
+
+/// `{}` is the stable form that programs read, as in `YARD_LAST_CAUSE`: `Signaled(11)`. `{:#}` is
+/// for people, and names the signal: `Signaled(SIGSEGV)`.
 impl fmt::Display for ExitCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ExitCause::Exited(code) => write!(f, "Exited({code})"),
-            ExitCause::Signaled(signal) => write!(f, "Signaled({signal})"),
+            ExitCause::Signaled(signal) => match signal_name(*signal).filter(|_| f.alternate()) {
+                Some(name) => write!(f, "Signaled({name})"),
+                None => write!(f, "Signaled({signal})"),
+            },
             ExitCause::GpuFault(xid) => write!(f, "GpuFault(xid {xid})"),
             ExitCause::StartFailed(errno) => match start_words(*errno) {
                 Some(words) => write!(f, "StartFailed({words})"),
@@ -321,6 +335,16 @@ impl fmt::Display for ExitCause {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_alternate_form_names_the_signal() {
+        for (signal, name) in [(1, "SIGHUP"), (11, "SIGSEGV"), (31, "SIGSYS"), (37, "37"), (0, "0")]
+        {
+            let cause = ExitCause::Signaled(signal);
+            assert_eq!(format!("{cause:#}"), format!("Signaled({name})"));
+            assert_eq!(cause.to_string(), format!("Signaled({signal})"));
+        }
+    }
 
     #[test]
     fn only_exit_zero_is_success() {

@@ -21,17 +21,17 @@ pub struct NoText {
 
 /// What people take for a text file, by how it begins.
 const OTHERS: [(&[u8], &str, &str); 8] = [
-    (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), no text", AS_CSV),
-    (b"PAR1", "this is a Parquet file, no text", "write the table as CSV"),
-    (b"\x1f\x8b", "this is packed by gzip", "unpack it with gunzip"),
-    (b"%PDF", "this is a PDF, no text", "save it as text"),
-    (b"{\\rtf", "this is rich text (RTF), no plain one", "save it as plain text"),
+    (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), not a text file", AS_CSV),
+    (b"PAR1", "this is a Parquet file, not a text file", "write the table as CSV"),
+    (b"\x1f\x8b", "this file is compressed with gzip", "decompress it with gunzip"),
+    (b"%PDF", "this is a PDF, not a text file", "save it as text"),
+    (b"{\\rtf", "this is rich text (RTF), not plain text", "save it as plain text"),
     (b"<!DOCTYPE html", A_PAGE, NOT_THE_PAGE),
     (b"<!doctype html", A_PAGE, NOT_THE_PAGE),
     (b"<html", A_PAGE, NOT_THE_PAGE),
 ];
 const A_PAGE: &str = "this is a web page, not the file";
-const NOT_THE_PAGE: &str = "download the file itself, such as by its link \"raw\"";
+const NOT_THE_PAGE: &str = "download the file itself, for example from its \"raw\" link";
 const AS_CSV: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 
 /// The text, without a byte-order mark.
@@ -59,10 +59,10 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     if bytes.starts_with(b"PK\x03\x04") {
         let has = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         return match has(b"xl/") || has(b"opendocument.spreadsheet") {
-            true => whole("this is a workbook (.xlsx or .ods), no text", AS_CSV),
+            true => whole("this is a workbook (.xlsx or .ods), not a text file", AS_CSV),
             // Their names are at the end, which may be missing.
             false => whole(
-                "this is a ZIP archive or a workbook, no text",
+                "this is a ZIP archive or a workbook, not a text file",
                 "unpack it, or save the sheet as CSV",
             ),
         };
@@ -113,7 +113,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText>
         _ => Err(NoText {
             line: 0,
             column: 0,
-            message: "the file begins as UTF-16 and is not all of it".into(),
+            message: "the file starts as UTF-16, but is not valid UTF-16".into(),
             fix: "save the file as UTF-8",
         }),
     }

@@ -47,7 +47,7 @@ macro_rules! dense_id {
 
 /// A text that is no 128-bit id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not 32 hexadecimal digits in lower case")]
+#[error("not 32 lowercase hexadecimal digits")]
 pub struct NotAnId;
 
 /// Declares a 128-bit id that displays as 32 hexadecimal digits.

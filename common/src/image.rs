@@ -12,7 +12,7 @@ use std::str::FromStr;
 pub const DOCKER_HUB: &str = "docker.io";
 /// The reference of a job that wants no image, also where its pool has one.
 pub const HOST: &str = "host";
-const EXAMPLE: &str = "write for instance nvcr.io/nvidia/pytorch:25.01-py3";
+const EXAMPLE: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// Bytes of a tag, as the distribution specification has it.
 const TAG_BYTES_MAX: usize = 128;
 
@@ -132,10 +132,14 @@ impl FromStr for Reference {
 
     fn from_str(text: &str) -> Result<Reference, BadReference> {
         if text.is_empty() || text.len() > IMAGE_REFERENCE_BYTES_MAX {
-            return bad(Defect::Malformed, "this is no reference to an image", EXAMPLE);
+            return bad(Defect::Malformed, "this is not an image reference", EXAMPLE);
         }
         if text.contains(char::is_control) {
-            return bad(Defect::ControlCharacter, "it has a control character", EXAMPLE);
+            return bad(
+                Defect::ControlCharacter,
+                "the reference contains a control character",
+                EXAMPLE,
+            );
         }
         match local(text)? {
             Some(local) => Ok(Reference::File(local)),
@@ -168,7 +172,7 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         if path.is_empty() {
             return bad(
                 Defect::NoPath(transport),
-                "it names no file",
+                "the reference has no path",
                 format!("write {transport}/path"),
             );
         }
@@ -179,14 +183,14 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         () if ends(&[".sqsh", ".squashfs", ".sqfs"]) => Format::Squashfs,
         () if ends(&[".tar", ".tar.gz", ".tgz", ".tar.zst"]) => Format::DockerArchive,
         () if ends(&[".sif"]) => {
-            let fix = "take its file system out: apptainer sif dump 4 FILE >image.sqsh";
-            return bad(Defect::Apptainer, "images of Apptainer are not read", fix);
+            let fix = "extract its file system: apptainer sif dump 4 FILE >image.sqsh";
+            return bad(Defect::Apptainer, "Apptainer images are not supported", fix);
         }
         () if text.starts_with(['/', '.', '~']) => {
             let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
             return bad(
                 Defect::UnknownFormat,
-                "this path does not say what kind of image it is",
+                "cannot determine the image format from this path",
                 fix,
             );
         }
@@ -206,27 +210,32 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return bad(
             Defect::Scheme(rest),
-            "a scheme stands in front of it",
+            "an image reference has no URL scheme",
             format!("write {rest}"),
         );
     }
     if let Some(rest) = text.strip_prefix("docker pull ") {
         return bad(
             Defect::Command(rest.trim()),
-            "this is a command",
+            "this is a command, not an image reference",
             format!("write {}", rest.trim()),
         );
     }
     if text == "none" {
         return bad(
             Defect::NamedNone,
-            "this would be an image of Docker Hub",
+            "this would refer to a Docker Hub image",
             format!("for no image, write {HOST}"),
         );
     }
     if text.starts_with("sha256:") || text.starts_with("docker-daemon:") {
-        let fix = "push it, or name the file of: docker save IMAGE -o FILE.tar";
-        return bad(Defect::DockerDaemon, "nodes cannot ask the Docker of this machine", fix);
+        let fix = "push the image to a registry, or use the file from: docker save IMAGE -o \
+             FILE.tar";
+        return bad(
+            Defect::DockerDaemon,
+            "nodes cannot read images from your local Docker daemon",
+            fix,
+        );
     }
     let (name, digest) = match text.split_once('@') {
         None => (text, None),
@@ -235,14 +244,14 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
             None if digest.contains(['#', '/']) => {
                 return bad(
                     Defect::User,
-                    "a user stands in front of it",
+                    "an image reference cannot contain credentials",
                     "name a secret in image.login",
                 );
             }
             None => {
                 return bad(
                     Defect::Digest,
-                    "this is no digest",
+                    "this is not a valid digest",
                     "write @sha256: and all 64 digits",
                 );
             }
@@ -254,7 +263,7 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     if named.is_none() && is_domain(name) {
         return bad(
             Defect::RegistryOnly(name),
-            "this is a registry, and no image of it",
+            "this is a registry, not an image",
             format!("write {name}/TEAM/IMAGE"),
         );
     }
@@ -265,20 +274,20 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_of_tag) {
         return bad(
             Defect::Tag,
-            "this is no tag",
-            "write letters, digits, _, . and - behind one colon",
+            "this is not a valid tag",
+            "write letters, digits, _, . and - after one colon",
         );
     }
     let is_part = |part: &str| {
         part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.bytes().all(is_of_tag)
     };
     if !path.split('/').all(is_part) {
-        return bad(Defect::Malformed, "this is no reference to an image", EXAMPLE);
+        return bad(Defect::Malformed, "this is not an image reference", EXAMPLE);
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {
         let lowercase = text.replacen(path, &path.to_ascii_lowercase(), 1);
         let fix = format!("write {lowercase}");
-        return bad(Defect::Uppercase(&lowercase), "names of images are in lower case", fix);
+        return bad(Defect::Uppercase(&lowercase), "image names must be lowercase", fix);
     }
     let library = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     Ok(Remote { host, repository: format!("{library}{path}"), tag: tag.into(), digest })
@@ -297,8 +306,8 @@ pub fn registry_host(text: &str) -> Result<String, BadReference> {
     if !is_name || !name.bytes().all(is_legal) || port.parse::<u16>().is_err() {
         return bad(
             Defect::Host,
-            "this is no host of a registry",
-            "write for instance registry.example:5000",
+            "this is not a valid registry host",
+            "write for example registry.example:5000",
         );
     }
     let is_hub = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
@@ -371,8 +380,8 @@ mod tests {
             ("Team/App:RC1", "write team/app:RC1"),
             ("docker://$oauthtoken@nvcr.io#nvidia/pytorch", "image.login"),
             ("ubuntu@sha256:abc", "64 digits"),
-            ("ubuntu:", "behind one colon"),
-            ("a/../b", "for instance"),
+            ("ubuntu:", "after one colon"),
+            ("a/../b", "for example"),
             ("registry.example:http/a", "registry.example:5000"),
             ("/images/torch.sif", "apptainer sif dump"),
             ("/images/torch", "oci:DIR"),

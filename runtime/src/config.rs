@@ -113,7 +113,7 @@ pub fn parse<T>(
         let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
         let (column, message) = match decode::look_alike(line) {
             Some(LookAlike { column, name, plain }) => {
-                (column, format!("{name} stands here; write {plain}"))
+                (column, format!("found {name}; write {plain}"))
             }
             None => (at.column, error.message().to_string()),
         };
@@ -246,7 +246,7 @@ impl<'a> Section<'a> {
             self.asked.push(key);
             let at = place(self.text, self.start);
             let fix = format!("add {key} = {what}");
-            self.complain(ErrorCode::FieldMissing, at, key, "", "it must be given", &fix);
+            self.complain(ErrorCode::FieldMissing, at, key, "", "this setting is required", &fix);
             return None;
         }
         self.found(key, what)
@@ -300,7 +300,7 @@ impl<'a> Section<'a> {
         if list.len() > count_max {
             let count = list.len().to_string();
             let message = format!("more than {count_max} entries");
-            let fix = format!("leave at most {count_max}");
+            let fix = format!("keep at most {count_max}");
             self.complain(ErrorCode::OutOfRange, at, key, &count, &message, &fix);
             return Some(Vec::new());
         }
@@ -323,7 +323,7 @@ impl<'a> Section<'a> {
                 let at = place(self.text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
                 let (code, text) = (ErrorCode::OutOfRange, number.as_str());
-                self.complain(code, at, key, text, "it is outside its range", &fix);
+                self.complain(code, at, key, text, "the value is out of range", &fix);
                 default
             }
         }
@@ -396,7 +396,7 @@ impl<'a> Section<'a> {
         }
         if tables.len() > count_max {
             let (at, count) = (place(self.text, value.span().start), tables.len().to_string());
-            let fix = format!("leave at most {count_max}");
+            let fix = format!("keep at most {count_max}");
             self.complain(ErrorCode::OutOfRange, at, key, &count, "too many tables", &fix);
         }
         built
@@ -432,7 +432,7 @@ impl<'a> Section<'a> {
     fn wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, what: &str) {
         let at = place(self.text, value.span().start);
         let raw = self.text.get(value.span()).unwrap_or_default();
-        let message = format!("this is of the kind {}", value.get_ref().type_str());
+        let message = format!("wrong value type: {}", value.get_ref().type_str());
         let fix = format!("write {what}");
         self.complain(ErrorCode::WrongType, at, key, raw, &message, &fix);
     }
@@ -472,7 +472,7 @@ impl<'a> Section<'a> {
             let known = asked.join(", ");
             let fix = match nearest {
                 Some(nearest) => format!("write {nearest}"),
-                None => format!("remove it; what there is: {known}"),
+                None => format!("remove it; valid settings are {known}"),
             };
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
@@ -540,18 +540,18 @@ mod tests {
         let error = settings(text).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "yard.toml:1:1  listen  [Y1007]\n    it must be given\n    \
+            "yard.toml:1:1  listen  [Y1007]\n    this setting is required\n    \
              fix: add listen = \"0.0.0.0:7100\"\n\
              yard.toml:1:1  lisen  [Y1002]\n    there is no such setting\n    \
              did you mean listen?\n    fix: write listen\n\
              yard.toml:2:10  peers = here  [Y1004]\n    invalid socket address syntax\n    \
              fix: write addresses such as \"10.0.0.1:7100\"\n\
-             yard.toml:3:10  strict = 1  [Y1003]\n    this is of the kind integer\n    \
+             yard.toml:3:10  strict = 1  [Y1003]\n    wrong value type: integer\n    \
              fix: write true or false\n\
              yard.toml:5:8  lease.time = long  [Y1004]\n    this is not a duration; \
-             write for instance 90m, 2d, 1h30m, 1-12:00:00 or P7D\n    \
+             write for example 90m, 2d, 1h30m, 1-12:00:00 or P7D\n    \
              fix: write a duration such as \"3s\"\n\
-             yard.toml:6:11  lease.retries = 11  [Y1005]\n    it is outside its range\n    \
+             yard.toml:6:11  lease.retries = 11  [Y1005]\n    the value is out of range\n    \
              fix: write a number from 0 to 10"
         );
     }
@@ -561,9 +561,9 @@ mod tests {
         let error = settings("listen = \n").unwrap_err().to_string();
         assert!(error.starts_with("yard.toml:1:"), "{error}");
         for (text, told) in [
-            ("strict\u{a0} = true", "yard.toml:1:7: a no-break space stands here"),
-            ("strict = true\ndata_dir =\u{a0}\"/x\"", "yard.toml:2:11: a no-break space"),
-            ("data_dir = “/x”", "yard.toml:1:12: a typographic quote stands here; write \""),
+            ("strict\u{a0} = true", "yard.toml:1:7: found a no-break space"),
+            ("strict = true\ndata_dir =\u{a0}\"/x\"", "yard.toml:2:11: found a no-break space"),
+            ("data_dir = “/x”", "yard.toml:1:12: found a typographic quote; write \""),
         ] {
             let error = settings(text).unwrap_err().to_string();
             assert!(error.starts_with(told), "{error}");
@@ -591,7 +591,7 @@ mod tests {
         let many =
             "listen = \"127.0.0.1:1\"\npeers = [\"1.1.1.1:1\", \"1.1.1.1:1\", \"1.1.1.1:1\"]";
         let error = settings(many).unwrap_err();
-        assert_eq!(error.problems()[0].fix, "leave at most 2");
+        assert_eq!(error.problems()[0].fix, "keep at most 2");
         let unknown: String = (0..500).map(|i| format!("key{i} = 1\n")).collect();
         let error = settings(&unknown).unwrap_err();
         assert_eq!(error.problems().len(), CONFIG_PROBLEMS_MAX);

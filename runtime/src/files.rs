@@ -35,13 +35,13 @@ pub enum FileError {
     #[error("{} is not UTF-8", .0.display())]
     NotText(PathBuf),
     /// Others than its owner may read or write it.
-    #[error("{} has mode {:03o}: others may get at it; run chmod go= on it", .0.display(), .1)]
+    #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
     /// It belongs to somebody else.
-    #[error("{} belongs to uid {}, not to uid {} that runs this", .0.display(), .1, .2)]
+    #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
     NotOurs(PathBuf, u32, u32),
     /// The path has no folder to write in.
-    #[error("{} is no path of a file", .0.display())]
+    #[error("{} is not a file path", .0.display())]
     NoFolder(PathBuf),
     /// The new content could not be written.
     #[error("cannot write {}", .0.display())]
@@ -53,7 +53,7 @@ pub enum FileError {
     #[error("cannot rename {} into place", .0.display())]
     Rename(PathBuf, #[source] io::Error),
     /// The folder could not be made.
-    #[error("cannot make the folder {}", .0.display())]
+    #[error("cannot create the directory {}", .0.display())]
     MakeFolder(PathBuf, #[source] io::Error),
     /// Another process works in the folder.
     #[error("{} is in use by another process{}", .0.display(), pid(.1))]

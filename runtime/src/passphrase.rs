@@ -25,7 +25,10 @@ pub struct Recipe {
 
 /// A text that is no recipe, or one that asks for too much.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("it does not say how its key is made of a passphrase, or only a later version can do it")]
+#[error(
+    "the key derivation parameters are missing or invalid, or need a newer version of \
+     Trainyard"
+)]
 pub struct RecipeError;
 
 impl Recipe {

@@ -34,7 +34,7 @@ impl Manager {
         let variable = |name: &str| std::env::var_os(name);
         let found = Manager::find(variable, std::process::id());
         found.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the service manager cannot be told anything");
+            tracing::warn!(%error, "cannot open the service manager's notification socket");
             Manager::default()
         })
     }
@@ -85,7 +85,7 @@ impl Manager {
     fn tell(&self, message: &str) {
         let Some((socket, address)) = &self.socket else { return };
         if let Err(error) = socket.send_to_addr(message.as_bytes(), address) {
-            tracing::warn!(%error, message, "the service manager does not listen");
+            tracing::warn!(%error, message, "cannot notify the service manager");
         }
     }
 }

@@ -32,13 +32,13 @@ pub const SEAL_BYTES: usize = HEAD_BYTES + 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SealError {
     /// A text that is no key.
-    #[error("this is no sealing key")]
+    #[error("this is not a valid sealing key")]
     Key,
     /// It was sealed by a later version, or is damaged.
-    #[error("it is damaged, or sealed by a later version")]
+    #[error("the sealed data is damaged, or was sealed by a newer version")]
     Format,
     /// It was sealed with another key, for something else, or is damaged.
-    #[error("it cannot be opened: it is damaged, or not what it is said to be")]
+    #[error("cannot decrypt the sealed data: it is damaged, or belongs to another key or object")]
     Refused,
 }
 

@@ -39,13 +39,13 @@ pub struct Options {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter cannot be read.
-    #[error("{0:?} is no log filter; write for instance info, or yard_agent=debug,info")]
+    #[error("{0:?} is not a valid log filter; write for example info, or yard_agent=debug,info")]
     Filter(String, #[source] ParseError),
     /// The process has a log already.
-    #[error("the log is set up already")]
+    #[error("logging is already initialized")]
     Twice(#[source] TryInitError),
     /// The log is gone.
-    #[error("the log has ended")]
+    #[error("logging has shut down")]
     Gone(#[source] reload::Error),
 }
 

@@ -66,8 +66,8 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
     let index = |text: &str| match parse_integer(text, 0, i64::from(ARRAY_TASKS_MAX) - 1) {
         Ok(index) => Ok(index as TaskIndex),
         Err(issue) if issue.code == ErrorCode::WrongType => {
-            let fix = "write for instance 0-9, 1,5,7 or 0-99:10";
-            Err(Issue::new(ErrorCode::WrongType, "these are no indices of tasks", fix))
+            let fix = "write for example 0-9, 1,5,7 or 0-99:10";
+            Err(Issue::new(ErrorCode::WrongType, "these are not valid task indices", fix))
         }
         Err(issue) => Err(issue),
     };
@@ -80,7 +80,7 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
         // To some 1:10 are ten numbers, to Python nine, and here a step of one index.
         let (first, step) = (index(range)?, step as TaskIndex);
         let range = format!("{}-{}", first.min(step), first.max(step));
-        let message = "a step stands behind a range, and this is none";
+        let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {range}"));
         return Err(issue.nearest(Some(range)));
     }
@@ -113,13 +113,15 @@ type TaskCount = Count<1, ARRAY_TASKS_MAX>;
 record! {
     /// A task for each index. Short form: `0-199%16`, at most 16 of them at a time.
     pub struct Array manual check check_array {
-        /// The indices; none: one for each row of `each`.
+        /// Task indices, such as `0-199` or `0-90:10`. Required without `each`; with `each`, the
+        /// rows to run, from 0.
         indices: Option<Indices> = None,
-        /// Tasks that run at the same time; none: as many as fit.
+        /// Maximum number of concurrent tasks; unlimited by default. `yard set JOB --max-running`
+        /// changes it.
         max_running: Option<TaskCount> = None,
-        /// Failed tasks after which no more are started; none: never.
+        /// Number of failed tasks after which waiting tasks are canceled. Running tasks continue.
         max_failures: Option<TaskCount> = None,
-        /// The parameters of the tasks: rows, or the file that has them.
+        /// Task parameters: a list with one mapping per task, or a CSV or JSON file.
         each: Option<Each> = None,
     }
 }
@@ -135,7 +137,7 @@ fn check_array(value: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
         && range.end() > rows
     {
         let message = format!("each has {rows} rows, which are 0 to {}", rows - 1);
-        let issue = Issue::new(ErrorCode::OutOfRange, message, "name rows that are there");
+        let issue = Issue::new(ErrorCode::OutOfRange, message, "use indices of existing rows");
         walk.within("indices", |walk| walk.refuse(node, issue));
     }
 }
@@ -171,6 +173,10 @@ impl Part for Array {
 
     fn outline() -> Vec<Outline> {
         Array::fields()
+    }
+
+    fn type_name() -> String {
+        "indices or mapping".into()
     }
 }
 
@@ -249,7 +255,11 @@ impl Part for ParamValues {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValues> {
         if let Value::List(items) = &node.value {
             if items.is_empty() {
-                let issue = Issue::new(ErrorCode::OutOfRange, "there is no value", "write some");
+                let issue = Issue::new(
+                    ErrorCode::OutOfRange,
+                    "the parameter has no values",
+                    "add at least one value",
+                );
                 walk.refuse(node, issue);
                 return None;
             }

@@ -99,7 +99,7 @@ impl<'a> Records<'a> {
         let end = self.text.find([self.separator, '\n', '\r']).unwrap_or(self.text.len());
         let (field, rest) = self.text.split_at(end);
         if field.contains('"') {
-            return Err("a quote stands inside a value without quotes");
+            return Err("an unquoted value contains a quote");
         }
         self.text = rest;
         Ok(field.trim_end().to_string())
@@ -126,7 +126,7 @@ impl<'a> Records<'a> {
             true => Ok(out),
             false => {
                 self.line = line;
-                Err("something follows the closing quote")
+                Err("unexpected text after the closing quote")
             }
         }
     }

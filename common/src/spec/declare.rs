@@ -1,7 +1,8 @@
 //! Macros that declare the types of a job file: `record!` a mapping, `words!` a closed list.
 //!
 //! What a field is called, what it holds and what it is by default stands in one line; reading,
-//! writing, unknown keys and the printed whole follow from it.
+//! writing, unknown keys and the printed whole follow from it. The doc comment of a field is its
+//! description in `yard schema` and in `docs/reference/job-file.md`, so write it for users.
 
 /// Declares a mapping of a job file: its fields with name, type and default, in the order in
 /// which they are written. A field without a default is required. `short "x"`: a single value is
@@ -34,6 +35,10 @@ macro_rules! record {
                 }
             }
 
+            fn type_name() -> String {
+                format!("mapping, or only its `{}`", $short)
+            }
+
             fn outline() -> Vec<$crate::spec::walk::Outline> {
                 $name::fields()
             }
@@ -53,6 +58,10 @@ macro_rules! record {
 
             fn write(&self, detail: Detail) -> Json {
                 self.write_record(detail)
+            }
+
+            fn type_name() -> String {
+                format!("mapping, or only its `{}`", $short)
             }
 
             fn outline() -> Vec<$crate::spec::walk::Outline> {
@@ -97,6 +106,7 @@ macro_rules! record {
             pub(crate) fn fields() -> Vec<$crate::spec::walk::Outline> {
                 vec![$($crate::spec::walk::Outline {
                     key: record!(@key [$field $($key)?]),
+                    type_name: <$type as Part>::type_name(),
                     default: record!(@default $type $(, $default)?),
                     about: concat!($($about),*).trim().to_string(),
                     inner: <$type as Part>::outline(),
@@ -185,6 +195,10 @@ macro_rules! words {
 
             fn print(&self) -> $crate::spec::json::Json {
                 $crate::spec::json::Json::Text(self.as_str().to_string())
+            }
+
+            fn scalar_name() -> String {
+                [$(concat!("`", $word, "`")),*].join(", ")
             }
         }
     };

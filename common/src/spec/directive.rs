@@ -51,7 +51,7 @@ pub(super) fn read(line: &str) -> Line<'_> {
 fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let bad = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
-        Issue::new(ErrorCode::Syntax, "this line is no directive", fix)
+        Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)
     };
     let separated = rest.strip_prefix(':').unwrap_or(rest);
     if separated.len() == rest.len() && !rest.starts_with(char::is_whitespace) {
@@ -92,7 +92,7 @@ fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let is_free = is_text(&path) || value.starts_with(['"', '\'', '[', '{']);
     if !is_free && value.split_whitespace().skip(1).any(is_second) {
         let fix = "write a #YARD line for each field";
-        return Err(Issue::new(ErrorCode::Syntax, "two fields stand on this line", fix));
+        return Err(Issue::new(ErrorCode::Syntax, "this line sets two fields", fix));
     }
     let value = if is_text(&path) { without_quotes(value) } else { value.into() };
     Ok((path, value))

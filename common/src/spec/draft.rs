@@ -107,8 +107,8 @@ impl Draft {
                     continue;
                 }
                 Line::Set(..) => {
-                    let message = "this line stands after the first command, and sets nothing";
-                    let fix = "write #YARD lines at the head of the script";
+                    let message = "this line comes after the first command, and sets nothing";
+                    let fix = "move #YARD lines to the top of the script";
                     Issue::new(ErrorCode::Syntax, message, fix)
                 }
                 Line::Bad(issue) => issue,
@@ -410,14 +410,14 @@ fn short_form(text: &str) -> (Option<&str>, Option<&str>) {
 }
 
 fn too_large(spec: &JobSpec, size: usize) -> Problem {
-    let mut message = format!("the job takes {size} bytes, at most {SPEC_BYTES_MAX}");
+    let mut message = format!("the job takes {size} bytes, and the limit is {SPEC_BYTES_MAX}");
     let rows = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
         let bytes = each.write(Detail::Changed).to_string().len();
         message.push_str(&format!("; {bytes} of them are the rows of each"));
         bytes
     });
     let of_rows = rows.is_some_and(|bytes| bytes > size / 2);
-    let fix = if of_rows { each::TOO_LARGE } else { "put data into files of their own" };
+    let fix = if of_rows { each::TOO_LARGE } else { "move the data into separate files" };
     let field = if of_rows { "array.each" } else { "" };
     let issue = Issue::new(ErrorCode::FileTooLarge, message, fix);
     place(issue, At::NOWHERE, field.into(), String::new())
@@ -480,7 +480,7 @@ fn put(root: &mut Node, steps: &[String], node: Node) -> Result<(), Issue> {
         Issue::new(ErrorCode::UnknownField, message, fix)
     };
     if steps.len() > JOB_FILE_DEPTH_MAX || steps.iter().any(String::is_empty) {
-        return Err(bad("this is no path of a field"));
+        return Err(bad("this is not a valid field path"));
     }
     let mut here = root;
     for step in steps {
@@ -504,8 +504,8 @@ fn put(root: &mut Node, steps: &[String], node: Node) -> Result<(), Issue> {
                 item.ok_or_else(|| bad("the list in the file has no such item"))?
             }
             Value::Scalar(text, _) => {
-                let message = format!("the field above it is {} already", shown(text));
-                let fix = "set the field above it as a whole";
+                let message = format!("the parent field is already {}", shown(text));
+                let fix = "set the parent field as a whole";
                 return Err(Issue::new(ErrorCode::Conflict, message, fix));
             }
         };

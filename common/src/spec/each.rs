@@ -105,7 +105,7 @@ impl Part for Row {
         let entries = walk.entries(node)?;
         if let Some((key, value)) = entries.iter().find(|(_, value)| value.is_null()) {
             let fix = "write \"\" for an empty value";
-            let issue = Issue::new(ErrorCode::WrongType, "this is nothing, not a text", fix);
+            let issue = Issue::new(ErrorCode::WrongType, "this is null, not a string", fix);
             walk.within(&key.text, |walk| walk.refuse(value, issue));
             return None;
         }
@@ -149,7 +149,7 @@ pub(super) fn check_names<'a>(
     };
     if is_empty {
         let fix = format!("add a parameter, such as {example}");
-        walk.refuse(node, Issue::new(ErrorCode::FieldMissing, "there is no parameter", fix));
+        walk.refuse(node, Issue::new(ErrorCode::FieldMissing, "the row has no parameters", fix));
     }
 }
 
@@ -165,7 +165,7 @@ impl Part for Each {
         };
         if items.is_empty() {
             let fix = "add rows such as {lr: 1e-4}, or leave each out";
-            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, "there is no row", fix));
+            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, "the list has no rows", fix));
             return None;
         }
         if items.len() > EACH_ROWS_MAX {
@@ -204,6 +204,10 @@ impl Part for Each {
             Each::File(path) => path.write(detail),
             Each::Rows(rows) => rows.write(detail),
         }
+    }
+
+    fn type_name() -> String {
+        "list of mappings, or path".into()
     }
 }
 

@@ -69,27 +69,27 @@ features! {
         "leave the field out, and give the job a low priority";
     /// Gangs whose size may change.
     Elastic = "elastic jobs" ["regrow_after"],
-        "write one number of nodes";
+        "write a fixed number of nodes";
     /// Gangs of several groups.
     Roles = "roles" ["roles"],
         "write nodes for all groups together, and let the command choose its part by \
             YARD_NODE_RANK";
     /// Nodes held ready for a failure.
     Spares = "spare nodes" ["spares"],
-        "leave the field out: after a failure of a machine the job is tried again on others";
+        "leave the field out: after a node failure, the job is retried on other nodes";
     /// Alternatives of shape.
     Alternatives = "alternatives" ["any_of"],
         "leave the field out, and ask for the shape that you want most";
     /// Shares of one GPU.
-    GpuShares = "shares of a GPU" [],
+    GpuShares = "fractional GPUs" [],
         "write a whole GPU: 1";
     /// MIG instances.
     Mig = "MIG instances" ["resources.mig"],
         "leave the field out, and ask for a whole GPU: resources.gpus: 1";
     /// Rank-wise visibility and indices of GPUs.
-    GpuViews = "other views of GPUs" ["resources.gpus.visible", "resources.gpus.ids"],
-        "leave the field out: ranks see all GPUs of the node, and take the one of \
-            YARD_LOCAL_RANK";
+    GpuViews = "GPU visibility options" ["resources.gpus.visible", "resources.gpus.ids"],
+        "leave the field out: ranks see all GPUs of the node, and select one by \
+         YARD_LOCAL_RANK";
     /// Constraints by topology.
     Topology = "topology constraints" ["place.within", "place.prefer"],
         "leave the field out, and name nodes by place.labels or place.only_nodes";
@@ -113,7 +113,7 @@ features! {
         ["launch=horovod", "launch=chainer", "launch=cntk"],
         "write launch: mpi: they run on it";
     /// Another MPI than Open MPI.
-    MpiKinds = "other kinds of MPI" ["launch_options.mpi=mpich", "launch_options.mpi=intel"],
+    MpiKinds = "other MPI implementations" ["launch_options.mpi=mpich", "launch_options.mpi=intel"],
         "leave the field out: Open MPI starts the ranks";
     /// TensorFlow.
     LaunchTensorflow = "TensorFlow launchers" ["launch=tensorflow"],
@@ -136,9 +136,9 @@ features! {
         "write launch: plain, and start ray on each node with the address YARD_MASTER_ADDR";
     /// One process that starts the rest itself.
     LaunchCustom = "custom launchers" ["launch=custom"],
-        "write launch: plain with ranks_per_node: 1, and go on where YARD_RANK is 0";
+        "write launch: plain with ranks_per_node: 1, and continue only where YARD_RANK is 0";
     /// The submitter's directory on the nodes.
-    Code = "shipped directories" ["code"],
+    Code = "code uploads" ["code"],
         "leave the field out, and write a workdir that all nodes share";
     /// A virtual environment of the job's packages.
     Packages = "Python packages" ["python"],
@@ -163,27 +163,27 @@ features! {
         "leave the field out, and write the path on the nodes into env or the command";
     /// Logs in a place of the user's.
     LogDirs = "log directories" ["logs.dir"],
-        "leave the field out, and fetch the output with `yard logs JOB`";
+        "leave the field out, and read the logs with `yard logs JOB`";
     /// How much output is kept, and for how long.
-    LogLimits = "limits of logs" ["logs.max_per_rank", "logs.keep"],
+    LogLimits = "log limits" ["logs.max_per_rank", "logs.keep"],
         "leave the field out";
     /// Checkpoints that are published, asked for again and again, or waited for at a stop.
     Checkpoints = "published and periodic checkpoints"
         ["checkpoint.mode=published", "checkpoint.every", "checkpoint.max_grace"],
-        "leave the field out: one is asked for before the time limit, and by `yard \
-            checkpoint JOB`";
+        "leave the field out: a checkpoint is requested before the time limit, and by `yard \
+         checkpoint JOB`";
     /// Isolation beyond the default.
     StrictIsolation = "strict leases" ["isolation.class=strict", "isolation.lease"],
-        "leave the field out: an attempt whose machine is lost ends itself soon";
+        "leave the field out: an attempt on a lost node stops itself shortly afterwards";
     /// Jobs that are neither moved nor killed.
     TolerantIsolation = "tolerant leases" ["isolation.class=tolerant"],
-        "leave the field out: an attempt whose machine is lost ends itself soon";
+        "leave the field out: an attempt on a lost node stops itself shortly afterwards";
     /// Watching for silence.
     Stalls = "stall limits" ["stall.warn", "stall.kill"],
         "leave the field out, and set a time_limit";
     /// Messages to webhooks.
     Notifications = "notifications" ["notify"],
-        "leave the field out, and let a script go on after `yard wait JOB`";
+        "leave the field out, and send the notification from a script after `yard wait JOB`";
 }
 
 const _: () = assert!(Feature::ALL.len() <= 64, "a set of features is one word");

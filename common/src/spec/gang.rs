@@ -101,16 +101,16 @@ pub fn ranks_per_node(asked: RanksPerNode, resources: &Resources, launch: Launch
 record! {
     /// What each node of a group gives to the attempt; its ranks there share it.
     pub struct Resources check check_resources {
-        /// CPUs. Auto: with GPUs, the same share of the pool's smallest node as the GPUs are;
-        /// else 1 per rank.
+        /// CPUs per node. `auto` is 1 per rank or, with GPUs, the same share of the smallest
+        /// suitable node as the GPUs.
         cpus: Auto<Cpus> = Auto::Auto,
-        /// Memory. Auto: as the CPUs.
+        /// Memory per node. `auto` is the same share of a node as the CPUs or GPUs.
         memory: Auto<Bytes> = Auto::Auto,
-        /// GPUs, whole or a share of one.
+        /// GPUs per node, such as `8`, `h100:8`, `[h100:8, h200:8]` or `0.5`.
         gpus: Gpus = Gpus::NONE,
-        /// MIG instances instead of GPUs.
+        /// MIG instances per node, instead of GPUs. `yard node show` lists a node's profiles.
         mig: Option<Mig> = None,
-        /// Scratch and logs; none: bounded by the node only.
+        /// Per-node limit on scratch files, logs and outputs; unlimited by default.
         disk: Option<Bytes> = None,
     }
 }
@@ -138,7 +138,7 @@ fn check_resources(value: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if value.mig.is_some() && value.gpus.count != GpuCount::None {
         let issue = Issue::new(
             ErrorCode::Conflict,
-            "a node of the job gives either GPUs or MIG instances",
+            "a job cannot request both GPUs and MIG instances on a node",
             "keep resources.gpus or resources.mig",
         );
         walk.within("mig", |walk| walk.report(gpus, String::new(), issue));
@@ -147,13 +147,17 @@ fn check_resources(value: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if constrained && value.mig.is_none() && value.gpus.count == GpuCount::None {
         let issue = Issue::new(
             ErrorCode::FieldMissing,
-            "the GPUs have a model or a memory, but no count",
+            "the GPU request has a model or a memory size, but no count",
             "add the count: {count: 8, model: h100}",
         );
         walk.within("gpus", |walk| walk.report(gpus, String::new(), issue));
     }
     if value.memory == Auto::Fixed(Bytes(0)) {
-        let issue = Issue::new(ErrorCode::OutOfRange, "a rank needs memory", "write some, or auto");
+        let issue = Issue::new(
+            ErrorCode::OutOfRange,
+            "a rank needs memory",
+            "write an amount above zero, or auto",
+        );
         walk.within("memory", |walk| walk.report(map.at, "0".into(), issue));
     }
 }
@@ -175,7 +179,7 @@ impl Scalar for Mig {
         let (profile, count) = text.split_once(':').unwrap_or((text, "1"));
         let count = parse_integer(count, 1, NODE_DEVICES_MAX as i64)? as u16;
         let profile = profile.parse().map_err(|()| {
-            let message = "this is no MIG profile";
+            let message = "this is not a MIG profile";
             let fix = "write it as `nvidia-smi mig -lgip` shows it, in lower case: 1g.10gb";
             Issue::new(ErrorCode::UnknownValue, message, fix)
         })?;
@@ -192,13 +196,13 @@ record! {
     pub struct NodeSelector check check_node_selector {
         /// Labels that a node must have.
         labels: BTreeMap<LabelKey, LabelValue> = BTreeMap::new(),
-        /// Nodes that are never used.
+        /// Nodes that the job must not use, at most 1,024.
         exclude_nodes: Vec<NodeName> = Vec::new(),
-        /// The only nodes that are used; empty: any.
+        /// The only nodes that the job may use, at most 1,024. An empty list allows all nodes.
         only_nodes: Vec<NodeName> = Vec::new(),
-        /// A level of the topology that the whole gang must fit into: `rack`.
+        /// Reserved for a topology level, such as `rack`, that the whole gang must fit into.
         within: Option<Name> = None,
-        /// A level of the topology that the gang should fit into.
+        /// Reserved for a topology level that the gang should fit into if possible.
         prefer: Option<Name> = None,
     }
 }
@@ -222,7 +226,7 @@ fn check_node_selector(value: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<
     let only: std::collections::BTreeSet<_> = value.only_nodes.iter().collect();
     if let Some(both) = value.exclude_nodes.iter().find(|node| only.contains(node)) {
         let message = "this node is also in place.only_nodes";
-        let issue = Issue::new(ErrorCode::Conflict, message, "name it in one of the two");
+        let issue = Issue::new(ErrorCode::Conflict, message, "remove it from one of the two lists");
         walk.within("exclude_nodes", |walk| walk.report(at, both.to_string(), issue));
     }
 }
@@ -230,9 +234,9 @@ fn check_node_selector(value: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<
 record! {
     /// An alternative shape of the job.
     pub struct Alternative manual {
-        /// Different machines.
+        /// Number of nodes of this alternative.
         nodes: Nodes = Nodes::ONE,
-        /// What each of them gives.
+        /// Per-node resources of this alternative.
         resources: Resources = Resources::defaults(),
     }
 }
@@ -256,17 +260,18 @@ impl Part for Alternative {
 record! {
     /// One group of a gang of several.
     pub struct Role manual {
-        /// The group's name: `ps`.
+        /// Name of the role, such as `ps`.
         name: Name,
-        /// Different machines.
+        /// Number of nodes of the role.
         nodes: Nodes = Nodes::ONE,
-        /// Ranks on each of them.
+        /// Processes on each node of the role.
         ranks_per_node: RanksPerNode = Auto::Auto,
-        /// What each of them gives.
+        /// Per-node resources of the role.
         resources: Resources = Resources::defaults(),
-        /// What its ranks run.
+        /// Command that the role's ranks run.
         command: Command,
-        /// Whether its end is that of the job. Else it is stopped when the first role has ended.
+        /// Whether the job waits for this role. If false, the role is stopped when the first role
+        /// has finished.
         decides: bool = true,
     }
 }

@@ -45,7 +45,7 @@ impl GpuMemory {
 }
 
 impl Scalar for GpuMemory {
-    const WHAT: &'static str = "the memory of a GPU such as 80GB";
+    const WHAT: &'static str = "a GPU memory size such as 80GB";
 
     fn parse(text: &str) -> Result<GpuMemory, Issue> {
         let sold = text.ends_with(['g', 'G']).then(|| format!("{text}B"));
@@ -89,8 +89,8 @@ impl Scalar for Model {
         if is_name(&name) {
             return Ok(Model(name));
         }
-        let message = "this is no model of a GPU";
-        Err(Issue::new(ErrorCode::BadName, message, "write for instance h100 or a100"))
+        let message = "this is not a GPU model";
+        Err(Issue::new(ErrorCode::BadName, message, "write for example h100 or a100"))
     }
 
     fn print(&self) -> Json {
@@ -101,15 +101,16 @@ impl Scalar for Model {
 record! {
     /// GPUs of one node. Short forms: `8`, `h100:8`, `[h100:8, h200:8]`, `0.5`.
     pub struct Gpus manual {
-        /// How many devices, or which share of one.
+        /// Number of GPUs, or a fraction of one GPU. A fraction is accounted for, but not enforced.
         count: GpuCount = GpuCount::None,
-        /// Models that will do, in order of preference; empty: any.
+        /// Acceptable GPU models, in order of preference. An empty list allows any model.
         model: Vec<Model> = Vec::new(),
-        /// Memory that each device has at least.
+        /// Minimum memory per GPU. An 80 GB H100 has less than `80GiB`.
         memory: GpuMemory = GpuMemory::ANY,
-        /// Which of them a rank sees: all of the node, or its own.
+        /// GPUs in `CUDA_VISIBLE_DEVICES`: all of the job's GPUs on the node, or only the rank's
+        /// share.
         visible: Visible = Visible::Node,
-        /// How they are named to a rank: uuid or index.
+        /// Whether `CUDA_VISIBLE_DEVICES` contains UUIDs or indices.
         ids: GpuIds = GpuIds::Uuid,
     }
 }
@@ -143,7 +144,7 @@ impl Gpus {
             };
             walk.refuse(
                 items[odd].1,
-                Issue::new(ErrorCode::Conflict, "one count holds for all models", fix),
+                Issue::new(ErrorCode::Conflict, "all models must have the same count", fix),
             );
         }
         // `a100` alone is one, as in the GRES of Slurm.
@@ -235,6 +236,10 @@ impl Part for Gpus {
     fn outline() -> Vec<Outline> {
         Gpus::fields()
     }
+
+    fn type_name() -> String {
+        "count, `MODEL:COUNT`, list or mapping".into()
+    }
 }
 
 /// Reads a model, a count, or both, in the orders and with the signs that people use.
@@ -245,14 +250,14 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
     }
     let last = lower.rsplit(':').next().unwrap_or_default();
     if is_all(last) || last == "auto" {
-        let fix =
-            "write how many, such as 8; or gpus: 1 beside exclusive: true, for all of a machine";
-        return Err(Issue::new(ErrorCode::WrongType, "this is no number of GPUs", fix));
+        let fix = "write a count, such as 8; for all GPUs of a node, write gpus: 1 and exclusive: \
+             true";
+        return Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix));
     }
     let profile = lower.split(':').next().unwrap_or_default();
     if profile.parse::<MigProfile>().is_ok() {
         let fix = format!("write it into resources.mig: {lower}");
-        return Err(Issue::new(ErrorCode::WrongType, "this is a profile of MIG", fix));
+        return Err(Issue::new(ErrorCode::WrongType, "this is a MIG profile", fix));
     }
     let is_count = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_digit() || c == '-')
@@ -271,13 +276,13 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
         (None, Some(number)) if number.len() == 4 && number.bytes().all(|b| b.is_ascii_digit()) => {
             let nearest = format!("{}:1", name_of_number(number));
             let fix = format!("write {nearest}");
-            let issue = Issue::new(ErrorCode::OutOfRange, "no machine has so many GPUs", fix);
+            let issue = Issue::new(ErrorCode::OutOfRange, "no node has that many GPUs", fix);
             Err(issue.nearest(Some(nearest)))
         }
         (_, Some(count)) => Ok((model, Some(GpuCount::parse(count)?))),
         (Some(name), None) if !is_certain(name) => {
-            let fix = "write for instance 8 or h100:8";
-            Err(Issue::new(ErrorCode::WrongType, "this is no number of GPUs", fix))
+            let fix = "write for example 8 or h100:8";
+            Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix))
         }
         (_, None) => Ok((model, None)),
     }
@@ -379,7 +384,7 @@ impl Scalar for GpuCount {
     fn parse(text: &str) -> Result<GpuCount, Issue> {
         let Some(fraction) = text.strip_prefix("0.") else {
             if text.contains('.') {
-                let message = "only a share of one GPU may be fractional";
+                let message = "a fractional GPU count must be less than 1";
                 let fix = "write a whole number, or less than 1";
                 return Err(Issue::new(ErrorCode::OutOfRange, message, fix));
             }
@@ -392,8 +397,8 @@ impl Scalar for GpuCount {
         match parts.filter(|parts| legal && (1..GPU_PARTS).contains(parts)) {
             Some(parts) => Ok(GpuCount::Part(parts)),
             None => {
-                let message = "a share of a GPU is from 0.0001 to 0.9999";
-                Err(Issue::new(ErrorCode::OutOfRange, message, "write for instance 0.5"))
+                let message = "a fractional GPU must be from 0.0001 to 0.9999";
+                Err(Issue::new(ErrorCode::OutOfRange, message, "write for example 0.5"))
             }
         }
     }

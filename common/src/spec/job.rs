@@ -27,107 +27,128 @@ pub(crate) const REGROW_AFTER: DurationMs = DurationMs::minutes(10);
 record! {
     /// The fields of a job. Plain data: only a [`super::JobSpec`] is known to be valid.
     pub struct JobFields manual check check_job {
-        /// The version of the format.
+        /// Version of the job file format.
         version: Count<1, 1> = Count::LEAST,
-        /// The job's name; none: its file's, else its program's.
+        /// Job name, which need not be unique. Defaults to the name of the job file, or else of the
+        /// program.
         name: Option<Name> = None,
-        /// The tenancy boundary that it belongs to.
+        /// Workspace that owns the job. Workspaces separate tenants.
         workspace: Name = Name::of_default(),
-        /// A group of jobs, created on first use.
+        /// Experiment that groups related jobs. It is created on first use.
         experiment: Option<Name> = None,
-        /// Labels of the user's choice.
+        /// Up to 64 labels that are stored with the job.
         labels: BTreeMap<LabelKey, LabelValue> = BTreeMap::new(),
-        /// Where it waits.
+        /// Queue in which the job waits.
         queue: Name = Name::of_default(),
-        /// Where it runs; none: any pool that the queue allows.
+        /// Pool in which the job runs. Defaults to any pool that the queue allows.
         pool: Option<Name> = None,
-        /// Its order in the queue, -1000 to 1000; higher comes first.
+        /// Order within the queue; higher runs first. `low` is -500, `normal` is 0 and `high` is
+        /// 500.
         priority: Priority = Priority::NORMAL,
-        /// How long each attempt may run; none: as the queue has it, else no limit.
+        /// Wall-clock limit per attempt, from the start of its ranks. Defaults to the queue's
+        /// default, or else no limit.
         time_limit: Option<DurationMs> = None,
-        /// When it may start at the earliest: a time, or +2h.
+        /// Earliest start time. `+2h` counts from submission.
         not_before: Option<NotBefore> = None,
-        /// Jobs that must end first.
+        /// Up to 64 jobs that must finish first. `after: 812` is short for `after.ok`.
         after: After = After::NONE,
-        /// Whether it waits until it is released.
+        /// Whether the job is held until you run `yard release`.
         hold: bool = false,
-        /// Whether it gives way to others; none: as the queue has it.
+        /// Reserved for allowing other jobs to preempt this job.
         preemptible: Option<bool> = None,
-        /// How many machines; all start together.
+        /// Number of nodes, from 1 to 10,000, which all start together. A range makes the job
+        /// elastic.
         nodes: Nodes = Nodes::ONE,
-        /// Ranks on each of them. Auto: one for each GPU with torch and mpi, else one.
+        /// Processes per node. `auto` is one per whole GPU with launchers such as `torch` and
+        /// `mpi`, and otherwise 1.
         ranks_per_node: RanksPerNode = Auto::Auto,
-        /// What each node gives.
+        /// Per-node resources, shared by the ranks on that node.
         resources: Resources = Resources::defaults(),
-        /// Whether nobody else runs on its machines.
+        /// Whether the job gets whole nodes, with no other jobs on them.
         exclusive: bool = false,
-        /// Which nodes will do.
+        /// Constraints on the nodes that the job may use.
         place: NodeSelector = NodeSelector::anywhere(),
-        /// Further nodes, held ready for a failure.
+        /// Number of spare nodes that are reserved to replace lost ones. Nodes and spares together
+        /// are at most 10,000.
         spares: Count<0, GANG_NODES_MAX> = Count::LEAST,
-        /// How long an elastic gang waits for a replacement before it goes on smaller.
+        /// How long an elastic job waits for a replacement node before it shrinks, and how long an
+        /// attempt runs before it may restart to grow. At most `1h`.
         regrow_after: DurationMs = REGROW_AFTER,
-        /// Further choices of shape, in order, after the one of `nodes` and `resources`.
+        /// Reserved for alternatives to `nodes` and `resources`, in order of preference.
         any_of: Vec<Alternative> = Vec::new(),
-        /// What starts the ranks.
+        /// Launcher that starts the ranks and sets the framework's environment variables.
         launch: Launch = Launch::Plain,
         /// Options of the launcher.
         launch_options: LaunchOptions = LaunchOptions::NONE,
-        /// What each rank runs; set unless there are roles.
+        /// Command that each rank runs: a shell command line, or an argument list that runs without
+        /// a shell. Required without `roles`.
         command: Option<Command> = None,
-        /// Words appended to the command.
+        /// Arguments that are appended to the command. `yard run job.yaml -- ARGS` sets them.
         args: Vec<Text> = Vec::new(),
-        /// The shell of commands that are a line.
+        /// Shell that runs a `command` or `prepare` given as a string. The first item is an
+        /// absolute path.
         shell: Vec<Word> = default_shell(),
-        /// Groups of different kind, in place of nodes, ranks, resources and command.
+        /// Up to 16 groups of nodes, each with its own command and resources. They replace `nodes`,
+        /// `ranks_per_node`, `resources` and `command`.
         roles: Vec<Role> = Vec::new(),
-        /// Run once on each node before the ranks.
+        /// Command that runs once on each node before the ranks start.
         prepare: Option<Command> = None,
-        /// How long the gang may take to get ready.
+        /// Time limit for `prepare` on each node. All nodes must be ready one minute later,
+        /// including the job's files and volumes.
         prepare_timeout: DurationMs = DurationMs::minutes(15),
-        /// Whether nodes are checked before the start.
+        /// Whether the nodes test their connections to each other before the ranks start.
         preflight: bool = false,
-        /// The Python environment that each node installs; none: no environment is made.
+        /// Python environment that each node installs. A single path is short for `python.file`.
         python: Option<Python> = None,
-        /// The directory to ship; none: nothing.
+        /// Local directory that is uploaded with the job. A relative path starts at the job file.
         code: Option<LocalPath> = None,
-        /// Where ranks start; none: the code's root, else the directory of submission.
+        /// Working directory, which must exist on each node. Defaults to the root of `code`, or
+        /// else the submission directory; a relative path starts there too.
         workdir: Option<AnyPath> = None,
-        /// Variables of every rank.
+        /// Environment variables of every rank. Names that start with `YARD_` or `AZ_BATCHAI_` are
+        /// reserved.
         env: BTreeMap<EnvName, Text> = BTreeMap::new(),
-        /// Variables of the submitter's shell that are passed on.
+        /// Environment variables that are copied from your shell at submission: names, patterns
+        /// such as `NCCL_*`, or `all`.
         inherit_env: InheritEnv = InheritEnv::NONE,
-        /// Secrets by variable.
+        /// Workspace secrets, by environment variable. `NAME: secret` sets the variable to the path
+        /// of a file.
         secrets: BTreeMap<EnvName, SecretRef> = BTreeMap::new(),
-        /// The mode that is taken away from new files.
+        /// Permission bits that are cleared on new files, as a quoted octal number.
         umask: Umask = Umask::DEFAULT,
-        /// Limits of each process.
+        /// Process resource limits, as with `ulimit`.
         limits: Limits = Limits::DEFAULT,
-        /// A container image; none: the node itself.
+        /// Container image to use as the root file system. Defaults to the pool's image, if any; a
+        /// single value is short for `image.ref`.
         image: Option<Image> = None,
-        /// Volumes.
+        /// Volumes that are mounted on the job's nodes.
         mounts: Vec<Mount> = Vec::new(),
-        /// Input directories by id.
+        /// Files that the job reads, which are checked before it starts: `ID: path`, or `ID:
+        /// JOB:OUTPUT` for another job's output.
         inputs: BTreeMap<Ident, Input> = BTreeMap::new(),
-        /// Output directories by id.
+        /// Files and directories that are kept after the job: a list of names, or a mapping such as
+        /// `{model: {path: out}}`.
         outputs: Outputs = Outputs::default(),
-        /// Output of the ranks.
+        /// Size limit, retention and export of stdout and stderr.
         logs: Logs = Logs::DEFAULT,
-        /// Checkpoints; none: the job has none that the cluster should know of.
+        /// Where the job stores checkpoints, and how they are requested. A single path is short for
+        /// `checkpoint.dir`.
         checkpoint: Option<Checkpoint> = None,
-        /// How attempts are kept apart.
+        /// What happens to ranks on an unreachable node. A single value is short for
+        /// `isolation.class`.
         isolation: Isolation = Isolation::DEFAULT,
-        /// How often it is tried again.
+        /// Retry budgets for failed attempts. `none` disables retries.
         retry: Retry = Retry::defaults(),
-        /// How ranks are stopped.
+        /// How ranks are stopped. A single duration is short for `stop.grace`.
         stop: Stop = Stop::DEFAULT,
-        /// What happens when ranks write nothing.
+        /// Detection of hung jobs.
         stall: Stall = Stall::DEFAULT,
-        /// A task for each index.
+        /// Runs one task per index. `0-199%16` is short for 200 tasks, at most 16 at a time.
         array: Option<Array> = None,
-        /// A task for each combination of parameters.
+        /// Runs one task per combination of parameters. Each parameter is a list, or an inclusive
+        /// integer range such as `0..9`.
         sweep: Option<Sweep> = None,
-        /// Webhooks that are told of events.
+        /// Reserved for webhooks that receive job events.
         notify: Vec<Notify> = Vec::new(),
     }
 }

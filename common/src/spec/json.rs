@@ -106,13 +106,17 @@ fn parse(text: &str, by_hand: bool, problems: &mut Problems) -> Option<Node> {
     let mut reader = Reader { text, by_hand, position, line, counted, nodes, problems };
     let result = reader.value(0).and_then(|node| {
         reader.skip_space();
-        if reader.position == text.len() { Ok(node) } else { Err("text after the end".into()) }
+        if reader.position == text.len() {
+            Ok(node)
+        } else {
+            Err("unexpected text after the JSON value".into())
+        }
     });
     match result {
         Ok(node) => Some(node),
         Err(Failure { code, message }) => {
             let at = reader.at();
-            let issue = Issue::new(code, message, "correct the text at this place");
+            let issue = Issue::new(code, message, "correct the JSON at this position");
             reader.problems.push(place(issue, at, String::new(), String::new()));
             None
         }
@@ -278,11 +282,11 @@ impl Reader<'_> {
         // Python writes them.
         if matches!(word, "NaN" | "Infinity" | "-Infinity") {
             let text = word.to_lowercase().replace("infinity", "inf");
-            let message = format!("{word} is no JSON; write \"{text}\"");
+            let message = format!("{word} is not valid JSON; write \"{text}\"");
             return Err(Failure { code: ErrorCode::Syntax, message });
         }
         if !matches!(word, "true" | "false" | "null") && !is_number(word) {
-            return Err("this is no number, true, false or null; a text needs quotes".into());
+            return Err("this is not a number, true, false or null; a string needs quotes".into());
         }
         self.position += end;
         Ok(word.to_string())
@@ -293,7 +297,7 @@ impl Reader<'_> {
         let mut out = String::new();
         loop {
             let rest = &self.text[self.position..];
-            let end = rest.find(['"', '\\', '\n']).ok_or("the text has no closing quote")?;
+            let end = rest.find(['"', '\\', '\n']).ok_or("the string has no closing quote")?;
             out.push_str(&rest[..end]);
             self.position += end;
             match rest.as_bytes()[end] {
@@ -302,7 +306,7 @@ impl Reader<'_> {
                     return Ok(out);
                 }
                 b'\\' => out.push(self.escape()?),
-                _ => return Err("the text has no closing quote on its line".into()),
+                _ => return Err("the string has no closing quote on its line".into()),
             }
         }
     }
@@ -317,7 +321,7 @@ impl Reader<'_> {
             Some(b'f') => '\u{c}',
             Some(b @ (b'"' | b'\\' | b'/')) => b.into(),
             Some(b'u') => return self.unicode_escape(),
-            _ => return Err("there is no such escape".into()),
+            _ => return Err("invalid escape sequence".into()),
         };
         self.position += 2;
         Ok(plain)
@@ -329,9 +333,9 @@ impl Reader<'_> {
             let digits = self.text.get(self.position + 2..self.position + 6);
             let legal = |s: &&str| s.bytes().all(|b| b.is_ascii_hexdigit());
             let is_escape = self.text[self.position..].starts_with("\\u");
-            let digits = digits.filter(|s| is_escape && legal(s)).ok_or("a bad \\u escape")?;
+            let digits = digits.filter(|s| is_escape && legal(s)).ok_or("invalid \\u escape")?;
             self.position += 6;
-            u32::from_str_radix(digits, 16).map_err(|_| "a bad \\u escape".into())
+            u32::from_str_radix(digits, 16).map_err(|_| "invalid \\u escape".into())
         };
         let mut code = unit()?;
         if (0xd800..0xdc00).contains(&code) {

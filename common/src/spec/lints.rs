@@ -31,7 +31,7 @@ pub(super) fn tell(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
         walk.within("args", |walk| words(args, walk));
     }
     if let (Some(node), [shell]) = (map.get("shell"), job.shell.as_slice()) {
-        let message = format!("{shell} takes the command for the name of a file");
+        let message = format!("{shell} will treat the command as a file name");
         walk.within("shell", |walk| walk.warn(&node.at, message, format!("write [{shell}, -c]")));
     }
 }
@@ -57,7 +57,7 @@ fn variables(env: &Node, walk: &mut Walk<'_>) {
     if let Some((key, node)) =
         entries.iter().find(|(_, n)| text(n).starts_with(is_typographic_quote))
     {
-        let message = format!("typographic quotes are a part of the value of {}", key.text);
+        let message = format!("typographic quotes become part of the value of {}", key.text);
         walk.warn(&node.at, message, "write plain quotes: \"");
     }
 }
@@ -94,16 +94,22 @@ fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
             (None, '"' | '\'') => quote = Some(c),
             (None, '#') if begins => return None,
             (None, '\u{a0}' | '\u{202f}' | '\u{2007}' | '\u{3000}') => {
-                return Some(("a no-break space parts no words", "write a plain space"));
+                return Some((
+                    "a no-break space does not separate arguments",
+                    "write a plain space",
+                ));
             }
             (None, c) if begins && is_typographic_quote(c) => {
                 return Some((
-                    "typographic quotes are letters to a shell",
+                    "a shell does not treat typographic quotes as quotes",
                     "write plain quotes: \"",
                 ));
             }
             (None, '\u{2010}'..='\u{2015}' | '\u{2212}') if begins && next.is_alphabetic() => {
-                return Some(("a typographic dash begins no option", "write plain dashes: --"));
+                return Some((
+                    "a typographic dash does not start an option",
+                    "write plain dashes: --",
+                ));
             }
             _ => {}
         }
@@ -118,7 +124,8 @@ fn of_line(node: &Node, text: &str, walk: &mut Walk<'_>) {
     }
     // Lines that YAML has folded into one keep the backslashes of their ends.
     if !text.trim_end().contains('\n') && text.contains(" \\ ") {
-        let message = "the lines are one, and a backslash in it makes the next space a word";
+        let message =
+            "YAML joins these lines, so the backslash turns the next space into an argument";
         walk.warn(
             &node.at,
             message,
@@ -150,9 +157,12 @@ fn program(node: &Node, walk: &mut Walk<'_>) {
     let are_lines = texts(node).count() > 1 && texts(node).all(|(_, text, _)| text.contains(' '));
     let fix = match are_lines {
         true => "write the lines below command: |, each on its own".to_string(),
-        false => format!("write its words one by one: [{name}, ...], or the command as one line"),
+        false => format!(
+            "write each argument as its own item: [{name}, ...], or the command as one line"
+        ),
     };
-    let message = format!("the first word is the program, and none is called \"{text}\"");
+    let message =
+        format!("the first item is the program, so \"{text}\" is treated as one program name");
     walk.warn(&first.at, message, fix);
 }
 
@@ -163,14 +173,14 @@ fn words(node: &Node, walk: &mut Walk<'_>) {
         if let Some((option, value)) =
             pair.filter(|_| text.starts_with('-') && style == Style::Plain)
         {
-            let message = format!("\"{text}\" is one word");
+            let message = format!("\"{text}\" is passed as one argument");
             let fix = format!("write two: {option}, \"{}\"", value.trim());
             return walk.warn(&item.at, message, fix);
         }
         let first = text.chars().next().unwrap_or(' ');
         if is_typographic_quote(first) || matches!(first, '\u{2010}'..='\u{2015}' | '\u{2212}') {
-            let message = "a typographic quote or dash begins this word";
-            return walk.warn(&item.at, message, "write the plain one");
+            let message = "this argument starts with a typographic quote or dash";
+            return walk.warn(&item.at, message, "write a plain quote or dash");
         }
     }
 }

@@ -29,6 +29,7 @@ mod lints;
 mod nearest;
 mod nested;
 mod print;
+mod reference;
 mod roles;
 mod rows;
 mod rules;
@@ -65,6 +66,7 @@ pub use job::JobFields;
 pub use nearest::nearest;
 pub use print::schema;
 pub use problem::{Problem, Problems, Warning};
+pub use reference::reference_page;
 
 use crate::id::TaskIndex;
 use array::Array;

@@ -64,7 +64,7 @@ pub(super) const STAGE: [&str; 13] = [
 
 /// What to write where nodes do not know of each other.
 const KNOWN_TO_EACH_OTHER: &str = "write the launcher of your framework, such as launch: torch or \
-    mpi; or let the command tell its part by YARD_RANK";
+    mpi; or let the command select its work by YARD_RANK";
 
 /// A command of the job, and how often it is started.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +89,7 @@ pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
             if starter.is_none() && !is_alone && !names_variables(job, command) {
                 let nodes = started.nodes;
                 let message =
-                    format!("each of {nodes} nodes runs this by itself, and none knows the others");
+                    format!("each of {nodes} nodes runs an independent copy of this command");
                 walk.warn(&node.at, message, KNOWN_TO_EACH_OTHER);
             }
         });
@@ -120,13 +120,14 @@ fn judge(
             return Some(starter);
         }
         Launch::Plain if times == 1 => {
-            format!("each of {nodes} nodes starts {name} by itself, and none knows the others")
+            format!("each of {nodes} nodes starts an independent copy of {name}")
         }
         _ if times > 1 => format!(
-            "{name} starts ranks by itself, and launch: {launch} starts it {times} times on a node"
+            "{name} starts its own ranks, and launch: {launch} starts it {times} times on a \
+             node"
         ),
         _ if is_right => return Some(starter),
-        _ => format!("{name} starts ranks by itself, and so does launch: {launch}"),
+        _ => format!("{name} starts its own ranks, and so does launch: {launch}"),
     };
     let fix = starter.fix(launch, walk);
     // Ranks of `plain` have nothing to do with each other: so many launchers may well be meant.

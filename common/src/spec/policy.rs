@@ -58,7 +58,7 @@ impl Scalar for Priority {
 }
 
 impl Scalar for JobId {
-    const WHAT: &'static str = "the number of a job";
+    const WHAT: &'static str = "a job id";
     const LIST_MAX: usize = DEPENDENCIES_MAX;
 
     fn parse(text: &str) -> Result<JobId, Issue> {
@@ -79,13 +79,14 @@ impl Scalar for JobId {
 record! {
     /// Jobs that must end first.
     pub struct After manual check check_after {
-        /// These must succeed. `after: 812` is the short form.
+        /// Jobs that must succeed.
         ok: Vec<JobId> = Vec::new(),
-        /// These must end in any way.
+        /// Jobs that must finish, with any result.
         any: Vec<JobId> = Vec::new(),
-        /// These must fail.
+        /// Jobs that must finish without succeeding.
         failed: Vec<JobId> = Vec::new(),
-        /// Arrays of the same size: each task waits for the task of its own index to succeed.
+        /// Arrays with the same indices as this job. Each task waits for the task with its index to
+        /// succeed.
         each: Vec<JobId> = Vec::new(),
     }
 }
@@ -132,6 +133,10 @@ impl Part for After {
     fn outline() -> Vec<Outline> {
         After::fields()
     }
+
+    fn type_name() -> String {
+        "job id, list or mapping".into()
+    }
 }
 
 fn check_after(value: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
@@ -144,14 +149,14 @@ fn check_after(value: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
     jobs.sort_unstable();
     if let Some(pair) = jobs.windows(2).find(|pair| pair[0] == pair[1]) {
         let issue =
-            Issue::new(ErrorCode::Conflict, "this job is named twice", "name it in one list");
+            Issue::new(ErrorCode::Conflict, "this job is listed twice", "list it only once");
         walk.report(map.at, pair[0].to_string(), issue);
     }
 }
 
 words! {
     /// A signal that a job may ask for. `SIG` in front is understood.
-    pub enum SignalName("the name of a signal") {
+    pub enum SignalName("a signal name") {
         /// Hang up.
         Hup = "HUP",
         /// Interrupt, as Ctrl-C.
@@ -172,7 +177,7 @@ words! {
 pub struct Signal(pub SignalName);
 
 impl Scalar for Signal {
-    const WHAT: &'static str = "the name of a signal such as TERM";
+    const WHAT: &'static str = "a signal name such as TERM";
 
     fn parse(text: &str) -> Result<Signal, Issue> {
         let upper = text.to_ascii_uppercase();
@@ -197,23 +202,29 @@ words! {
 record! {
     /// Where checkpoints are, and how they are asked for.
     pub struct Checkpoint reads "dir" check check_checkpoint {
-        /// The directory.
+        /// Checkpoint directory, on storage that all nodes share.
         dir: AbsPath,
-        /// How they are kept.
+        /// With `simple`, all attempts share `dir`. With `published`, each attempt has its own
+        /// subdirectory.
         mode: CheckpointMode = CheckpointMode::Simple,
-        /// A signal beside the request file; none: the file only.
+        /// Signal that is sent with a checkpoint request, in addition to the request file. It takes
+        /// the same values as `stop.signal`.
         signal: Option<Signal> = None,
-        /// How long a stop waits for one, and how long before the time limit one is asked for.
+        /// How long a stop waits for a checkpoint, and how long before the time limit one is
+        /// requested. With `format`, stops do not wait by default.
         notice: DurationMs = Checkpoint::NOTICE,
-        /// How often one is asked for; none: when it is needed.
+        /// Interval between periodic checkpoint requests, at least one second.
         every: Option<DurationMs> = None,
-        /// How long a stop waits at most while the job reports progress.
+        /// Maximum time that a stop waits while the job reports checkpoint progress.
         max_grace: DurationMs = Checkpoint::MAX_GRACE,
-        /// How nodes recognize complete checkpoints; none: the job reports them.
+        /// Layout by which nodes find and verify the checkpoints of an unmodified script. Only in
+        /// `simple` mode.
         format: Option<CheckpointFormat> = None,
-        /// An option that is appended to the command with the checkpoint, if there is one.
+        /// Option such as `--resume_from_checkpoint`, appended to the command with
+        /// `$YARD_RESUME_FROM` unless that is empty.
         resume_flag: Option<Word> = None,
-        /// Whether each task of an array has its own directory; none: it has, if the cluster can.
+        /// Whether each task of an array or sweep gets `dir/task-I` in `simple` mode. Defaults to
+        /// true if the cluster supports it.
         per_task: Option<bool> = None,
     }
 }
@@ -271,7 +282,7 @@ pub(crate) fn not_zero(
     if value.is_some_and(|value| value.ms() == 0) {
         let at = map.get(key).map_or(map.at, |node| &node.at);
         let fix = "write a longer time, or leave the field out";
-        let issue = Issue::new(ErrorCode::OutOfRange, "zero has no meaning here", fix);
+        let issue = Issue::new(ErrorCode::OutOfRange, "this duration cannot be zero", fix);
         walk.within(key, |walk| walk.report(at, "0s".into(), issue));
     }
 }
@@ -291,9 +302,10 @@ words! {
 record! {
     /// How attempts are kept apart.
     pub struct Isolation short "class" check check_isolation {
-        /// The class.
+        /// Isolation class. If you omit it, the pool's class applies, or else `fenced`.
         class: IsolationClass = IsolationClass::Fenced,
-        /// How long the machine may be silent; none: as the cluster has it.
+        /// How long a node may be unreachable before the attempt is considered lost. Defaults to
+        /// the pool's lease.
         lease: Option<DurationMs> = None,
     }
 }
@@ -320,11 +332,11 @@ words! {
 record! {
     /// How ranks are stopped.
     pub struct Stop reads "grace" {
-        /// The first signal.
+        /// Signal that asks the ranks to stop: `TERM`, `INT`, `HUP`, `QUIT`, `USR1` or `USR2`.
         signal: Signal = Signal(SignalName::Term),
-        /// How long until everything is killed.
+        /// Time between the stop signal and killing all processes.
         grace: DurationMs = DurationMs::seconds(30),
-        /// Who gets the signal.
+        /// Whether the stop signal goes to each rank's program or to every process.
         to: StopTo = StopTo::Main,
     }
 }
@@ -338,9 +350,11 @@ impl Stop {
 record! {
     /// What happens when ranks write nothing.
     pub struct Stall check check_stall {
-        /// After this a warning is shown; none: never.
+        /// Time without activity of any rank after which `yard ls` and `yard why` show a warning.
+        /// `none` disables the warning.
         warn: Option<DurationMs> = Some(DurationMs::minutes(10)),
-        /// After this the attempt ends as stalled; none: never.
+        /// Time without activity of any rank after which the attempt fails with `Stalled`. Must not
+        /// be shorter than `stall.warn`.
         kill: Option<DurationMs> = None,
     }
 }
@@ -357,15 +371,19 @@ fn check_stall(value: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
         && kill < warn
     {
         let at: &At = map.get("kill").map_or(map.at, |node| &node.at);
-        let message = format!("the attempt would end before the warning after {warn}");
-        let issue = Issue::new(ErrorCode::Conflict, message, "let stall.warn come first, or none");
+        let message = format!("the attempt would be killed before the warning at {warn}");
+        let issue = Issue::new(
+            ErrorCode::Conflict,
+            message,
+            "make stall.warn shorter than stall.kill, or set it to none",
+        );
         walk.within("kill", |walk| walk.report(at, kill.to_string(), issue));
     }
 }
 
 words! {
     /// What a webhook is told of.
-    pub enum NotifyOn("an event of a job") {
+    pub enum NotifyOn("a job event") {
         /// An attempt runs.
         Started = "started",
         /// An attempt failed and is tried again.
@@ -386,9 +404,9 @@ words! {
 record! {
     /// A webhook of the cluster that is told of events.
     pub struct Notify {
-        /// Of which.
+        /// Events that are sent to the webhook.
         on: Vec<NotifyOn>,
-        /// The webhook's name.
+        /// Name of the webhook.
         webhook: Name,
     }
 }

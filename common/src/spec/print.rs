@@ -138,7 +138,7 @@ fn origin(given: Option<&Node>) -> String {
 }
 
 /// A value on one line.
-fn flow(value: &Json) -> String {
+pub(super) fn flow(value: &Json) -> String {
     match value {
         Json::Text(text) => scalar(text),
         Json::List(items) => {

@@ -74,7 +74,8 @@ impl Scalar for Producer {
 
     fn parse(text: &str) -> Result<Producer, Issue> {
         let fix = "write a job id, a job name or last, with [INDEX] for one task";
-        Producer::read(text).ok_or_else(|| Issue::new(ErrorCode::BadName, "this names no job", fix))
+        Producer::read(text)
+            .ok_or_else(|| Issue::new(ErrorCode::BadName, "this is not a job id or name", fix))
     }
 
     fn print(&self) -> Json {

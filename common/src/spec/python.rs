@@ -13,8 +13,8 @@ use minicbor::{Decode, Encode};
 record! {
     /// A Python environment that each node installs before the ranks start.
     pub struct Python manual check check_python {
-        /// The file in `code` that lists the packages: a requirements file, pyproject.toml, uv.lock
-        /// or a conda environment.yml.
+        /// File in `code` that lists the packages: a requirements file, `pyproject.toml`, `uv.lock`
+        /// or a conda `environment.yml`.
         file: RelPath,
         /// Optional dependencies of the project to install.
         extras: Vec<ExtraName> = Vec::new(),
@@ -22,7 +22,8 @@ record! {
         groups: Vec<ExtraName> = Vec::new(),
         /// Requirements to install first, because other packages import them while they build.
         preinstall: Vec<Requirement> = Vec::new(),
-        /// Whether packages build in a temporary environment; none: unless `preinstall` is set.
+        /// Whether packages are built in a temporary environment. Defaults to true unless
+        /// `preinstall` is set.
         build_isolation: Option<bool> = None,
     }
 }
@@ -114,7 +115,7 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
         (Some(first), _) => {
             Err(format!("line {}: {}; {}", first.at.line, first.message, first.fix))
         }
-        (None, root) => root.ok_or_else(|| "it is not YAML".into()),
+        (None, root) => root.ok_or_else(|| "the file is not valid YAML".into()),
     }
 }
 
@@ -135,6 +136,10 @@ impl Part for Python {
 
     fn outline() -> Vec<Outline> {
         Python::fields()
+    }
+
+    fn type_name() -> String {
+        "path or mapping".into()
     }
 }
 
@@ -161,7 +166,8 @@ fn with_extras(text: &str) -> Option<(&str, &str)> {
 
 fn check_python(value: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if with_extras(value.file.as_str()).is_some() {
-        let issue = Issue::new(ErrorCode::Conflict, "extras is set too", "list all in extras");
+        let issue =
+            Issue::new(ErrorCode::Conflict, "extras is set too", "list all of them in extras");
         walk.within("file", |walk| walk.report(map.at, value.file.to_string(), issue));
     }
     for (key, names) in [("extras", &value.extras), ("groups", &value.groups)] {
@@ -184,7 +190,8 @@ impl Scalar for ExtraName {
         if is_name && text.starts_with(is_plain) && text.len() <= NAME_BYTES_MAX {
             return Ok(ExtraName(text.into()));
         }
-        let message = "a name has 1 to 63 letters, digits, -, _ and ., and starts with no symbol";
+        let message = "a name has 1 to 63 letters, digits, -, _ and ., and starts with a letter or \
+             digit";
         Err(Issue::new(ErrorCode::BadName, message, "write it as it is in pyproject.toml"))
     }
 
@@ -268,7 +275,7 @@ mod tests {
             ("{file: r.txt, extras: [a]}", "r.txt has no extras"),
             ("{file: environment.yml, groups: [a]}", "environment.yml has no groups"),
             ("{file: 'uv.lock[a]', extras: [b]}", "extras is set too"),
-            ("{file: uv.lock, extras: [--all]}", "starts with no symbol"),
+            ("{file: uv.lock, extras: [--all]}", "starts with a letter or digit"),
             ("{file: r.txt, preinstall: [torch>=2,<3]}", "in quotes if it has a comma"),
         ] {
             let found = read(python).unwrap_err();

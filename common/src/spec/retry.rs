@@ -255,17 +255,18 @@ impl Part for RetryRules {
 record! {
     /// How often a failed attempt is tried again. `none` in place of the mapping: never.
     pub struct Retry manual {
-        /// After failures of machines and of the cluster.
+        /// Retries after node and cluster failures.
         infra: Retries = Retries::constant(20),
-        /// After failures of the job itself.
+        /// Retries after failures of the job itself.
         user: Retries = Retries::constant(0),
-        /// After the cluster took the resources back.
+        /// Retries after the cluster reclaimed the resources, for example in a drain.
         preempted: Budget = Budget::Unlimited,
-        /// How long to wait before.
+        /// Delay before a retry, which doubles from the first value up to the second. There is no
+        /// delay after a lost node.
         backoff: Backoff = Retry::BACKOFF,
-        /// An attempt that ran for so long gives back what `infra` has spent, and its delay.
+        /// Run time after which an attempt resets the `retry.infra` count and the delay.
         healthy: DurationMs = DurationMs::minutes(60),
-        /// Budgets of their own for some causes.
+        /// Up to 8 separate retry budgets by cause, such as `{exited: {75: 5}, out_of_memory: 0}`.
         on: RetryRules = RetryRules::default(),
     }
 }
@@ -312,6 +313,10 @@ impl Part for Retry {
 
     fn outline() -> Vec<Outline> {
         Retry::fields()
+    }
+
+    fn type_name() -> String {
+        "mapping or `none`".into()
     }
 }
 

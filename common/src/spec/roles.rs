@@ -34,7 +34,7 @@ fn one_command(job: &JobFields) -> Option<Issue> {
     if !is_one {
         return None;
     }
-    conflict(format!("launch {launch} has one command"), "write nodes in place of roles")
+    conflict(format!("launch {launch} does not support roles"), "write nodes instead of roles")
 }
 
 fn names(job: &JobFields) -> Option<Issue> {
@@ -42,7 +42,7 @@ fn names(job: &JobFields) -> Option<Issue> {
         return None;
     }
     let role = job.roles.iter().find(|role| !TENSORFLOW.contains(&role.name.as_str()))?;
-    let message = format!("TensorFlow has no task that is called {}", role.name);
+    let message = format!("TensorFlow has no task type {}", role.name);
     conflict(message, "write chief, master, worker, ps or evaluator")
 }
 
@@ -55,7 +55,8 @@ fn end(job: &JobFields) -> Option<Issue> {
         return None;
     }
     conflict(
-        "either every role decides the end of the job, or the first alone, with one node",
+        "either every role decides when the job finishes, or only the first, which must have \
+         one node",
         "put the role that decides first, and write decides: false in all others",
     )
 }
@@ -65,8 +66,9 @@ fn servers(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
     let is_server = |name: &str| SERVERS.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));
     if let Some(role) = server.filter(|_| job.roles.iter().all(|role| role.decides)) {
-        let message = format!("the job ends when every role has ended, {} as well", role.name);
-        let fix = "if it is to end with the first role, write decides: false in the others";
+        let message =
+            format!("the job finishes only when every role has exited, including {}", role.name);
+        let fix = "to finish with the first role, write decides: false in the others";
         walk.warn(&node.at, message, fix);
     }
 }
@@ -95,12 +97,12 @@ mod tests {
         for (launch, roles, expected) in [
             ("torch", format!("{chief}, {worker}"), ""),
             ("tensorflow", format!("{chief}, {quiet}"), ""),
-            ("plain", format!("{chief}, {{name: ps, command: a}}"), "the job ends when every role"),
+            ("plain", format!("{chief}, {{name: ps, command: a}}"), "the job finishes only when"),
             ("plain", format!("{worker}, {quiet}"), "either every role decides"),
             ("plain", format!("{quiet}, {chief}"), "either every role decides"),
             ("plain", format!("{chief}, {worker}, {quiet}"), "either every role decides"),
             ("plain", quiet.to_string(), "either every role decides"),
-            ("mpi", format!("{chief}, {worker}"), "launch mpi has one command"),
+            ("mpi", format!("{chief}, {worker}"), "launch mpi does not support roles"),
             ("tensorflow", "{name: boss, command: a}".into(), "TensorFlow has no task"),
         ] {
             let told = told(launch, &roles);

@@ -22,7 +22,7 @@ pub(crate) fn read(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
         }
         if rows.list.is_empty() && found.is_empty() {
             let fix = "write a row of parameters for each task";
-            found.push(problem(0, 0, "the file has no row", fix));
+            found.push(problem(0, 0, "the file has no rows", fix));
         }
     }
     for one in found.list() {
@@ -108,7 +108,7 @@ impl Rows {
         let [Node { value: Value::Map(columns), at }] = self.list.as_slice() else { return };
         let is_column = |(_, node): &(Key, Node)| matches!(node.value, Value::Map(_));
         if !columns.is_empty() && columns.iter().all(is_column) {
-            let message = "this is a table by columns, and a task needs a row";
+            let message = "this table is stored by columns, but each task needs a row";
             let fix = "write a list of rows; in pandas: to_json(..., orient=\"records\")";
             problems.push(problem(at.line, at.column, message, fix));
             self.list.clear();

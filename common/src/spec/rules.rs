@@ -27,9 +27,9 @@ use crate::limits::GANG_NODES_MAX;
 
 /// Files that list packages for other tools, and what to name instead.
 const OF_OTHER_TOOLS: [(&str, &str); 3] = [
-    ("poetry.lock", "name pyproject.toml, or what `poetry export -o requirements.txt` writes"),
-    ("Pipfile", "name what `pipenv requirements > requirements.txt` writes"),
-    ("Pipfile.lock", "name what `pipenv requirements > requirements.txt` writes"),
+    ("poetry.lock", "use pyproject.toml, or the output of `poetry export -o requirements.txt`"),
+    ("Pipfile", "use the output of `pipenv requirements > requirements.txt`"),
+    ("Pipfile.lock", "use the output of `pipenv requirements > requirements.txt`"),
 ];
 
 /// A rule's view of the job.
@@ -108,12 +108,12 @@ impl<'n> Rules<'_, '_, 'n> {
         ];
         for (key, _) in shape.into_iter().filter(|(_, set)| *set && !job.roles.is_empty()) {
             let fix = format!("put {key} into the roles, or drop them");
-            self.conflict(key, format!("roles take the place of {key}"), fix);
+            self.conflict(key, format!("{key} cannot be combined with roles"), fix);
         }
         // Else the job would start with the defaults: one node and no GPU.
         let first = shape[..2].iter().any(|(key, set)| *set || !self.is_clean(key));
         if !job.any_of.is_empty() && job.roles.is_empty() && !first {
-            let message = "any_of has further choices, and there is no first one";
+            let message = "any_of lists alternatives, but the job has no first choice";
             let fix = "write nodes and resources of the first choice at the top";
             let issue = Issue::new(ErrorCode::FieldMissing, message, fix);
             self.report("any_of", issue);
@@ -121,7 +121,7 @@ impl<'n> Rules<'_, '_, 'n> {
         let mut names: Vec<&str> = self.job.roles.iter().map(|role| role.name.as_str()).collect();
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            let message = format!("two roles are called {}", pair[0]);
+            let message = format!("two roles are named {}", pair[0]);
             self.conflict("roles", message, "give each its own name");
         }
     }
@@ -140,17 +140,20 @@ impl<'n> Rules<'_, '_, 'n> {
             let message =
                 format!("{total} nodes with spares, at most {GANG_NODES_MAX} are allowed");
             let key = if nodes > 0 { "roles" } else { "spares" };
-            self.report(key, Issue::new(ErrorCode::OutOfRange, message, "ask for fewer"));
+            self.report(
+                key,
+                Issue::new(ErrorCode::OutOfRange, message, "request fewer nodes or spares"),
+            );
         }
         let elastic =
             job.nodes.is_elastic() || job.any_of.iter().any(|shape| shape.nodes.is_elastic());
         if job.regrow_after != REGROW_AFTER && !elastic {
             let fix = "write nodes as a range such as 4..16, or leave regrow_after out";
-            self.conflict("regrow_after", "only an elastic job grows again", fix);
+            self.conflict("regrow_after", "regrow_after applies only to elastic jobs", fix);
         }
         if job.regrow_after.ms() > crate::limits::REGROW_AFTER_MS_MAX {
             let message = format!("{}, at most 1h is allowed", job.regrow_after);
-            let fix = "write 1h or less: the nodes that are left stand idle for so long";
+            let fix = "write 1h or less: the surviving nodes are idle for that long";
             self.report("regrow_after", Issue::new(ErrorCode::OutOfRange, message, fix));
         }
         let only = job.place.only_nodes.len() as u64;
@@ -167,7 +170,7 @@ impl<'n> Rules<'_, '_, 'n> {
         let job = self.job;
         let shared = |resources: &Resources| matches!(resources.gpus.count, GpuCount::Part(_));
         let wrong = |nodes: Nodes, resources: &Resources| shared(resources) && nodes.max() > 1;
-        let message = "a share of a GPU goes with one node";
+        let message = "a fractional GPU requires a single-node job";
         let fix = "write nodes: 1, or whole GPUs";
         if wrong(job.nodes, &job.resources) {
             self.conflict("resources", message, fix);
@@ -177,7 +180,7 @@ impl<'n> Rules<'_, '_, 'n> {
         }
         if job.roles.iter().any(|role| shared(&role.resources)) {
             let fix = "write whole GPUs in roles";
-            self.conflict("roles", "a share of a GPU goes with a job of one node", fix);
+            self.conflict("roles", "a fractional GPU requires a single-node job", fix);
         }
     }
 
@@ -188,10 +191,10 @@ impl<'n> Rules<'_, '_, 'n> {
             if known.contains(&option) {
                 continue;
             }
-            let message = format!("launch {} does not know the option {option}", job.launch);
+            let message = format!("launch {} does not support the option {option}", job.launch);
             let fix = match known {
                 [] => "leave launch_options out, or choose another launcher".to_string(),
-                _ => format!("it knows {}", known.join(", ")),
+                _ => format!("use one of its options: {}", known.join(", ")),
             };
             if self.is_clean("launch") {
                 self.conflict("launch_options", message, fix);
@@ -268,7 +271,7 @@ impl<'n> Rules<'_, '_, 'n> {
             Some(shell) if shell.as_str().starts_with('/') => {}
             first => {
                 let name = first.map_or("bash", |word| word.as_str());
-                let fix = format!("write for instance [/bin/{name}, -c]");
+                let fix = format!("write for example [/bin/{name}, -c]");
                 let message = "the shell's path must be absolute";
                 self.report("shell", Issue::new(ErrorCode::BadPath, message, fix));
             }
@@ -291,14 +294,14 @@ impl<'n> Rules<'_, '_, 'n> {
         };
         match name {
             "YARD_RANK" | "YARD_LOCAL_RANK" if key == "prepare" => {
-                bad("prepare runs once on a node, for no rank", "use ${YARD_NODE_RANK}")
+                bad("prepare runs once per node, not per rank", "use ${YARD_NODE_RANK}")
             }
             "YARD_RANK" | "YARD_LOCAL_RANK" if job.launch.is_over_mpi() => bad(
                 &format!("launch {} has one command for all ranks", job.launch),
                 "write the command as a line, where the shell of each rank replaces it",
             ),
             "YARD_CODE_DIR" if job.code.is_none() && self.is_clean("code") => {
-                bad("no code is shipped", "add code: .")
+                bad("the job uploads no code", "add code: .")
             }
             "YARD_CHECKPOINT_DIR"
             | "YARD_RESUME_FROM"
@@ -349,7 +352,7 @@ impl<'n> Rules<'_, '_, 'n> {
         let job = self.job;
         if job.array.is_some() && job.sweep.is_some() {
             let fix = "keep one; array.each takes the parameters of each task from a file";
-            self.conflict("sweep", "array and sweep exclude each other", fix);
+            self.conflict("sweep", "array and sweep cannot be combined", fix);
         }
         let single = job.array.is_none() && job.sweep.is_none();
         let is_clean = self.is_clean("array") && self.is_clean("sweep");
@@ -362,7 +365,7 @@ impl<'n> Rules<'_, '_, 'n> {
     fn environment(&mut self) {
         let job = self.job;
         if let Some(name) = job.secrets.keys().find(|name| job.env.contains_key(*name)) {
-            let message = format!("env sets {name} as well");
+            let message = format!("env also sets {name}");
             self.conflict("secrets", message, "set it in one of the two");
         }
         let same = |ids: &mut dyn Iterator<Item = &Ident>| {
@@ -374,7 +377,7 @@ impl<'n> Rules<'_, '_, 'n> {
         let outputs = same(&mut job.outputs.0.keys());
         for (key, id) in [("inputs", inputs), ("outputs", outputs)] {
             if let Some(id) = id {
-                let message = format!("two ids are {id} in the name of a variable");
+                let message = format!("two ids map to the same variable name, {id}");
                 self.conflict(key, message, "rename one");
             }
         }
@@ -383,20 +386,19 @@ impl<'n> Rules<'_, '_, 'n> {
     fn paths(&mut self) {
         let is_shipped = self.job.code.is_some() || !self.is_clean("code");
         if self.job.python.is_some() && !is_shipped {
-            let message = "no code is shipped that this file could be in";
+            let message = "this file must be in the job's code, but the job uploads no code";
             let issue = Issue::new(ErrorCode::FieldMissing, message, "add code: .");
             self.report("python", issue);
         }
         if self.job.python.is_some() && self.job.container().is_some() {
-            let message =
-                "its packages are made for the Python of the node, and ranks run in an image";
+            let message = "packages are installed for the node's Python, but ranks run in an image";
             let fix = "write prepare: pip install --user -r FILE; or image: host";
             self.report("python", Issue::new(ErrorCode::Conflict, message, fix));
         }
         let python = self.job.python.as_ref().map_or("", |python| python.file.as_str());
         let name = python.rsplit('/').next().unwrap_or(python);
         if let Some((_, fix)) = OF_OTHER_TOOLS.iter().find(|(other, _)| *other == name) {
-            let message = format!("{name} is read by neither pip nor uv");
+            let message = format!("neither pip nor uv can read {name}");
             self.report("python", Issue::new(ErrorCode::BadPath, message, *fix));
         }
         let Some(workdir) = &self.job.workdir else { return };
@@ -404,7 +406,7 @@ impl<'n> Rules<'_, '_, 'n> {
         if relative && !is_shipped {
             let issue = Issue::new(
                 ErrorCode::BadPath,
-                "the path must be absolute: no code is shipped that it could be relative to",
+                "the path must be absolute, because the job uploads no code",
                 "start it with /",
             );
             self.report("workdir", issue);
@@ -422,8 +424,8 @@ impl<'n> Rules<'_, '_, 'n> {
                 let index = pair[1].1;
                 let mount = self.map.get("mounts").and_then(|list| list.item(index));
                 let at = mount.and_then(|mount| mount.get("path")).map_or(self.map.at, |n| &n.at);
-                let message = format!("{} is a mount of this job as well", pair[0].0);
-                let fix = "mount beside it, not at or below it";
+                let message = format!("the job already has a mount at {}", pair[0].0);
+                let fix = "choose a path outside that mount";
                 let issue = Issue::new(ErrorCode::Conflict, message, fix);
                 let field = format!("mounts[{index}].path");
                 self.walk.within(&field, |walk| walk.report(at, pair[1].0.clone(), issue));
@@ -448,8 +450,8 @@ impl<'n> Rules<'_, '_, 'n> {
             }
             let at = self.map.get("inputs").and_then(|inputs| inputs.get(id.as_str()));
             let at = at.map_or(self.map.at, |node| &node.at);
-            let message = "the path must be absolute: no mount of the job is called so, and no \
-                           code is shipped that it could be in";
+            let message = "the path must be absolute: it is not on a mount of the job, and the job \
+                 uploads no code";
             let issue = Issue::new(ErrorCode::BadPath, message, "start it with /");
             let field = format!("inputs.{id}");
             self.walk.within(&field, |walk| walk.report(at, path.to_string(), issue));
@@ -466,8 +468,8 @@ impl<'n> Rules<'_, '_, 'n> {
             && notice >= limit
         {
             let message = format!(
-                "a checkpoint would be asked for {notice} before the end, \
-                that is at once: the time limit is {limit}"
+                "a checkpoint would be requested {notice} before the time limit of {limit}, \
+                 that is, immediately"
             );
             self.conflict("checkpoint", message, "write a shorter checkpoint.notice");
         }

@@ -13,7 +13,7 @@ use crate::{Bytes, ErrorCode};
 
 words! {
     /// What starts the ranks and tells them of each other.
-    pub enum Launch("the name of a launcher") {
+    pub enum Launch("a launcher name") {
         /// Nothing but the environment of every rank.
         Plain = "plain",
         /// An MPI launcher.
@@ -49,7 +49,7 @@ words! {
 
 words! {
     /// A kind of MPI.
-    pub enum MpiKind("a kind of MPI") {
+    pub enum MpiKind("an MPI implementation") {
         /// Open MPI.
         Openmpi = "openmpi",
         /// MPICH and its relatives.
@@ -61,7 +61,7 @@ words! {
 
 words! {
     /// What a rank is bound to.
-    pub enum Bind("what ranks are bound to") {
+    pub enum Bind("a CPU binding") {
         /// Nothing.
         None = "unbound",
         /// Cores.
@@ -90,15 +90,19 @@ words! {
 record! {
     /// Options of launchers; each is for some launchers only.
     pub struct LaunchOptions {
-        /// Which MPI the image or the node has; none: found out on the node.
+        /// MPI implementation, for MPI launchers. Defaults to the one that the program is linked
+        /// against, or else that of `mpirun` in `PATH`.
         mpi: Option<MpiKind> = None,
-        /// What a rank is bound to; none: as the launcher does by itself.
+        /// CPU binding of MPI ranks; unbound by default. `core` gives each rank its own CPUs, and
+        /// `socket` or `numa` all CPUs of the socket or NUMA node that contains them.
         bind: Option<Bind> = None,
-        /// The network interface to speak over; none: found out on the node.
+        /// Network interface, for all launchers except `plain` and `custom`. Defaults to the best
+        /// network that all nodes share.
         interface: Option<Interface> = None,
-        /// The backend that the script is told of.
+        /// Backend that `torch` and `torchrun` pass to the script in `AZ_BATCHAI_PYTORCH_BACKEND`.
         backend: Option<Backend> = None,
-        /// The port of the first rank; none: a free one.
+        /// Rendezvous port for `torch`, `torchrun`, `accelerate`, `deepspeed`, `jax`, `tensorflow`
+        /// and `ray`. Defaults to a port from 20,000 up, chosen per allocation.
         port: Option<Count<1_024, 65_535>> = None,
     }
 }
@@ -198,7 +202,7 @@ impl Part for Command {
             }
             Value::List(_) => Vec::read(node, walk).map(Command::Exec),
             Value::Map(_) => {
-                let fix = "write a line for the shell, or a list of words";
+                let fix = "write a shell command line, or a list of arguments";
                 walk.refuse(node, super::walk::wrong_type(node, "a command", fix));
                 None
             }
@@ -210,6 +214,10 @@ impl Part for Command {
             Command::Shell(line) => line.write(detail),
             Command::Exec(words) => words.write(detail),
         }
+    }
+
+    fn type_name() -> String {
+        "string or list of strings".into()
     }
 }
 
@@ -251,6 +259,10 @@ impl Part for InheritEnv {
             InheritEnv::All => Json::List(vec![Json::Text("all".into())]),
         }
     }
+
+    fn type_name() -> String {
+        "list of names and patterns".into()
+    }
 }
 
 words! {
@@ -267,9 +279,9 @@ record! {
     /// A secret of the workspace, by name; its value is never part of a job. A file by itself: what
     /// is in the environment is read by every child, and ends up in logs.
     pub struct SecretRef short "secret" {
-        /// The secret's name.
+        /// Name of the secret in the workspace.
         secret: Name,
-        /// How it reaches the ranks.
+        /// Whether the variable contains the secret's value or the path of a file with the value.
         delivery as "as": SecretAs = SecretAs::File,
     }
 }
@@ -277,15 +289,16 @@ record! {
 record! {
     /// Limits of each rank's process.
     pub struct Limits {
-        /// Open files.
+        /// Maximum number of open files. `max` is 1,048,576, or the node's limit if that is lower.
         nofile: Limit<Count<64, { u32::MAX }>> = Limit::Max,
-        /// Locked memory.
+        /// Maximum locked memory.
         memlock: Limit<Bytes> = Limit::Max,
-        /// Core files.
+        /// Maximum size of a core file.
         core: Limit<Bytes> = Limit::At(Bytes(0)),
-        /// Stack; none: as the node has it.
+        /// Maximum stack size. Defaults to the node's setting.
         stack: Option<Limit<Bytes>> = None,
-        /// Processes and threads of the attempt on a node; none: as the node has it.
+        /// Maximum number of processes and threads per node, where cgroups enforce it. Defaults to
+        /// half of the node's limit.
         pids: Option<Limit<Count<16, { u32::MAX }>>> = None,
     }
 }
@@ -316,24 +329,24 @@ words! {
 record! {
     /// A container image.
     pub struct Image short "ref" check check_image {
-        /// The reference; `host`: no image, also where the pool has one.
+        /// Image reference. `host` runs without an image, even if the pool has one.
         reference as "ref": ImageRef,
-        /// The secret that logs in to the registry.
+        /// Secret that contains the registry credentials.
         login: Option<Name> = None,
-        /// Whether the login is read from `~/.docker/config.json` on the node.
+        /// Whether registry credentials are read from `~/.docker/config.json` on the node.
         docker_config: bool = false,
-        /// Size of `/dev/shm`; none: as the job's memory.
+        /// Size of `/dev/shm`. Defaults to the job's memory.
         shm_size: Option<Bytes> = None,
-        /// When it is fetched.
+        /// When the image is pulled.
         pull: Pull = Pull::Missing,
-        /// Whether its `ENTRYPOINT` runs, with the command as its words.
+        /// Whether the image's `ENTRYPOINT` runs, with the command as its arguments.
         entrypoint: bool = false,
-        /// Whether the user's home is there, and not an empty one.
+        /// Whether your home directory is mounted, instead of an empty one.
         home: bool = false,
-        /// Whether the user is root inside, and owns what root owns in the image.
+        /// Whether you are root inside the container, and own the image's root-owned files.
         root: bool = false,
-        /// Whether ranks start in its `WORKDIR`; none: if the job names neither `workdir` nor
-        /// `code`.
+        /// Whether ranks start in the image's `WORKDIR`. Defaults to true if the job sets neither
+        /// `workdir` nor `code`.
         use_workdir: Option<bool> = None,
     }
 }
@@ -366,7 +379,11 @@ impl JobFields {
 
 fn check_image(value: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if value.shm_size == Some(Bytes(0)) {
-        let issue = Issue::new(ErrorCode::OutOfRange, "no shared memory at all", "write some");
+        let issue = Issue::new(
+            ErrorCode::OutOfRange,
+            "the shared memory size cannot be zero",
+            "write a size such as 1GiB",
+        );
         walk.within("shm_size", |walk| walk.report(map.at, "0".into(), issue));
     }
     if value.login.is_some() && value.docker_config {

@@ -20,13 +20,13 @@ pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
     let taken_for = if BOOLEANS.contains(&lower.as_str()) || capital_boolean {
         "a boolean"
     } else if is_sexagesimal(&lower) {
-        "a number to base 60"
+        "a base-60 number"
     } else if is_other_base(&lower) {
-        "a number to another base"
+        "a number in another base"
     } else if is_separated(&lower) {
         "a number with separators"
     } else if is_special_float(&lower) {
-        "an infinite number or none"
+        "infinity or NaN"
     } else {
         return Ok(());
     };
@@ -35,7 +35,7 @@ pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
         "n" | "no" | "off" | "false" => " for the text, or false",
         _ => "",
     };
-    let message = format!("some YAML readers take this for {taken_for}");
+    let message = format!("some YAML parsers read this as {taken_for}");
     let fix = format!("write \"{text}\"{meant}");
     Err(Issue::new(ErrorCode::AmbiguousScalar, message, fix))
 }
@@ -45,7 +45,7 @@ pub(crate) fn check_base(text: &str) -> Result<(), Issue> {
     if !is_other_base(&text.to_ascii_lowercase()) {
         return Ok(());
     }
-    let message = "some YAML readers take this for a number to another base";
+    let message = "some YAML parsers read this as a number in another base";
     let digits = text.trim_start_matches('0');
     let fix = match digits.bytes().all(|b| b.is_ascii_digit()) && !digits.is_empty() {
         true => format!("write {digits}"),
@@ -108,10 +108,10 @@ pub(crate) fn parse_word<T: Copy>(
     }
     let words: Vec<&str> = all.iter().map(|word| as_str(*word)).collect();
     let found = nearest(text, words.iter().copied());
-    let message = format!("known here are {}", words.join(", "));
+    let message = format!("valid values are {}", words.join(", "));
     let fix = match found {
         Some(word) => format!("write {word}"),
-        None => "write one of the known words".into(),
+        None => "write one of the valid values".into(),
     };
     Err(Issue::new(ErrorCode::UnknownValue, message, fix).nearest(found.map(str::to_string)))
 }
@@ -178,6 +178,14 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
     fn is_unlimited(text: &str) -> bool {
         is_unlimited(text)
     }
+
+    fn scalar_name() -> String {
+        match MAX {
+            u32::MAX => format!("integer, at least {MIN}"),
+            _ if MIN == MAX => format!("`{MIN}`"),
+            _ => format!("integer, {MIN} to {MAX}"),
+        }
+    }
 }
 
 /// How people write that there is no limit; in lower case.
@@ -216,7 +224,7 @@ pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue
     }
     let nearest = value.clamp(min, max);
     let message = format!("from {min} to {max} is allowed");
-    let issue = Issue::new(ErrorCode::OutOfRange, message, "write a number of this range");
+    let issue = Issue::new(ErrorCode::OutOfRange, message, "write a number in this range");
     Err(issue.nearest(Some(nearest.to_string())))
 }
 
@@ -243,7 +251,7 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
             (Some(nearest), _) => write(nearest),
             (None, AmountError::TooFine(_)) => "round it".into(),
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
-            (None, _) => format!("write for instance {example}"),
+            (None, _) => format!("write for example {example}"),
         };
         Issue::new(code, error.to_string(), fix).nearest(nearest)
     })
@@ -255,8 +263,8 @@ pub(crate) fn is_all(text: &str) -> bool {
 }
 
 fn whole_machine() -> Issue {
-    let fix = "leave it out, and write exclusive: true for whole machines";
-    Issue::new(ErrorCode::WrongType, "this is no amount", fix)
+    let fix = "leave it out, and write exclusive: true for whole nodes";
+    Issue::new(ErrorCode::WrongType, "this is not an amount", fix)
 }
 
 impl Scalar for Bytes {
@@ -299,7 +307,7 @@ impl Scalar for Cpus {
         match parse_cpus(text)? {
             Cpus(0) => Err(Issue::new(
                 ErrorCode::OutOfRange,
-                "a rank needs some CPU",
+                "the number of CPUs cannot be zero",
                 "write at least 0.001, or auto",
             )),
             cpus => Ok(cpus),
@@ -364,6 +372,10 @@ macro_rules! word_or {
                     $name::$none => Json::Text($word.into()),
                     $name::$some(value) => value.write(detail),
                 }
+            }
+
+            fn type_name() -> String {
+                format!("{}, or `{}`", T::type_name(), $word)
             }
         }
     };
@@ -434,10 +446,10 @@ mod tests {
         for (text, code, fix) in [
             ("64", ErrorCode::BadUnit, "write 64GiB or 64MiB"),
             ("1,5TB", ErrorCode::BadUnit, "write 1.5TB"),
-            ("1,500MB", ErrorCode::BadUnit, "write for instance 64GiB"),
+            ("1,500MB", ErrorCode::BadUnit, "write for example 64GiB"),
             ("64Go", ErrorCode::BadUnit, "write 64GB"),
-            ("64 bananas", ErrorCode::BadUnit, "write for instance 64GiB"),
-            ("lots", ErrorCode::WrongType, "write for instance 64GiB"),
+            ("64 bananas", ErrorCode::BadUnit, "write for example 64GiB"),
+            ("lots", ErrorCode::WrongType, "write for example 64GiB"),
             ("0.3B", ErrorCode::OutOfRange, "round it"),
             ("99999PiB", ErrorCode::OutOfRange, "write a smaller amount"),
         ] {

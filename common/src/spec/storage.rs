@@ -15,17 +15,17 @@ use std::collections::BTreeMap;
 record! {
     /// A volume for this job: a named one of the workspace, or an NFS export.
     pub struct Mount check check_mount {
-        /// The volume's name in the workspace.
+        /// Name of a volume in the workspace. Set either `name` or `nfs`.
         name: Option<Name> = None,
-        /// An NFS export instead.
+        /// NFS export to mount, instead of a named volume.
         nfs: Option<NfsExport> = None,
-        /// Where it appears; relative: below `YARD_JOB_MOUNT_ROOT`.
+        /// Mount point. A relative path is below `YARD_JOB_MOUNT_ROOT`.
         path: AnyPath,
-        /// A directory of the volume instead of the whole.
+        /// Subdirectory of the volume to mount, instead of its root.
         sub: Option<RelPath> = None,
-        /// Whether writing is refused.
+        /// Whether the mount is read-only.
         read_only: bool = false,
-        /// How it is mounted.
+        /// Mount options for `nfs`. `nosuid` and `nodev` always apply.
         options: NfsOptions = NfsOptions::NONE,
     }
 }
@@ -49,7 +49,7 @@ fn check_mount(value: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let issue = match (&value.name, &value.nfs) {
         (Some(_), Some(_)) => {
             let fix = "keep name or nfs";
-            Some(Issue::new(ErrorCode::Conflict, "a mount has one source", fix))
+            Some(Issue::new(ErrorCode::Conflict, "a mount can have only one source", fix))
         }
         (None, None) if !map.has("name") && !map.has("nfs") => {
             let fix = "add name: a volume of the workspace, or nfs: server:/export";
@@ -68,7 +68,7 @@ fn check_mount(value: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let hides_system =
         path == "/" || SYSTEM_DIRECTORIES.iter().any(|dir| is_below(&path, dir) && !is_data(&path));
     if hides_system {
-        let message = "this would hide a directory of the system";
+        let message = "this would hide a system directory";
         let issue = Issue::new(ErrorCode::BadPath, message, "mount below /mnt, or /data");
         walk.within("path", |walk| walk.report(at, value.path.to_string(), issue));
     }
@@ -107,7 +107,8 @@ impl Scalar for NfsExport {
         let issue = |message: &str| {
             Issue::new(ErrorCode::BadPath, message, "write server:/path, such as 10.0.0.4:/data")
         };
-        let (server, path) = text.split_once(":/").ok_or_else(|| issue("this is no NFS export"))?;
+        let (server, path) =
+            text.split_once(":/").ok_or_else(|| issue("this is not an NFS export"))?;
         let address = server.strip_prefix('[').and_then(|s| s.strip_suffix(']'));
         let legal = match address {
             Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -119,7 +120,7 @@ impl Scalar for NfsExport {
             }
         };
         if !legal {
-            return Err(issue("this is no legal server"));
+            return Err(issue("this is not a valid server name or address"));
         }
         Ok(NfsExport { server: server.into(), path: AbsPath::parse(&format!("/{path}"))? })
     }
@@ -131,7 +132,7 @@ impl Scalar for NfsExport {
 
 words! {
     /// A version of NFS.
-    pub enum NfsVersion("a version of NFS") {
+    pub enum NfsVersion("an NFS version") {
         /// Version 3.
         V3 = "3",
         /// Version 4.0.
@@ -146,9 +147,9 @@ words! {
 record! {
     /// Options of an NFS mount. A closed list: `nosuid` and `nodev` always hold.
     pub struct NfsOptions {
-        /// The version; none: the highest that both sides know.
+        /// NFS version. Defaults to the highest that both the client and the server support.
         version: Option<NfsVersion> = None,
-        /// Connections to the server; none: one.
+        /// Number of connections to the NFS server; 1 by default.
         nconnect: Option<Count<1, 16>> = None,
     }
 }
@@ -161,13 +162,14 @@ impl NfsOptions {
 record! {
     /// A named input; its directory is in `YARD_INPUT_<ID>`.
     pub struct Input short "path" check check_input {
-        /// A path, or `JOB:OUTPUT`. Relative: on a mount of the job, or among the files of `code`.
+        /// Path of the input, or `JOB:OUTPUT`. A relative path is on one of the job's mounts, or in
+        /// `code`.
         path: AnyPath,
-        /// The job whose output it is; `path` then starts with the name of the output.
+        /// Job that produces the input. `path` then starts with the name of its output.
         job: Option<Producer> = None,
-        /// Whether each node copies it to its own disk.
+        /// Whether each node copies the input to its local disk.
         cache: bool = false,
-        /// Whether the job also runs without it.
+        /// Whether the job runs even if the input is missing.
         optional: bool = false,
     }
 }
@@ -202,12 +204,12 @@ impl Output {
 record! {
     /// The mapping form of an [`Output`].
     pub struct OutputForm {
-        /// The directory above the job's own; relative: below the workspace's default storage.
+        /// Parent directory in which the job's own output directory is created.
         under: Option<AnyPath> = None,
-        /// A directory below the job's own.
+        /// Subdirectory of the job's own output directory. Requires `under`.
         suffix: Option<RelPath> = None,
-        /// Absolute: exactly this directory, created if it does not exist. Relative: a file or
-        /// directory below the working directory.
+        /// An absolute path is the exact output directory, which is created if needed. A relative
+        /// path is a file or directory below the working directory.
         path: Option<AnyPath> = None,
     }
 }
@@ -227,12 +229,12 @@ impl Part for Output {
             (None, None, Some(path)) => return Some(Output::Workdir(path)),
             (Some(under), suffix, None) => return Some(Output::Under { under, suffix }),
             (None, Some(_), None) => {
-                let fix = "add under: the directory above the job's own";
+                let fix = "add under: the parent of the job's output directory";
                 Issue::new(ErrorCode::FieldMissing, "suffix needs under", fix)
             }
             (_, _, Some(_)) => {
                 let fix = "keep path, or under and suffix";
-                Issue::new(ErrorCode::Conflict, "path is the whole path by itself", fix)
+                Issue::new(ErrorCode::Conflict, "path cannot be combined with under or suffix", fix)
             }
         };
         walk.refuse(node, issue);
@@ -273,16 +275,20 @@ impl Part for Outputs {
     fn outline() -> Vec<Outline> {
         BTreeMap::<Ident, OutputForm>::outline()
     }
+
+    fn type_name() -> String {
+        "list of names, or mapping".into()
+    }
 }
 
 record! {
     /// Where output of ranks is kept, and how much of it.
     pub struct Logs reads "dir" {
-        /// A directory that gets a copy; none: on the nodes and with the cluster only.
+        /// Directory on the nodes that receives a complete copy of the logs.
         dir: Option<AbsPath> = None,
-        /// Bytes of one rank; the middle is left out beyond it.
+        /// Maximum log size per rank. The middle of a longer log is dropped.
         max_per_rank: Bytes = Logs::DEFAULT.max_per_rank,
-        /// How long they are kept after the end.
+        /// How long a node keeps the logs and outputs of a finished attempt.
         keep: DurationMs = Logs::DEFAULT.keep,
         /// Whether the values of the job's secrets are replaced by `***` before logs are stored.
         mask_secrets: bool = false,

@@ -49,8 +49,8 @@ pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
     for (index, line) in lines.iter().enumerate().take(line) {
         if let Some((column, c)) = odd_space(line) {
             let (message, fix) = match c {
-                '\t' => ("a tab stands in the indentation", "indent with spaces"),
-                _ => ("a no-break space stands here", "write a plain space"),
+                '\t' => ("the indentation contains a tab", "indent with spaces"),
+                _ => ("this line contains a no-break space", "write a plain space"),
             };
             return slip(index + 1, column, message, fix);
         }
@@ -62,8 +62,8 @@ pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
             return Slip { line: field.line, column: field.column, message, fix };
         }
     }
-    let fix = "let the keys of a mapping begin in one column, and put texts with special \
-        characters into quotes";
+    let fix =
+        "align the keys of a mapping in one column, and quote strings with special characters";
     slip(line, column, "this cannot be read as YAML", fix)
 }
 
@@ -177,7 +177,7 @@ impl Field<'_> {
         let first = value.chars().next()?;
         let slip = match first {
             '*' | '&' | '!' | '%' | '@' | '`' => {
-                format!("a text that begins with {first} needs quotes")
+                format!("a string that begins with {first} needs quotes")
             }
             '"' | '\'' => match end_of_quote(value) {
                 End::Escape(c) => {
@@ -185,10 +185,10 @@ impl Field<'_> {
                     let inner = value.trim_matches('"');
                     let backslash = if c.is_alphanumeric() { "\\" } else { "" };
                     let plain = inner.replace(&format!("\\{c}"), &format!("{backslash}{c}"));
-                    let message = format!("\\{c} is no escape in double quotes");
+                    let message = format!("\\{c} is not a valid escape in double quotes");
                     return Some((message, self.in_quotes(&plain)));
                 }
-                End::Behind => "text stands behind the closing quote".into(),
+                End::Behind => "unexpected text after the closing quote".into(),
                 End::Missing => {
                     return Some((
                         "the quote is not closed".into(),
@@ -200,16 +200,18 @@ impl Field<'_> {
             '[' | '{' => {
                 let last = if first == '[' { ']' } else { '}' };
                 match value.rfind(last) {
-                    Some(end) if end + 1 < value.len() => "text stands behind the bracket".into(),
+                    Some(end) if end + 1 < value.len() => {
+                        "unexpected text after the bracket".into()
+                    }
                     Some(_) => return None,
                     None => {
-                        let fix = format!("close it with {last}, or put a text into quotes");
+                        let fix = format!("close it with {last}, or quote the string");
                         return Some(("the bracket is not closed".into(), fix));
                     }
                 }
             }
             _ if value.contains(": ") || value.ends_with(':') => {
-                "a text with a colon and a space needs quotes".into()
+                "a string with a colon and a space needs quotes".into()
             }
             _ => return None,
         };
@@ -231,7 +233,7 @@ enum End {
     Missing,
     /// With text behind the quote.
     Behind,
-    /// Before that is something that is no escape.
+    /// Before that is something that is not a valid escape.
     Escape(char),
 }
 
@@ -275,13 +277,18 @@ mod tests {
             (
                 "command: \"echo \\$HOME\"",
                 "1:10",
-                "\\$ is no escape",
+                "\\$ is not a valid escape",
                 "write command: 'echo $HOME'",
             ),
-            ("workdir: \"C:\\data\"", "1:10", "\\d is no escape", "write workdir: 'C:\\data'"),
-            ("command: \"/a b/c\" --x", "1:10", "behind", "write command: '\"/a b/c\" --x'"),
-            ("command: 'a' it", "1:10", "behind", "write command: '''a'' it'"),
-            ("command: [ -f x ] && y", "1:10", "behind", "write command: '[ -f x ] && y'"),
+            (
+                "workdir: \"C:\\data\"",
+                "1:10",
+                "\\d is not a valid escape",
+                "write workdir: 'C:\\data'",
+            ),
+            ("command: \"/a b/c\" --x", "1:10", "text after", "write command: '\"/a b/c\" --x'"),
+            ("command: 'a' it", "1:10", "text after", "write command: '''a'' it'"),
+            ("command: [ -f x ] && y", "1:10", "text after", "write command: '[ -f x ] && y'"),
             ("command: \"a\nnodes: 2\n", "1:10", "not closed", "close it"),
             ("nodes: 1\ncommand:\u{a0}a\n", "2:9", "no-break space", "plain space"),
             ("resources:\n\tgpus: 1\n", "2:1", "tab", "spaces"),

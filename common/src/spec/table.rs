@@ -37,8 +37,8 @@ fn read_table(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<()
     // The names, and one row too many stands for all that follow.
     for record in records.by_ref().take(EACH_ROWS_MAX + 2) {
         table.push(record.map_err(|(line, message)| {
-            let fix = "put a value with a separator, quote or line break into double quotes, \
-                and write a quote in it twice";
+            let fix = "put a value with a separator, quote or line break in double quotes, and \
+                 double any quote inside it";
             refusal(line, 0, message, fix)
         })?);
     }
@@ -52,7 +52,7 @@ fn read_table(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<()
     }
     let is_remark = |(_, fields): &&Record| fields[0].text.starts_with('#') && !fields[0].quoted;
     if let Some((line, _)) = table.iter().find(is_remark) {
-        rows.notes.push(format!("line {line} begins with #, and is a row like the others"));
+        rows.notes.push(format!("line {line} begins with #, but is read as a row, not a comment"));
     }
     if let ([column], [_, ..]) = (columns.as_slice(), &*table) {
         let (count, name) = (table.len(), names[*column].text.to_ascii_uppercase());
@@ -102,7 +102,7 @@ fn begin(text: &str) -> Result<Records<'_>, Refused> {
         [] => {}
         [one] => records.separator = *one,
         [one, other, ..] => {
-            let message = format!("both {one:?} and {other:?} stand between the names");
+            let message = format!("the header uses both {one:?} and {other:?} as separators");
             let fix = "separate all columns by commas";
             return Err(refusal(records.line, 1, &message, fix));
         }
@@ -124,14 +124,16 @@ fn columns(
         // Spreadsheets fill up what is empty, in all rows or in none.
         let wanted = named.last().map_or(0, |last| last + 1);
         if count > names.len() || fields.len() < wanted {
-            let message = format!("{} values, and the first line names {wanted}", fields.len());
-            let fix = "write a value for each column; one with a separator in it goes into double \
-                quotes, and a number has a decimal point";
+            let message =
+                format!("the row has {} values, but the header has {wanted}", fields.len());
+            let fix = "write a value for each column; quote values that contain a separator, and \
+                 use a decimal point in numbers";
             return Err(refusal(*row, 0, &message, fix));
         }
         if let Some(at) = (0..count).find(|at| names[*at].is_blank() && !fields[*at].is_blank()) {
             let value = shown(&fields[at].text);
-            let message = format!("column {} has no name, and {value} in line {row}", at + 1);
+            let message =
+                format!("column {} has no name, but contains {value} in line {row}", at + 1);
             let fix = "name it in the first line, or leave it out; in pandas: to_csv(..., \
                 index=False)";
             return Err(refusal(line, names[at].column, &message, fix));
@@ -145,12 +147,12 @@ fn columns(
         let is_value = below.is_some_and(|(_, end)| end.starts_with(char::is_alphabetic));
         let parsed = if is_value { Ident::parse(text).err() } else { ParamName::parse(text).err() };
         if let Some(Issue { code, message, nearest, fix }) = parsed {
-            let message = format!("{} names no parameter: {message}", shown(text));
+            let message = format!("{} is not a valid parameter name: {message}", shown(text));
             let one = problem(line, *column, &message, &format!("{fix} in this line"));
             problems.push(Problem { code, nearest, ..one });
         } else if let Some(before) = named[..position].iter().find(is_like) {
             let message = match names[*before].text == *text {
-                true => format!("two columns are called {}", shown(text)),
+                true => format!("two columns are named {}", shown(text)),
                 false => format!("{} and {text} would be one variable", names[*before].text),
             };
             problems.push(problem(line, *column, &message, "rename one"));
@@ -174,7 +176,7 @@ fn check_first_line(line: u32, names: &[Field], table: &[Record]) -> Result<(), 
         && (written(next) > 1 || !is_name && SEPARATORS.into_iter().any(separated));
     if is_title && (names.len() > 1 || !is_name) {
         let message = "the first line must name the parameters, and this looks like a title";
-        return refused(message, "remove what stands above the names, or name every column here");
+        return refused(message, "remove the lines above the header, or name every column here");
     }
     if text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.' | '/')) {
         let message =
@@ -184,7 +186,7 @@ fn check_first_line(line: u32, names: &[Field], table: &[Record]) -> Result<(), 
     let is_spaced = |field: &Field| field.text.split_whitespace().count() == words;
     if names.len() == 1 && words > 1 && next.len() == 1 && next.iter().all(is_spaced) {
         let fix = "separate columns by commas; a name has no spaces";
-        return refused("spaces separate no columns", fix);
+        return refused("spaces do not separate columns", fix);
     }
     Ok(())
 }

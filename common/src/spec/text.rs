@@ -74,21 +74,21 @@ checked_text! {
     /// A name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
     Name Name: "a name", check_name;
     /// Any text without a NUL.
-    Text Text: "a text", check_text, split by split_line;
+    Text Text: "a string", check_text, split by split_line;
     /// Any text without a NUL that is not empty.
-    Text Word: "a text", check_word, split by split_shell;
+    Text Word: "a string", check_word, split by split_shell;
     /// A variable that the user sets.
-    Name EnvName: "the name of a variable", check_variable;
+    Name EnvName: "a variable name", check_variable;
     /// The name of a variable, in which `*` stands for any characters.
-    Name EnvPattern: "the name of a variable, or a pattern such as HF_*", check_variable_pattern;
+    Name EnvPattern: "a variable name, or a pattern such as HF_*", check_variable_pattern;
     /// The id of an input, output or parameter; a part of a variable's name.
     Name Ident: "an id of letters, digits and _", check_ident;
     /// The key of a label.
-    Name LabelKey: "the key of a label", check_label_key;
+    Name LabelKey: "a label key", check_label_key;
     /// The value of a label.
-    Text LabelValue: "the value of a label", check_label_value;
+    Text LabelValue: "a label value", check_label_value;
     /// The name of a node: a DNS name in lower case.
-    Name NodeName: "the name of a node", check_node_name,
+    Name NodeName: "a node name", check_node_name,
         at most NODE_LIST_MAX, split by split_nodes;
     /// An absolute path without `..`.
     Text AbsPath: "an absolute path", check_absolute;
@@ -99,7 +99,7 @@ checked_text! {
     /// A path on the submitter's machine; when relative, from the job file's directory.
     Text LocalPath: "a path", check_local;
     /// A reference to a container image.
-    Name ImageRef: "a reference to an image", check_image;
+    Name ImageRef: "an image reference", check_image;
     /// A network interface: `ib0`.
     Name Interface: "a network interface such as ib0", check_interface;
 }
@@ -182,7 +182,8 @@ fn check_name(text: &str) -> Result<(), Issue> {
     if is_name(text) {
         return Ok(());
     }
-    let message = "a name has 1 to 63 of a-z, 0-9, - and single _, and starts with neither";
+    let message =
+        "a name has 1 to 63 of a-z, 0-9, - and single _, and starts with a letter or digit";
     let nearest = Name::from_any(text).map(|name| name.0);
     let fix = match &nearest {
         Some(name) => format!("write {name}"),
@@ -205,7 +206,7 @@ fn check_text(text: &str) -> Result<(), Issue> {
 
 fn check_word(text: &str) -> Result<(), Issue> {
     if text.trim().is_empty() {
-        return Err(Issue::new(ErrorCode::OutOfRange, "this is empty", "write something"));
+        return Err(Issue::new(ErrorCode::OutOfRange, "the value is empty", "write a value"));
     }
     check_text(text)
 }
@@ -218,7 +219,7 @@ fn is_identifier(text: &str) -> bool {
 
 fn check_variable(text: &str) -> Result<(), Issue> {
     if !is_identifier(text) || text.len() > VARIABLE_BYTES_MAX {
-        let message = "a variable has letters, digits and _, and does not start with a digit";
+        let message = "a variable name has letters, digits and _, and does not start with a digit";
         return Err(bad_name(message, "rename it"));
     }
     if let Some(prefix) = ["YARD_", "AZ_BATCHAI_"].iter().find(|p| text.starts_with(*p)) {
@@ -251,13 +252,13 @@ fn check_label_key(text: &str) -> Result<(), Issue> {
     {
         return Ok(());
     }
-    let message = "the key of a label has 1 to 63 of a-z, 0-9, -, _, . and /";
+    let message = "a label key has 1 to 63 of a-z, 0-9, -, _, . and /";
     Err(bad_name(message, "rename it"))
 }
 
 fn check_label_value(text: &str) -> Result<(), Issue> {
     if text.len() > NAME_BYTES_MAX || text.chars().any(|c| c.is_control()) {
-        let message = "the value of a label has at most 63 bytes and no control characters";
+        let message = "a label value has at most 63 bytes and no control characters";
         return Err(Issue::new(ErrorCode::OutOfRange, message, "shorten it"));
     }
     Ok(())
@@ -274,13 +275,13 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     }
     let lower = text.to_ascii_lowercase();
     let nearest = (lower != text && check_node_name(&lower).is_ok()).then_some(lower);
-    let message = "the name of a node has a-z, 0-9, - and .";
+    let message = "a node name has only a-z, 0-9, - and .";
     Err(bad_name(message, "write it as `yard node ls` shows it").nearest(nearest))
 }
 
 /// The words of a line, as in `args: --epochs 10`.
 fn split_line(line: &str) -> Result<Vec<String>, String> {
-    words(line).ok_or_else(|| "write a list of words: [--epochs, \"10\"]".into())
+    words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
 }
 
 /// A shell with its options. Alone it would take the command for the name of a file.
@@ -288,7 +289,7 @@ fn split_shell(line: &str) -> Result<Vec<String>, String> {
     match words(line) {
         Some(words) if words.len() > 1 => Ok(words),
         Some(words) if words.len() == 1 => Err(format!("write [{}, -c]", words[0])),
-        _ => Err("write for instance [/bin/bash, -c]".into()),
+        _ => Err("write for example [/bin/bash, -c]".into()),
     }
 }
 
@@ -337,7 +338,7 @@ fn check_local(text: &str) -> Result<(), Issue> {
         return Err(bad_path(message, "write a path"));
     }
     if text.chars().any(|c| c.is_control()) {
-        return Err(bad_path("a path has no control characters", "remove them"));
+        return Err(bad_path("a path cannot contain control characters", "remove them"));
     }
     if text.starts_with('~') || text.starts_with('$') {
         let message = "~ and variables are not replaced in paths";
@@ -349,7 +350,7 @@ fn check_local(text: &str) -> Result<(), Issue> {
 fn check_path(text: &str) -> Result<(), Issue> {
     check_local(text)?;
     if text.split('/').any(|part| part == "..") {
-        let message = "the path leaves its root: it has a part ..";
+        let message = "the path cannot have a .. component";
         return Err(bad_path(message, "write the path without .."));
     }
     Ok(())
@@ -384,7 +385,7 @@ fn check_interface(text: &str) -> Result<(), Issue> {
     if (1..=15).contains(&text.len()) && text.bytes().all(legal) {
         return Ok(());
     }
-    Err(bad_name("this is no name of a network interface", "write it as `ip link` shows it"))
+    Err(bad_name("this is not a network interface name", "write it as `ip link` shows it"))
 }
 
 /// The mode that is taken away from new files. Always quoted in a job file: `"0022"`.
@@ -412,7 +413,7 @@ impl Scalar for Umask {
         let bits = u16::from_str_radix(text, 8).ok().filter(|bits| octal && *bits <= 0o777);
         bits.map(Umask).ok_or_else(|| {
             let message = "a umask has three octal digits after an optional 0";
-            Issue::new(ErrorCode::OutOfRange, message, "write for instance \"0022\" or \"0077\"")
+            Issue::new(ErrorCode::OutOfRange, message, "write for example \"0022\" or \"0077\"")
         })
     }
 

@@ -137,7 +137,7 @@ impl Scalar for DurationMs {
 }
 
 fn not_a_duration() -> Issue {
-    let fix = "write for instance 90m, 2d, 1h30m, 1-12:00:00 or P7D";
+    let fix = "write for example 90m, 2d, 1h30m, 1-12:00:00 or P7D";
     Issue::new(ErrorCode::WrongType, "this is not a duration", fix)
 }
 
@@ -188,12 +188,13 @@ fn unit_missing(text: &str, number: &str, last_size: u64) -> Issue {
 fn unit_unknown(number: &str, unit: &str) -> Issue {
     let lower = unit.to_ascii_lowercase();
     let (message, fix) = match lower.strip_suffix('s').unwrap_or(&lower) {
-        "m" => {
-            ("M is a month to some, and a minute to others", format!("write {number}m for minutes"))
-        }
+        "m" => (
+            "M is ambiguous: it may mean months or minutes",
+            format!("write {number}m for minutes"),
+        ),
         "mo" | "mon" | "month" => ("months differ in length", "write days: 30d".into()),
         "y" | "yr" | "year" => ("years differ in length", "write days: 365d".into()),
-        _ => ("the unit is not known", "use ms, s, m (minutes), h, d or w".into()),
+        _ => ("unknown unit", "use ms, s, m (minutes), h, d or w".into()),
     };
     Issue::new(ErrorCode::BadUnit, message, fix)
 }
@@ -266,7 +267,11 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
         (number(parts.first()), number(parts.get(1)), number(parts.get(2)));
     if minutes > 59 || seconds > 59 || (days.is_some() && hours > 23) {
         let fix = "hours go up to 23 after days, minutes and seconds up to 59";
-        return Err(Issue::new(ErrorCode::OutOfRange, "a part is too large", fix));
+        return Err(Issue::new(
+            ErrorCode::OutOfRange,
+            "a component of the duration is too large",
+            fix,
+        ));
     }
     let days = number(days.as_ref());
     Ok(days * DAY_MS + hours * HOUR_MS + minutes * MINUTE_MS + seconds * SECOND_MS)
@@ -291,7 +296,7 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
             let unit = rest[end..].chars().next().map_or(' ', |c| c.to_ascii_uppercase());
             let Some(position) = units.find(unit) else {
                 let message = "only weeks, days, hours, minutes and seconds have a fixed length";
-                let fix = "write for instance P7D or PT90M";
+                let fix = "write for example P7D or PT90M";
                 return Err(Issue::new(ErrorCode::BadUnit, message, fix));
             };
             let size = match unit {
@@ -381,7 +386,7 @@ pub fn read_rfc3339(text: &str) -> Option<u64> {
 /// or the minutes of the offset. Finer fractions are rounded up: nothing starts too early.
 fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     let wrong = |message: &str| {
-        let fix = "write for instance 2027-01-31T08:00:00Z, 2027-01-31T09:00:00+01:00 or +2h";
+        let fix = "write for example 2027-01-31T08:00:00Z, 2027-01-31T09:00:00+01:00 or +2h";
         Issue::new(ErrorCode::WrongType, message, fix)
     };
     let bytes = text.as_bytes();
@@ -393,7 +398,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     let is_date = separator(4, b"-") && separator(7, b"-");
     let date = [(0, 4), (5, 2), (8, 2)].map(|(at, n)| number(at, n));
     let ([Some(year), Some(month), Some(day)], true) = (date, is_date) else {
-        return Err(wrong("this is not a time of RFC 3339"));
+        return Err(wrong("this is not an RFC 3339 time"));
     };
     if text.len() == 10 {
         let fix = format!("write {text}T08:00:00Z, or {text}T08:00:00+01:00 with your own offset");
@@ -401,27 +406,27 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     }
     let is_clock = separator(10, b"Tt ") && separator(13, b":");
     let (Some(hour), Some(minute), true) = (number(11, 2), number(14, 2), is_clock) else {
-        return Err(wrong("this is not a time of RFC 3339"));
+        return Err(wrong("this is not an RFC 3339 time"));
     };
     let (second, end) = match separator(16, b":") {
         true => (number(17, 2), 19),
         false => (Some(0), 16),
     };
-    let second = second.ok_or_else(|| wrong("this is not a time of RFC 3339"))?;
+    let second = second.ok_or_else(|| wrong("this is not an RFC 3339 time"))?;
     let mut rest = &text[end..];
     let mut ms = 0;
     if let Some(fraction) = rest.strip_prefix('.') {
         let end = fraction.find(|c: char| !c.is_ascii_digit()).unwrap_or(fraction.len());
         let digits = &fraction[..end];
         if digits.is_empty() || digits.len() > 9 {
-            return Err(wrong("the fraction of a second is not legal"));
+            return Err(wrong("the fraction of a second is not valid"));
         }
         let nanos: i64 = format!("{digits:0<9}").parse().unwrap_or(0);
         ms = (nanos + 999_999) / 1_000_000;
         rest = &fraction[end..];
     }
     let offset_minutes = parse_offset(rest.trim_start()).ok_or_else(|| {
-        let message = "the offset from UTC is missing or not legal";
+        let message = "the offset from UTC is missing or not valid";
         let time = text[..16].replace(' ', "T");
         let time = format!("{time}:{second:02}");
         let fix = format!("write {time}Z, or {time}+01:00 with your own offset from UTC");
@@ -443,7 +448,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
     }
     let minutes = days_from_civil(year, month, day) * 1_440 + hour * 60 + minute - offset_minutes;
     u64::try_from((minutes * 60 + second) * 1_000 + ms)
-        .map_err(|_| Issue::new(ErrorCode::OutOfRange, "before 1970", "write a time to come"))
+        .map_err(|_| Issue::new(ErrorCode::OutOfRange, "before 1970", "write a time in the future"))
 }
 
 /// Minutes east of UTC: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.

@@ -198,8 +198,9 @@ pub(crate) fn decode<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow
         problems.push(place(Issue::new(code, message, fix), at, String::new(), String::new()));
     };
     if bytes.len() > JOB_FILE_BYTES_MAX {
-        let message = format!("{} bytes, at most {JOB_FILE_BYTES_MAX} are read", bytes.len());
-        refuse(ErrorCode::FileTooLarge, (0, 0), message, "put data into files of their own");
+        let message =
+            format!("the file has {} bytes, and the limit is {JOB_FILE_BYTES_MAX}", bytes.len());
+        refuse(ErrorCode::FileTooLarge, (0, 0), message, "move the data into separate files");
         return None;
     }
     let text = match crate::decode::text(bytes) {
@@ -212,7 +213,7 @@ pub(crate) fn decode<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow
     let control = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r' | '\u{85}');
     if let Some((position, c)) = text.char_indices().find(|(_, c)| control(*c)) {
         let line = text[..position].matches('\n').count() as u32 + 1;
-        let message = format!("the control character {} stands here", shown(&c.to_string()));
+        let message = format!("unexpected control character {}", shown(&c.to_string()));
         let fix = "remove it, or write it as an escape in quotes";
         refuse(ErrorCode::Syntax, (line, 1), message, fix);
         return None;
@@ -295,7 +296,7 @@ impl Builder<'_> {
             }
             Event::Alias(_) => {
                 let fix = "write the value out again";
-                self.problem(ErrorCode::Syntax, at.clone(), "aliases are not read", fix);
+                self.problem(ErrorCode::Syntax, at.clone(), "YAML aliases are not supported", fix);
                 let value = Value::Scalar(String::new(), Style::Plain);
                 return self.value(Node { value, at });
             }
@@ -327,17 +328,17 @@ impl Builder<'_> {
     fn refuse_marks(&mut self, anchor: usize, tag: bool, at: &At) {
         if anchor != 0 {
             let fix = "write the value out where it is needed";
-            self.problem(ErrorCode::Syntax, at.clone(), "anchors are not read", fix);
+            self.problem(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
         }
         if tag {
-            let fix = "leave the tag out; use quotes for a text";
-            self.problem(ErrorCode::Syntax, at.clone(), "tags are not read", fix);
+            let fix = "remove the tag; use quotes for a string";
+            self.problem(ErrorCode::Syntax, at.clone(), "YAML tags are not supported", fix);
         }
     }
 
     fn open(&mut self, open: Open, at: At) -> Step {
         if let Some((Open::Map { key: None, .. }, _)) = self.open.last() {
-            let message = "a list or mapping stands where a key is expected";
+            let message = "a key cannot be a list or a mapping";
             self.problem(ErrorCode::Syntax, at, message, "write a plain word as the key");
             return Step::Hopeless;
         }
@@ -365,7 +366,7 @@ impl Builder<'_> {
         self.nodes += 1;
         if self.nodes > JOB_FILE_NODES_MAX {
             let message = format!("more than {JOB_FILE_NODES_MAX} values");
-            let fix = "put data into files of their own, such as array.each";
+            let fix = "move the data into separate files, for example with array.each";
             self.problem(ErrorCode::FileTooLarge, node.at, &message, fix);
             return Step::Hopeless;
         }
@@ -382,7 +383,12 @@ impl Builder<'_> {
                 let Some(key) = key.take() else { return Step::Hopeless };
                 if key.text == "<<" {
                     let fix = "write the merged fields out";
-                    self.problem(ErrorCode::Syntax, key.at, "merge keys are not read", fix);
+                    self.problem(
+                        ErrorCode::Syntax,
+                        key.at,
+                        "YAML merge keys are not supported",
+                        fix,
+                    );
                 } else if seen.insert(key.text.clone()) {
                     entries.push((key, node));
                 } else {
@@ -403,11 +409,7 @@ impl Builder<'_> {
 
 /// The problem of a key that stands twice.
 pub(crate) fn duplicate_key(at: At, field: String, second: &Node) -> Problem {
-    let issue = Issue::new(
-        ErrorCode::DuplicateKey,
-        "the same key stands above already",
-        "keep one of the two",
-    );
+    let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
     place(issue, at, field, second.shown())
 }
 
@@ -436,13 +438,13 @@ mod tests {
     #[test]
     fn what_hides_meaning_is_refused() {
         for (text, message) in [
-            ("a: &x 1\nb: *x", "anchors are not read"),
-            ("a: &x 1\nb: *x", "aliases are not read"),
-            ("a: !!str 1", "tags are not read"),
-            ("<<: {a: 1}", "merge keys are not read"),
+            ("a: &x 1\nb: *x", "YAML anchors are not supported"),
+            ("a: &x 1\nb: *x", "YAML aliases are not supported"),
+            ("a: !!str 1", "YAML tags are not supported"),
+            ("<<: {a: 1}", "YAML merge keys are not supported"),
             ("a: 1\n---\nb: 2", "a second document starts here"),
-            ("{[a]: 1}", "a list or mapping stands where a key is expected"),
-            ("a: 1\na: 2", "the same key stands above already"),
+            ("{[a]: 1}", "a key cannot be a list or a mapping"),
+            ("a: 1\na: 2", "duplicate key"),
         ] {
             let (_, problems) = yaml(text);
             assert!(problems.list().iter().any(|p| p.message == message), "{text}: {problems}");

@@ -40,7 +40,12 @@ pub(crate) trait Part: Sized + Clone + PartialEq {
         false
     }
 
-    /// The fields of a mapping, for those who look for them.
+    /// The type, as the job file reference shows it, in Markdown.
+    fn type_name() -> String {
+        "mapping".into()
+    }
+
+    /// The fields of a mapping, for the schema and the reference.
     fn outline() -> Vec<Outline> {
         Vec::new()
     }
@@ -50,6 +55,8 @@ pub(crate) trait Part: Sized + Clone + PartialEq {
 #[derive(Clone, Debug)]
 pub(crate) struct Outline {
     pub(crate) key: &'static str,
+    /// See [`Part::type_name`].
+    pub(crate) type_name: String,
     /// None: it must be written.
     pub(crate) default: Option<Json>,
     /// Its meaning, in a sentence or a few.
@@ -86,6 +93,12 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     fn parse(text: &str) -> Result<Self, Issue>;
 
     fn print(&self) -> Json;
+
+    /// See [`Part::type_name`]. Defaults to [`Scalar::WHAT`] without its article.
+    fn scalar_name() -> String {
+        let noun = Self::WHAT.strip_prefix("a ").or(Self::WHAT.strip_prefix("an "));
+        noun.unwrap_or(Self::WHAT).replace('*', "\\*")
+    }
 
     /// See [`Part::split`]. Forms and names have no commas.
     fn split(text: &str) -> Result<Vec<String>, String> {
@@ -129,6 +142,10 @@ impl<T: Scalar> Part for T {
 
     fn is_unlimited(text: &str) -> bool {
         <T as Scalar>::is_unlimited(text)
+    }
+
+    fn type_name() -> String {
+        T::scalar_name()
     }
 }
 
@@ -248,7 +265,7 @@ impl Walk<'_> {
     ) -> Option<Cow<'n, str>> {
         let issue = match &node.value {
             _ if node.is_null() && reading == Reading::Text => {
-                wrong_type(node, what, "write \"\" for an empty text")
+                wrong_type(node, what, "write \"\" for an empty string")
             }
             _ if node.is_null() => wrong_type(node, what, "write a value, or leave the field out"),
             Value::Scalar(text, style) => {
@@ -375,7 +392,7 @@ impl<'n> MapView<'n> {
             Some(node) => T::read(node, walk),
             None => {
                 let issue =
-                    Issue::new(ErrorCode::FieldMissing, "this field is required", "write it");
+                    Issue::new(ErrorCode::FieldMissing, "this field is required", "add the field");
                 walk.report(self.at, String::new(), issue);
                 None
             }
@@ -414,7 +431,7 @@ impl<'n> MapView<'n> {
             }
             (Some(found), _) => format!("write {found}"),
             (None, _) if self.known.len() <= 12 => {
-                format!("remove it; known here are {}", self.known.join(", "))
+                format!("remove it; valid fields are {}", self.known.join(", "))
             }
             (None, _) => "remove it; `yard schema` lists all fields".into(),
         };
@@ -457,6 +474,10 @@ impl<T: Part> Part for Option<T> {
     fn outline() -> Vec<Outline> {
         T::outline()
     }
+
+    fn type_name() -> String {
+        T::type_name()
+    }
 }
 
 impl<T: Part> Part for Vec<T> {
@@ -495,6 +516,10 @@ impl<T: Part> Part for Vec<T> {
 
     fn outline() -> Vec<Outline> {
         T::outline()
+    }
+
+    fn type_name() -> String {
+        format!("list ({})", T::type_name())
     }
 }
 
@@ -541,9 +566,13 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
     }
 
     fn outline() -> Vec<Outline> {
-        let (inner, about) = (V::outline(), "One for each name.".to_string());
-        let named = Outline { key: "NAME", default: None, about, inner };
+        let (inner, about) = (V::outline(), "One entry per name.".to_string());
+        let named = Outline { key: "NAME", type_name: V::type_name(), default: None, about, inner };
         if named.inner.is_empty() { Vec::new() } else { vec![named] }
+    }
+
+    fn type_name() -> String {
+        format!("mapping ({} to {})", K::scalar_name(), V::type_name())
     }
 }
 

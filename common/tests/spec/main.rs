@@ -2,7 +2,7 @@
 //!
 //! `bad.yaml` has a mistake on nearly every line; `bad.txt` is what its author reads. The recipes
 //! are the kinds of job that people write; `<recipe>.json` is what is stored of each.
-//! `YARD_BLESS=1` writes the expected texts anew; read the difference before you commit it.
+//! `YARD_BLESS=1` writes the expected texts again; read the difference before you commit it.
 #![allow(clippy::unwrap_used)] // Helpers are not `#[test]`s, and a test may panic.
 
 mod advice;
@@ -10,6 +10,7 @@ mod each;
 mod features;
 mod pages;
 mod props;
+mod reference;
 mod rules;
 mod tables;
 
@@ -42,7 +43,7 @@ fn assert_golden(name: &str, actual: &str) {
         std::fs::write(&path, actual).unwrap();
     }
     let expected = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(actual, expected, "{name} differs; YARD_BLESS=1 writes it anew");
+    assert_eq!(actual, expected, "{name} differs; YARD_BLESS=1 rewrites it");
 }
 
 /// The recipes, as (name, text), in the order of their names.

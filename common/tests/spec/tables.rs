@@ -76,7 +76,7 @@ fn json_is_read_over_one_line_or_many() {
     }
     assert_eq!(rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
     for (text, at, told) in [
-        ("{\"lr\":NaN}", "p.csv:1:7", "NaN is no JSON; write \"nan\""),
+        ("{\"lr\":NaN}", "p.csv:1:7", "NaN is not valid JSON; write \"nan\""),
         ("{\"a\":null}\n{\"a\":null}\n", "p.csv:1:6", "write \"\" for an empty value"),
         ("{\"lr\":{\"0\":1},\"n\":{\"0\":2}}", "p.csv:1:1", "orient=\"records\""),
         ("[{\"l r\":1},\n{\"l r\":2}]", "p.csv:1:3", "l_r"),
@@ -137,7 +137,7 @@ fn what_is_wrong_with_a_table_is_told_once_and_at_its_place() {
         assert!(found == at && message.contains(told), "{text}: {found} {message}");
     }
     let empty = read("p.jsonl", b"\n").unwrap_err();
-    assert_eq!(empty[0].message, "the file has no row");
+    assert_eq!(empty[0].message, "the file has no rows");
 }
 
 #[test]
@@ -146,5 +146,5 @@ fn a_list_without_a_header_says_what_became_of_its_first_line() {
     assert_eq!(spec.task_count(), Some(2));
     assert!(notes[0].starts_with("2 tasks, each with YARD_PARAM_ALPHA"), "{notes:?}");
     let (_, notes) = read("p.csv", b"lr,n\n1,2\n#3,4\n").unwrap();
-    assert_eq!(notes, ["line 3 begins with #, and is a row like the others"]);
+    assert_eq!(notes, ["line 3 begins with #, but is read as a row, not a comment"]);
 }

@@ -67,5 +67,5 @@ impl State {
 /// The rule, as a panic tells of it.
 fn rule_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref().copied()).unwrap_or("a panic without a text").into()
+    text.or_else(|| panic.downcast_ref().copied()).unwrap_or("a panic without a message").into()
 }

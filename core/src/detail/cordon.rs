@@ -19,8 +19,10 @@ const CLONED: Format =
 /// The message for a stored key.
 pub(crate) fn message(key: &str) -> String {
     if let Some((jobs, cause)) = decode(FAILED, key) {
+        let cause = with_signal_name(cause);
         format!("attempts of jobs {jobs} failed on this node; last cause: {cause}")
     } else if let Some((jobs, cause)) = decode(FAILED_ONLY_HERE, key) {
+        let cause = with_signal_name(cause);
         format!(
             "attempts of jobs {jobs} failed on this node and succeeded elsewhere; last cause: \
              {cause}"
@@ -33,6 +35,15 @@ pub(crate) fn message(key: &str) -> String {
         )
     } else {
         key.to_string()
+    }
+}
+
+/// The cause in a stored key, with a signal shown by its name.
+fn with_signal_name(cause: &str) -> String {
+    let signal = cause.strip_prefix("Signaled(").and_then(|rest| rest.strip_suffix(')'));
+    match signal.and_then(|signal| signal.parse().ok()) {
+        Some(signal) => format!("{:#}", ExitCause::Signaled(signal)),
+        None => cause.to_string(),
     }
 }
 

@@ -155,7 +155,7 @@ fn cordon_keys_are_unchanged_and_shown_as_messages() {
             cordon::failed_only_here(&jobs, ExitCause::Signaled(11)),
             "attempts of jobs 1, 2 failed here and succeeded elsewhere, at last: Signaled(11)",
             "attempts of jobs 1, 2 failed on this node and succeeded elsewhere; last cause: \
-             Signaled(11)",
+             Signaled(SIGSEGV)",
         ),
         (
             cordon::lost_repeatedly(3, 10),

@@ -228,21 +228,21 @@ fn of_device(reading: Option<&Reading>, driver: Option<&str>) -> Vec<(ConditionK
     let Some(reading) = reading else {
         return vec![match driver {
             Some(why) => (ConditionKind::GpuUnresponsive, why.to_string()),
-            None => (ConditionKind::GpuGone, "the driver does not list it any more".to_string()),
+            None => (ConditionKind::GpuGone, "the driver no longer lists the GPU".to_string()),
         }];
     };
     let silent = match &reading.answer {
         Answer::Yes => None,
-        Answer::Lost => Some("the driver says that it is lost".to_string()),
-        Answer::Failed(why) => Some(format!("the driver says: {why}")),
-        Answer::Hung => Some("the driver has not answered in time".to_string()),
+        Answer::Lost => Some("the driver reports the GPU as lost".to_string()),
+        Answer::Failed(why) => Some(format!("the driver reports: {why}")),
+        Answer::Hung => Some("the driver did not respond in time".to_string()),
     };
     if let Some(why) = silent {
         return vec![(ConditionKind::GpuUnresponsive, why)];
     }
     let mut found = Vec::new();
     if reading.uncorrected > 0 {
-        let why = format!("{} errors of memory were not corrected", reading.uncorrected);
+        let why = format!("{} uncorrected memory errors", reading.uncorrected);
         found.push((ConditionKind::GpuMemory, why));
     }
     found.extend(repairs(reading));
@@ -251,15 +251,15 @@ fn of_device(reading: Option<&Reading>, driver: Option<&str>) -> Vec<(ConditionK
             1 => String::new(),
             count => format!(" and {} others", count - 1),
         };
-        let why = format!("process {pid}{more}, of no job");
+        let why = format!("in use outside any job by process {pid}{more}");
         found.push((ConditionKind::GpuForeign, why));
     }
     if reading.is_dirty() {
-        let why = format!("{} MiB in use by nobody", reading.used_bytes >> 20);
+        let why = format!("{} MiB in use by no visible process", reading.used_bytes >> 20);
         found.push((ConditionKind::GpuDirty, why));
     }
     if let Some(link) = reading.narrow_link() {
-        let why = format!("its PCI link has {} lanes of {}", link.width, link.width_max);
+        let why = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);
         found.push((ConditionKind::GpuSlow, why));
     } else if !reading.slowed_by.is_empty() {
         found.push((ConditionKind::GpuSlow, reading.slowed_by.clone()));
@@ -428,7 +428,7 @@ mod tests {
         narrow[0].busy_percent = 95;
         assert_eq!(at(&narrow, 70_000), "|");
         assert_eq!(at(&narrow, 130_000), "GpuSlow@0|");
-        assert!(told[0].why.contains("8 lanes of 16"), "{told:?}");
+        assert!(told[0].why.contains("8 of 16 lanes"), "{told:?}");
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl Recovery {
 
 /// What the driver says of repairs.
 pub(super) fn repairs(reading: &Reading) -> Vec<(ConditionKind, String)> {
-    let due = "a repair of its memory waits for a reset";
+    let due = "a memory repair is pending until the GPU is reset";
     let due = reading.reset_due.then(|| (ConditionKind::GpuResetDue, due.to_string()));
     let bad = barred_by(reading).map(|why| (ConditionKind::GpuFault, why));
     due.into_iter().chain(bad).collect()
@@ -58,18 +58,18 @@ pub(super) fn repairs(reading: &Reading) -> Vec<(ConditionKind, String)> {
 #[must_use]
 pub fn barred_by(reading: &Reading) -> Option<String> {
     if reading.repair_failed {
-        return Some("a repair of its memory failed: it is to be replaced".to_string());
+        return Some("a memory repair failed: replace the GPU".to_string());
     }
     let what = match reading.recovery {
         Recovery::None => return None,
-        Recovery::DrainAndReset => "a reset once what runs there has ended, and for no new work",
+        Recovery::DrainAndReset => "a drain, followed by a reset",
         Recovery::Reset => "a reset",
-        Recovery::BusReset => "a reset of its bus",
-        Recovery::Reboot => "a boot of the machine",
-        Recovery::DrainP2p => "an end of what goes between it and other GPUs",
+        Recovery::BusReset => "a bus reset",
+        Recovery::Reboot => "a reboot of the node",
+        Recovery::DrainP2p => "a drain of peer-to-peer GPU traffic",
         Recovery::RecoverDomain => "a recovery of its IMEX domain",
         Recovery::Other(number) => {
-            return Some(format!("the driver asks for its recovery action {number}"));
+            return Some(format!("the driver asks for recovery action {number}"));
         }
     };
     Some(format!("the driver asks for {what}"))

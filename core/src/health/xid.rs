@@ -78,20 +78,25 @@ const TABLE: &[Line] = {
             &[(11, 11), (13, 13), (25, 25), (31, 32), (69, 69), (80, 80)],
             Note,
             User,
-            "the code did something that is not allowed, such as a bad address",
+            "application error, such as an illegal memory access",
         ),
         (&[(43, 43)], Note, User, "the GPU stopped the work of a process"),
-        (&[(45, 45)], Note, Nobody, "what a process left was cleaned up"),
-        (&[(94, 94)], Restart, Machine, "a memory error that met one process only"),
-        (&[(48, 48)], Reset, Machine, "two bits of memory were wrong at once"),
-        (&[(95, 95), (140, 140)], Reset, Machine, "a memory error that met more than one process"),
-        (&[(171, 172)], Note, Nobody, "where a memory error was; another XID says what follows"),
+        (&[(45, 45)], Note, Nobody, "cleanup after a terminated process"),
+        (&[(94, 94)], Restart, Machine, "contained memory error, affecting one process"),
+        (&[(48, 48)], Reset, Machine, "double-bit ECC error"),
+        (
+            &[(95, 95), (140, 140)],
+            Reset,
+            Machine,
+            "uncontained memory error, affecting several processes",
+        ),
+        (&[(171, 172)], Note, Nobody, "location of a memory error; another XID reports its effect"),
         (&[(63, 63)], Note, Nobody, "memory was repaired; the repair needs a reset"),
         (&[(64, 64)], Drain, Machine, "memory could not be repaired"),
         (&[(156, 156)], Drain, Machine, "a part of the GPU was retired; that needs a reset"),
         (&[(157, 157)], Note, Nobody, "a part of the GPU could not be retired"),
-        (&[(92, 92)], Note, Nobody, "many single bits of memory were corrected"),
-        (&[(162, 165)], Note, Nobody, "what smooths the power that the GPU draws"),
+        (&[(92, 92)], Note, Nobody, "high rate of corrected single-bit ECC errors"),
+        (&[(162, 165)], Note, Nobody, "power smoothing event"),
         (
             &[
                 (14, 14),
@@ -108,27 +113,32 @@ const TABLE: &[Line] = {
             ],
             Note,
             Nobody,
-            "for the records",
+            "informational event",
         ),
         (&[(46, 46), (62, 62), (109, 109), (158, 158)], Reset, Machine, "the GPU hangs"),
-        (&[(110, 110)], Reset, Machine, "a fault of the GPU's security"),
-        (&[(143, 143)], Reset, Machine, "the GPU did not initialise"),
-        (&[(119, 120)], Reset, Machine, "the GPU's own processor does not answer"),
+        (&[(110, 110)], Reset, Machine, "GPU security fault"),
+        (&[(143, 143)], Reset, Machine, "the GPU failed to initialize"),
+        (&[(119, 120)], Reset, Machine, "the GPU's internal processor does not respond"),
         (&[(79, 79)], Reboot, Machine, "the GPU has fallen off the bus"),
-        (&[(151, 151)], Reboot, Machine, "keys of the GPU must be made anew"),
+        (&[(151, 151)], Reboot, Machine, "the GPU's keys must be regenerated"),
         (&[(54, 54)], Drain, Machine, "the power cable of the GPU is not connected"),
-        (&[(136, 136)], Reset, Machine, "a link between GPUs could not be trained"),
-        (&[(155, 155)], Drain, Machine, "a link between GPUs was taken down by software"),
-        (&[(74, 74), (144, 146), (149, 149)], Restart, Machine, "a link between GPUs"),
-        (&[(147, 148)], Note, Nobody, "a link between GPUs corrected an error"),
-        (&[(150, 150)], Drain, Machine, "what manages the links between GPUs"),
-        (&[(166, 166), (170, 170)], Drain, Machine, "the encryption of a link between GPUs"),
+        (&[(136, 136)], Reset, Machine, "GPU interconnect link training failed"),
+        (&[(155, 155)], Drain, Machine, "a GPU interconnect link was taken down by software"),
+        (&[(74, 74), (144, 146), (149, 149)], Restart, Machine, "GPU interconnect error"),
+        (&[(147, 148)], Note, Nobody, "corrected GPU interconnect error"),
+        (&[(150, 150)], Drain, Machine, "GPU interconnect management error"),
+        (&[(166, 166), (170, 170)], Drain, Machine, "GPU interconnect encryption error"),
         (&[(78, 78)], Note, Nobody, "a virtual GPU did not start: update the software"),
-        (&[(159, 159)], Drain, Machine, "a link between GPU and CPU"),
-        (&[(154, 154)], Note, Nobody, "the driver recommends another recovery; see its log"),
+        (&[(159, 159)], Drain, Machine, "error on the link between GPU and CPU"),
+        (
+            &[(154, 154)],
+            Note,
+            Nobody,
+            "the driver recommends a different recovery action; see its log",
+        ),
         (&[(59, 59), (61, 61)], Drain, Machine, "the GPU's power controller stopped"),
-        (&[(122, 125)], Drain, Machine, "the memory in which the GPU keeps its settings"),
-        (&[(167, 167)], Drain, Machine, "the PCI link of the GPU does not answer"),
+        (&[(122, 125)], Drain, Machine, "error in the GPU's configuration memory"),
+        (&[(167, 167)], Drain, Machine, "the GPU's PCI link does not respond"),
         (&[(168, 168)], Drain, Machine, "the GPU has less memory than it was built with"),
         (&[(169, 169)], Drain, Machine, "the GPU's security processor stopped"),
         (
@@ -150,14 +160,14 @@ const TABLE: &[Line] = {
             ],
             Restart,
             Machine,
-            "a channel or an engine of the GPU",
+            "GPU channel or engine error",
         ),
     ]
 };
 
 /// What nobody knows: the GPU is emptied and looked at, and nothing is ended for it.
 const UNKNOWN: XidRule =
-    XidRule { action: Action::Drain, blame: Blame::Nobody, meaning: "not in the table" };
+    XidRule { action: Action::Drain, blame: Blame::Nobody, meaning: "unknown XID" };
 
 /// Actions that a configuration gives to single numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -167,7 +177,7 @@ pub struct Rules(BTreeMap<u32, Action>);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RulesError {
     /// Too many.
-    #[error("{0} rules; at most {XID_RULES_MAX}")]
+    #[error("{0} XID rules, and the limit is {XID_RULES_MAX}")]
     TooMany(usize),
     /// One number twice.
     #[error("XID {0} has two rules")]
@@ -239,7 +249,7 @@ impl FromStr for Action {
             "drain" => Ok(Action::Drain),
             "reset" => Ok(Action::Reset),
             "reboot" => Ok(Action::Reboot),
-            _ => Err("there are note, restart, drain, reset and reboot"),
+            _ => Err("valid actions are note, restart, drain, reset and reboot"),
         }
     }
 }
@@ -386,11 +396,11 @@ mod tests {
     fn what_is_told_is_what_the_number_means() {
         let means = |xid| rule_of(xid, &Rules::default()).meaning;
         for (xid, word) in [
-            (136, "trained"),
+            (136, "training"),
             (155, "taken down"),
             (156, "retired"),
             (158, "hangs"),
-            (143, "initialise"),
+            (143, "initialize"),
             (168, "memory"),
         ] {
             assert!(means(xid).contains(word), "{xid}: {}", means(xid));

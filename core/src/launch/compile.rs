@@ -34,7 +34,7 @@ pub enum CompileError {
         nodes: usize,
     },
     /// A volume that was there when the job was taken.
-    #[error("the workspace has no volume {0} any more; make it again: yard mount create")]
+    #[error("the workspace no longer has the volume {0}; re-create it with yard mount create")]
     Volume(Box<str>),
 }
 

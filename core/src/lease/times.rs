@@ -96,7 +96,7 @@ impl LeaseTimes {
     /// 60 s (1 h with a single coordinator), `tolerant` ones after 6 h.
     pub const DEFAULT: LeaseTimes = match LeaseTimes::new(3_000, 500, 200) {
         Ok(times) => times,
-        Err(_) => panic!("the default times of a lease are legal"),
+        Err(_) => panic!("the default lease times are valid"),
     };
 
     /// Times with the default self-kill times.

@@ -101,6 +101,6 @@ fn number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
     T::try_from(found).map_err(|_| ConvertError::OutOfRange {
         field: "number",
         found: found.into(),
-        wanted: "a number of 32 bits",
+        wanted: "a 32-bit number",
     })
 }

@@ -42,7 +42,7 @@ pub enum ConvertError {
         field: &'static str,
     },
     /// A number of an enum that this version does not know, or zero.
-    #[error("{field}: {found} is none of the known values")]
+    #[error("{field}: {found} is not a known value")]
     Unknown {
         /// The field.
         field: &'static str,
@@ -60,7 +60,7 @@ pub enum ConvertError {
         wanted: &'static str,
     },
     /// A key that no page has given.
-    #[error("page.after_key: give the next_key of the page before")]
+    #[error("page.after_key: use the next_key of the previous page")]
     BadKey,
     /// A name of nothing.
     #[error("there is no {what} {name:?}")]

@@ -54,7 +54,9 @@ impl StreamChecker {
                 return Ok(());
             }
             let Some(content) = contents.as_slice().first() else {
-                return Err(ArchiveError::TooMuch("more came than the list of files names".into()));
+                return Err(ArchiveError::TooMuch(
+                    "the archive has more data than its manifest lists".into(),
+                ));
             };
             let left = usize::try_from(content.len - self.len).unwrap_or(usize::MAX);
             let (part, more) = rest.split_at(left.min(rest.len()));

@@ -62,19 +62,19 @@ pub struct Content {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     /// It cannot be read.
-    #[error("the list of files cannot be read: {0}")]
+    #[error("cannot read the archive's manifest: {0}")]
     Form(String),
     /// A path leaves the directory, or is none.
-    #[error("{0:?} is no path below a directory")]
+    #[error("{0:?} is not a relative path inside the directory")]
     Path(String),
     /// Something stands twice, or before what it should follow.
-    #[error("{0:?} is not in its place in the list of files")]
+    #[error("{0:?} is out of order in the archive's manifest")]
     Order(String),
     /// Something lies below what is no directory.
-    #[error("{0:?} lies below something that is no directory of the list")]
+    #[error("the parent of {0:?} is not a directory in the archive's manifest")]
     Parent(String),
     /// One hash has two lengths.
-    #[error("{0:?} has the hash of a file with another length")]
+    #[error("{0:?} has the same hash as a file with a different length")]
     Len(String),
 }
 

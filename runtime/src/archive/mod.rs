@@ -37,19 +37,19 @@ pub enum ArchiveError {
     #[error("{}", .0.display())]
     File(PathBuf, #[source] io::Error),
     /// The stream broke off, or cannot be written on.
-    #[error("the stream of files broke off")]
+    #[error("the archive stream was interrupted")]
     Stream(#[source] io::Error),
     /// It begins with something else.
-    #[error("this is no stream of files, or one of a later version")]
+    #[error("the data is not an archive, or needs a newer version of Trainyard")]
     Magic,
     /// Its list of files.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
     /// A content has another hash than the manifest says.
-    #[error("a file has arrived damaged: its SHA-256 is not {}", crate::digest::hex(.0))]
+    #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
     /// A file is not what it was when the manifest was made.
-    #[error("{} has changed while it was read", .0.display())]
+    #[error("{} changed while it was being read", .0.display())]
     Changed(PathBuf),
     /// There is more than may travel.
     #[error("{}", .0)]

@@ -31,7 +31,7 @@ pub fn template(head: &str, settings: &[Setting], given: &[(&str, &str)]) -> Str
     for setting in settings {
         text.push('\n');
         let about = match setting.about {
-            "" => format!("It is {}.", setting.what),
+            "" => format!("Value: {}.", setting.what),
             about => format!("{about}: {}.", setting.what),
         };
         text.push_str(&comment(&about));

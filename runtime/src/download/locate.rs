@@ -30,7 +30,7 @@ pub struct Located {
 /// If no node answers, none has the path, or it leaves the root.
 pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, DownloadError<R::Error>> {
     if parts(path).any(|part| part == "..") {
-        return Err(DownloadError::NotAllowed("the path leaves its directory".into()));
+        return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
     let mut search = Search { remote, live: Vec::new(), missing: Vec::new() };
     search.find_roots().await?;
@@ -68,7 +68,7 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
             nodes.push(node);
         } else {
             let node = &remote.nodes()[node];
-            missing.push(format!("{at} of node {node}: it is of another file type there"));
+            missing.push(format!("{at} of node {node}: it has a different file type on that node"));
         }
     }
     Ok(Located { path: at, kind, nodes, missing })

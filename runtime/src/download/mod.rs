@@ -119,7 +119,7 @@ pub struct Report {
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError<E> {
     /// No node could answer.
-    #[error("the files cannot be read")]
+    #[error("cannot read the files")]
     Remote(E),
     /// No node has the path.
     #[error("{0}")]

@@ -40,7 +40,9 @@ pub async fn download_file<R: Remote>(
 pub(super) fn check_space<E>(bytes: u64, options: Options) -> Result<(), DownloadError<E>> {
     let Some(free) = options.bytes_max.filter(|free| bytes > *free) else { return Ok(()) };
     let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
-    Err(DownloadError::NoSpace(format!("it needs {needed} MiB of disk, and {free} MiB are free")))
+    Err(DownloadError::NoSpace(format!(
+        "the download needs {needed} MiB of disk, and {free} MiB are free"
+    )))
 }
 
 /// The directory that a download is written to.

@@ -128,7 +128,7 @@ impl Authority {
     /// If a key cannot be read, or does not belong to its certificate.
     pub fn from_keys(trust: &Trust, keys_pem: &[&str]) -> Result<Authority, IdentityError> {
         if keys_pem.len() != PrincipalKind::ALL.len() {
-            return Err(IdentityError::BadBundle("it does not have three keys"));
+            return Err(IdentityError::BadBundle("expected three CA keys"));
         }
         let mut keys = Vec::new();
         for ((kind, der), pem) in
@@ -318,7 +318,7 @@ fn check_pair(
     key: &KeyPair,
 ) -> Result<(), IdentityError> {
     use x509_parser::prelude::{FromDer, X509Certificate};
-    let bad = IdentityError::BadBundle("a certificate cannot be read");
+    let bad = IdentityError::BadBundle("cannot parse a certificate");
     let Ok((_, found)) = X509Certificate::from_der(der) else { return Err(bad) };
     if found.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
         return Err(IdentityError::OtherKey(kind));

@@ -29,10 +29,10 @@ use crate::files::FileError;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file could not be read or written.
-    #[error("a file of the identity failed")]
+    #[error("cannot access an identity file")]
     File(#[from] FileError),
     /// No key could be made.
-    #[error("cannot make a key")]
+    #[error("cannot generate a key")]
     MakeKey(#[source] rcgen::Error),
     /// The key cannot be read.
     #[error("cannot read the private key")]
@@ -41,34 +41,34 @@ pub enum IdentityError {
     #[error("cannot read the certificate of the {0} CA")]
     ReadAuthority(PrincipalKind, #[source] rcgen::Error),
     /// The request for a certificate could not be made.
-    #[error("cannot write the request for a certificate")]
+    #[error("cannot create the certificate signing request")]
     WriteRequest(#[source] rcgen::Error),
     /// The request for a certificate is too large.
-    #[error("the request for a certificate has {0} bytes; {limit} are allowed",
+    #[error("the certificate signing request has {0} bytes, and the limit is {limit}",
         limit = yard_common::limits::CSR_BYTES_MAX)]
     LargeRequest(usize),
     /// The request for a certificate cannot be read, or is not signed by its key.
-    #[error("the request for a certificate is not valid")]
+    #[error("the certificate signing request is not valid")]
     ReadRequest(#[source] rcgen::Error),
     /// The key in the request is of a kind that is not issued for.
     #[error("the key in the request is neither ECDSA P-256 nor Ed25519")]
     WeakKey,
     /// A name of a server is no DNS name.
-    #[error("{0:?} is no DNS name")]
+    #[error("{0:?} is not a valid DNS name")]
     BadName(String, #[source] rcgen::Error),
     /// Signing failed.
     #[error("cannot sign the certificate")]
     Sign(#[source] rcgen::Error),
     /// There is no good PEM.
-    #[error("{0} is no valid PEM")]
+    #[error("{0} is not valid PEM")]
     BadPem(&'static str),
     /// The bundle of CAs is not one certificate for each tree of one cluster.
-    #[error("the bundle of CA certificates is not valid: {0}")]
+    #[error("the CA bundle is not valid: {0}")]
     BadBundle(&'static str),
     /// The bundle is not the one that was expected.
     #[error(
-        "the CA has fingerprint {found}, not {expected}: this is another cluster, or somebody \
-             in between; ask for a new token"
+        "the CA has fingerprint {found}, not {expected}: this is another cluster, or the \
+         connection was intercepted; ask for a new token"
     )]
     Fingerprint {
         /// Of the bundle at hand.
@@ -80,13 +80,13 @@ pub enum IdentityError {
     #[error("the certificate is not valid")]
     Peer(#[from] PeerError),
     /// The CAs are there already.
-    #[error("{} exists: every certificate of its cluster hangs on it; remove the folder by hand \
-             if that is meant", .0.display())]
+    #[error("{} exists, and every certificate of its cluster depends on it; to replace it, \
+         remove the directory manually", .0.display())]
     Exists(std::path::PathBuf),
     /// A key of a CA does not belong to its certificate.
-    #[error("the key of the {0} CA does not belong to its certificate")]
+    #[error("the key of the {0} CA does not match its certificate")]
     OtherKey(PrincipalKind),
     /// Key and certificate are not of one pair.
-    #[error("the private key does not belong to the certificate")]
+    #[error("the private key does not match the certificate")]
     KeyMismatch(#[source] rustls::Error),
 }

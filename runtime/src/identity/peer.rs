@@ -132,19 +132,22 @@ pub struct Peer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// It is no X.509 certificate.
-    #[error("it cannot be read")]
+    #[error("the certificate cannot be parsed")]
     Unreadable,
     /// It names no principal, or more than one.
-    #[error("it does not name exactly one principal of a cluster")]
+    #[error("the certificate does not name exactly one principal of a cluster")]
     NoPrincipal,
     /// Its serial number is too long.
-    #[error("its serial number is too long")]
+    #[error("the certificate's serial number is too long")]
     LongSerial,
     /// It is of another cluster.
-    #[error("it is of another cluster")]
+    #[error("the certificate belongs to another cluster")]
     OtherCluster,
     /// The CA of its kind did not sign it, or it is not valid now.
-    #[error("the CA of its kind did not issue it for this use, or it is not valid now")]
+    #[error(
+        "the certificate has expired, is not valid yet, or was not issued for this use by \
+         the cluster's CA"
+    )]
     NotIssued,
 }
 

@@ -161,18 +161,18 @@ impl Token {
 pub enum TokenError {
     /// It does not begin as tokens do.
     #[error(
-        "this is no token; one begins with yard-join-, yard-login-, yard-member- or \
-             yard-renew-"
+        "this is not a token; tokens begin with yard-join-, yard-login-, yard-member- or \
+         yard-renew-"
     )]
     NotAToken,
     /// It has fewer or more than three parts.
-    #[error("the token has {0} parts between its dots, not 3; was it copied whole?")]
+    #[error("the token has {0} dot-separated parts, not 3; check that you copied all of it")]
     Parts(usize),
     /// A part is damaged.
-    #[error("the {0} of the token is damaged; was it copied whole?")]
+    #[error("the {0} of the token is damaged; check that you copied all of it")]
     Damaged(&'static str),
     /// It is for something else.
-    #[error("this token is for {found}, and {wanted} is what happens here", found = use_of(*.found),
+    #[error("this token is for {found}, not for {wanted}", found = use_of(*.found),
         wanted = use_of(*.wanted))]
     OtherKind {
         /// What it is for.
@@ -184,10 +184,10 @@ pub enum TokenError {
 
 fn use_of(kind: TokenKind) -> &'static str {
     match kind {
-        TokenKind::Join => "a machine that joins",
-        TokenKind::Login => "a user who logs in",
-        TokenKind::Member => "a member of the coordinator that joins",
-        TokenKind::Renew => "a node whose certificate ran out",
+        TokenKind::Join => "joining a node",
+        TokenKind::Login => "logging in a user",
+        TokenKind::Member => "adding a coordinator",
+        TokenKind::Renew => "renewing a node's expired certificate",
     }
 }
 
@@ -282,7 +282,7 @@ mod tests {
             assert_eq!(bad.parse::<Token>(), Err(error), "{bad}");
         }
         let other = Token::parse_for(TokenKind::Login, &text).unwrap_err();
-        assert!(other.to_string().contains("for a machine that joins"), "{other}");
+        assert!(other.to_string().contains("for joining a node"), "{other}");
     }
 
     #[test]

@@ -49,7 +49,7 @@ impl FromStr for Fingerprint {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Fingerprint, &'static str> {
-        unhex(text).map(Fingerprint).ok_or("not 64 hexadecimal digits in lower case")
+        unhex(text).map(Fingerprint).ok_or("not 64 lowercase hexadecimal digits")
     }
 }
 
@@ -70,7 +70,7 @@ impl Trust {
     /// If they are anything else.
     pub fn from_certificates(list: &[CertificateDer<'_>]) -> Result<Trust, IdentityError> {
         if list.len() != PrincipalKind::ALL.len() {
-            return Err(IdentityError::BadBundle("it does not have three certificates"));
+            return Err(IdentityError::BadBundle("expected three certificates"));
         }
         let mut found: [Option<CertificateDer<'static>>; 3] = [None, None, None];
         let mut clusters = Vec::new();
@@ -80,10 +80,10 @@ impl Trust {
             found[kind as usize] = Some(der.clone().into_owned());
         }
         if clusters.iter().any(|cluster| *cluster != clusters[0]) {
-            return Err(IdentityError::BadBundle("its certificates are of different clusters"));
+            return Err(IdentityError::BadBundle("the certificates belong to different clusters"));
         }
         let [Some(member), Some(node), Some(user)] = found else {
-            return Err(IdentityError::BadBundle("the CA of one kind is missing"));
+            return Err(IdentityError::BadBundle("the user, node or coordinator CA is missing"));
         };
         let certificates = [member, node, user];
         let servers =
@@ -97,7 +97,7 @@ impl Trust {
     /// # Errors
     /// If it is anything else.
     pub fn from_pem(text: &str) -> Result<Trust, IdentityError> {
-        let bad = |_| IdentityError::BadPem("the bundle of CA certificates");
+        let bad = |_| IdentityError::BadPem("the CA bundle");
         let list: Result<Vec<CertificateDer<'_>>, _> =
             CertificateDer::pem_slice_iter(text.as_bytes())
                 .take(PrincipalKind::ALL.len() + 1)
@@ -200,10 +200,10 @@ pub(super) fn authority_uri(cluster: ClusterId, kind: PrincipalKind) -> String {
 }
 
 fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityError> {
-    let unreadable = IdentityError::BadBundle("a certificate cannot be read");
+    let unreadable = IdentityError::BadBundle("cannot parse a certificate");
     let Ok((rest, found)) = X509Certificate::from_der(der) else { return Err(unreadable) };
     if !rest.is_empty() || !found.is_ca() {
-        return Err(IdentityError::BadBundle("a certificate is not that of a CA"));
+        return Err(IdentityError::BadBundle("a certificate is not a CA certificate"));
     }
     let named = peer::only_uri(&found).and_then(|uri| {
         let (cluster, kind) = uri.strip_prefix(SCHEME)?.split_once("/ca/")?;

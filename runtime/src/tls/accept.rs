@@ -199,7 +199,8 @@ where
             self.order.retain(|(_, handshake)| !handshake.is_finished());
             let from: Vec<IpAddr> = self.order.iter().map(|(from, _)| *from).collect();
             if let Some((from, oldest)) = crowded(&from).and_then(|at| self.order.remove(at)) {
-                debug!(%from, "too many handshakes in progress; the oldest from there is dropped");
+                debug!(%from, "too many TLS handshakes in progress; dropping the oldest from this \
+                     source");
                 oldest.abort();
             }
         }
@@ -231,17 +232,17 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     let stream = match timeout(limit, acceptor.accept(socket)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            debug!(%address, %error, "a handshake failed");
+            debug!(%address, %error, "TLS handshake failed");
             return None;
         }
         Err(_) => {
-            debug!(%address, "a handshake took too long");
+            debug!(%address, "TLS handshake timed out");
             return None;
         }
     };
     let connection = stream.get_ref().1;
     if connection.alpn_protocol() != Some(ALPN) {
-        debug!(%address, "a peer does not speak HTTP/2");
+        debug!(%address, "peer does not support HTTP/2");
         return None;
     }
     let peer = match connection.peer_certificates().and_then(<[_]>::first) {
@@ -251,11 +252,11 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     };
     let who = peer
         .as_ref()
-        .map_or("somebody without a certificate".into(), |peer| peer.principal.to_string());
+        .map_or("a client without a certificate".into(), |peer| peer.principal.to_string());
     let permit = match permit(&limits, peer.as_deref(), address.ip(), limit).await {
         Ok(permit) => permit,
         Err(full) => {
-            warn!(%address, %who, %full, "a connection is closed");
+            warn!(%address, %who, %full, "connection rejected");
             return None;
         }
     };
@@ -309,7 +310,7 @@ where
                 Some(Ok((socket, address))) => this.begin(socket, address),
                 Some(Err(error)) => {
                     // Out of descriptors, or a peer that was gone again: the next may be fine.
-                    warn!(%error, "a connection could not be accepted");
+                    warn!(%error, "cannot accept a connection");
                     this.pause = Some(Box::pin(sleep(PAUSE)));
                 }
                 None => this.closed = true,

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// Whoever answers there is not of the cluster that the token is for.
-    #[error("{address} is not of the cluster that the token is for")]
+    #[error("{address} does not belong to the token's cluster")]
     Foreign {
         /// Who was called.
         address: String,

@@ -16,10 +16,10 @@ use std::sync::{Arc, OnceLock};
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// Its certificate has run out, or has not begun.
-    #[error("the certificate of {0} has run out or has not begun; is the clock right?")]
+    #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// The library does not take it.
-    #[error("the certificate cannot be used")]
+    #[error("cannot use the certificate")]
     Unusable(#[source] rustls::Error),
 }
 

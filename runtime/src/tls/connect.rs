@@ -64,7 +64,7 @@ impl fmt::Display for Expect {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address has no host or port.
-    #[error("{0} is no address; write host:port")]
+    #[error("{0} is not a valid address; write host:port")]
     Address(String),
     /// Nobody answers there.
     #[error("cannot connect to {0}")]
@@ -73,13 +73,13 @@ pub enum ConnectError {
     #[error("{0} does not answer")]
     TimedOut(String),
     /// The handshake failed: one side does not believe the other, or does not speak TLS 1.3.
-    #[error("the handshake with {0} failed")]
+    #[error("the TLS handshake with {0} failed")]
     Handshake(String, #[source] io::Error),
     /// Its certificate is not believed.
-    #[error("{0} cannot prove who it is")]
+    #[error("cannot verify the identity of {0}")]
     Distrusted(String, #[source] Arc<dyn Error + Send + Sync>),
     /// It does not speak HTTP/2.
-    #[error("{0} does not speak HTTP/2")]
+    #[error("{0} does not support HTTP/2")]
     Protocol(String),
     /// It is somebody else.
     #[error("{address} is {found}, not {expected}")]

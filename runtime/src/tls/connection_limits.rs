@@ -45,9 +45,9 @@ pub(super) struct ConnectionPermit {
 /// Which limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum Full {
-    #[error("it has {0} connections here already, and nobody may have more")]
+    #[error("the peer has reached its limit of {0} connections")]
     Each(usize),
-    #[error("all {0} connections for those like it are taken")]
+    #[error("all {0} connections for this type of peer are in use")]
     All(usize),
 }
 

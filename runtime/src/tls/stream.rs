@@ -53,7 +53,7 @@ impl<IO> Accepted<IO> {
         if over {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the time without a certificate is over",
+                "the time limit for a connection without a certificate has expired",
             ));
         }
         Ok(())

@@ -20,7 +20,7 @@ fn refused(error: PeerError) -> Error {
 
 /// TLS 1.2 is not configured, so nothing ever asks.
 fn no_tls12() -> Error {
-    Error::General("TLS 1.2 is not spoken here".into())
+    Error::General("TLS 1.2 is not supported".into())
 }
 
 fn check_signature(

@@ -111,6 +111,7 @@ fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use crate::environment;
     use crate::spec::{Draft, Features};
 
     fn warnings(draft: &Draft) -> Vec<String> {
@@ -181,9 +182,8 @@ mod tests {
 
     #[test]
     fn every_documented_variable_is_known() {
-        let page = include_str!("../../../../docs/job-runtime.md");
-        let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        for name in words.filter(|word| word.starts_with("YARD_") && !word.ends_with('_')) {
+        let names = environment::JOB.iter().flat_map(|group| group.names());
+        for name in names.filter(|name| name.starts_with("YARD_") && !name.contains('<')) {
             let found = of(&format!("command: train ${name}")).concat();
             assert!(!found.contains("no such variable"), "add {name} to placeholder.rs");
         }

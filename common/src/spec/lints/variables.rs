@@ -123,7 +123,7 @@ fn unset(job: &JobFields, declared: &[String], used: &Reference<'_>) -> Option<F
         (None, Some((id, _, &"output"))) => format!("add --outputs {}", shown(id).to_lowercase()),
         (None, Some((_, _, &"input"))) => "add it to inputs".into(),
         (None, Some(_)) => "add it to sweep, or to the file of --each".into(),
-        (None, None) => "use a variable that docs/job-runtime.md lists".into(),
+        (None, None) => "use a variable that docs/reference/environment.md lists".into(),
     };
     match kind {
         Some((_, _, kind)) => finding(&format!("the job declares no such {kind}"), fix),

@@ -23,7 +23,7 @@ impl Form {
             true => Ok(()),
             false => {
                 let fix = format!("write {}", self.shown);
-                Err(Issue::new(ErrorCode::UnknownValue, format!("this is no {name}"), fix))
+                Err(Issue::new(ErrorCode::UnknownValue, format!("this is not a valid {name}"), fix))
             }
         }
     }
@@ -55,7 +55,7 @@ pub(super) static GLUSTER_VOLUME: Form =
     });
 pub(super) static HOST: Form = form("a host name or an address", is_name);
 pub(super) static HOST_KEY: Form =
-    form("the two words that `ssh-keyscan HOST` prints behind the name", |text| {
+    form("the two fields that `ssh-keyscan HOST` prints after the host name", |text| {
         text.split(' ').filter(|word| !word.is_empty()).count() == 2 && is_made_of(text, " +/=-.@")
     });
 pub(super) static LOGIN_PATH: Form = form("USER@HOST:/DIRECTORY", |text| {
@@ -84,7 +84,7 @@ pub(super) static NODE_PATH: Form =
             name::is_name(node) && is_plain(path) && path.split('/').all(is_part)
         })
     });
-pub(super) static NOTHING: Form = form("nothing: it is memory", str::is_empty);
+pub(super) static NOTHING: Form = form("no source: the volume is in memory", str::is_empty);
 pub(super) static PORT: Form = form("1 to 65535", |text| Count::<1, 65_535>::parse(text).is_ok());
 pub(super) static REGION: Form =
     form("a region such as eu-west-1", |text| !text.is_empty() && is_made_of(text, "-"));
@@ -96,7 +96,7 @@ pub(super) static SMB_SHARE: Form = form("//SERVER/SHARE", |text| {
 });
 pub(super) static SMB_VERSION: Form =
     form("2.1, 3.0, 3.0.2 or 3.1.1", |text| ["2.1", "3.0", "3.0.2", "3.1.1"].contains(&text));
-pub(super) static TEXT: Form = form("what its program wants, without ..", |text| {
+pub(super) static TEXT: Form = form("a source that its program accepts, without ..", |text| {
     !text.is_empty() && !text.split('/').any(|part| part == "..")
 });
 pub(super) static URL: Form = form("https://HOST:PORT", |text| {

@@ -91,14 +91,14 @@ impl VolumeKind {
 static AZURE_BLOB: Rules = Rules {
     source: &CONTAINER,
     options: &[("endpoint", &URL)],
-    secret: Secret::Must("the key of the account, or a SAS token"),
+    secret: Secret::Must("the account key or a SAS token"),
     abilities: Some(OBJECTS),
 };
 
 static AZURE_FILES: Rules = Rules {
     source: &SHARE,
     options: &[("host", &HOST), ("port", &PORT)],
-    secret: Secret::Must("the key of the account"),
+    secret: Secret::Must("the account key"),
     abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED }),
 };
 

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 words! {
     /// What is mounted.
-    pub enum VolumeKind("a kind of volumes") {
+    pub enum VolumeKind("a volume kind") {
         /// A container of Azure Blob Storage.
         AzureBlob = "azure-blob",
         /// A share of Azure Files.
@@ -71,18 +71,23 @@ impl VolumeText {
 }
 
 impl Scalar for VolumeText {
-    const WHAT: &'static str = "a text";
+    const WHAT: &'static str = "a string";
     const READING: Reading = Reading::Form;
 
     fn parse(text: &str) -> Result<VolumeText, Issue> {
         let bad = |c: char| c.is_control() || matches!(c, ',' | '"' | '\'' | '\\');
         if text.is_empty() || text.len() > VOLUME_TEXT_BYTES_MAX {
             let message = format!("{} bytes, 1 to {VOLUME_TEXT_BYTES_MAX} are allowed", text.len());
-            return Err(Issue::new(ErrorCode::OutOfRange, message, "write another one"));
+            return Err(Issue::new(
+                ErrorCode::OutOfRange,
+                message,
+                "write a value within this length",
+            ));
         }
         if text.starts_with('-') || text.contains(bad) {
-            let message = "it begins with a dash, or has a comma, a quote, a backslash or the like";
-            return Err(Issue::new(ErrorCode::UnknownValue, message, "write it without them"));
+            let message = "the value begins with a dash, or contains a special character such as a \
+                 comma, quote or backslash";
+            return Err(Issue::new(ErrorCode::UnknownValue, message, "remove those characters"));
         }
         Ok(VolumeText(text.into()))
     }
@@ -95,17 +100,17 @@ impl Scalar for VolumeText {
 record! {
     /// A volume of a workspace.
     pub struct Volume check check_volume {
-        /// What is mounted.
+        /// Type of the volume.
         kind: VolumeKind,
-        /// Where it is, as its kind writes it; none: memory is nowhere.
+        /// Location of the storage, in the format of its kind. In-memory volumes have none.
         source: Option<VolumeText> = None,
-        /// How it is mounted.
+        /// Mount options.
         options: BTreeMap<Ident, VolumeText> = BTreeMap::new(),
         /// The secret of the workspace that holds its credentials.
         secret: Option<Name> = None,
         /// Whether jobs may only read it.
         read_only: bool = false,
-        /// Whether what everybody may read there is copied once for all accounts of a node.
+        /// Whether world-readable files are cached once for all accounts of a node.
         public: bool = false,
     }
 }
@@ -181,7 +186,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if !(rules.source.fits)(source) {
         let issue = Issue::new(
             ErrorCode::BadPath,
-            format!("this is no source of {kind}"),
+            format!("this is not a valid source for {kind}"),
             format!("write {}", rules.source.shown),
         );
         walk.within("source", |walk| walk.report(map.at, source.into(), issue));
@@ -198,7 +203,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
         walk.within("options", |walk| walk.report(map.at, String::new(), issue));
     }
     if volume.public && !volume.read_only {
-        let message = "what jobs write there could be another thing than its copies";
+        let message = "a public volume must be read-only: writes would make cached copies stale";
         let issue = Issue::new(ErrorCode::Conflict, message, "set read_only too, or leave it out");
         walk.within("public", |walk| walk.report(map.at, "true".into(), issue));
     }
@@ -206,7 +211,7 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let issue = match (&volume.secret, &rules.secret) {
         (Some(_), _) if kind == VolumeKind::Cephfs && !has_user => {
             let fix = "name the user: user=NAME";
-            Issue::new(ErrorCode::FieldMissing, "it is not said whose key the secret holds", fix)
+            Issue::new(ErrorCode::FieldMissing, "the user for the secret's key is missing", fix)
         }
         (Some(_), Secret::No) => {
             let message = format!("{kind} takes no credentials");
@@ -236,7 +241,7 @@ impl VolumeKind {
                 [] => format!("leave options out: {self} has none"),
                 known => {
                     let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-                    format!("known here are {}", names.join(", "))
+                    format!("valid options are {}", names.join(", "))
                 }
             };
             let message = format!("{self} has no such option");

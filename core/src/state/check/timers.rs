@@ -15,7 +15,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             if let Phase::Backoff(until_ms) = status.phase {
                 let ends = backoff_ends(state, id, job, run, until_ms);
                 findings.expect(Rule::Timers, ends, || {
-                    format!("tasks {run} of job {id} wait until {until_ms} for nobody")
+                    format!("tasks {run} of job {id} wait until {until_ms} without a timer")
                 });
             }
         }

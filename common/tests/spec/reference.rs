@@ -1,0 +1,103 @@
+//! The generated reference pages match the code. `UPDATE=1` rewrites them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use yard_common::{environment, spec};
+
+/// The top-level directories with product code.
+const PRODUCT: [&str; 8] =
+    ["agent", "cli", "client", "common", "coordinator", "core", "proto", "runtime"];
+
+/// Names that job files may mention, but that nothing sets or reads.
+const UNUSED: [&str; 2] = ["YARD_MOUNT_ROOT", "YARD_SERVER"];
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn assert_current(name: &str, generated: &str) {
+    let path = root().join("docs/reference").join(name);
+    if std::env::var_os("UPDATE").is_some() {
+        fs::write(&path, generated).unwrap();
+    }
+    let is_current = fs::read_to_string(&path).unwrap() == generated;
+    assert!(is_current, "{name} is out of date: UPDATE=1 cargo test -p yard-common reference");
+}
+
+/// Adds the Rust files below `directory`, except for tests, benchmarks and examples.
+fn product_sources(directory: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
+        if stem.ends_with("tests") || ["benches", "examples", "target"].contains(&stem.as_str()) {
+            continue;
+        }
+        if path.is_dir() {
+            product_sources(&path, found);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+/// The `YARD_` names that start a string literal or are exported by a script, outside unit tests.
+fn variables_in(source: &str) -> Vec<&str> {
+    let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let starts = code.match_indices("YARD_").map(|(at, _)| at);
+    starts
+        .filter(|&at| code[..at].ends_with('"') || code[..at].ends_with("export "))
+        .filter_map(|at| code[at..].split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next())
+        .collect()
+}
+
+fn is_documented(name: &str) -> bool {
+    let groups = environment::JOB.iter().chain(environment::TOOLS);
+    // A name that ends in `_` is a prefix, to which the code appends an id.
+    let mut known = groups.flat_map(environment::Group::names);
+    known.any(|known| known == name || (name.ends_with('_') && known.starts_with(name)))
+}
+
+#[test]
+fn the_job_file_page_is_current() {
+    let page = spec::reference_page();
+    for field in ["image.ref", "mounts[].options.nconnect", "inputs.NAME.cache", "roles[].name"] {
+        assert!(page.contains(&format!("\n| `{field}` |")), "{field} is missing:\n{page}");
+    }
+    assert_current("job-file.md", &page);
+}
+
+#[test]
+fn the_environment_page_is_current() {
+    assert_current("environment.md", &environment::reference_page());
+}
+
+#[test]
+fn every_variable_in_the_code_is_documented() {
+    let mut paths = Vec::new();
+    for directory in PRODUCT {
+        product_sources(&root().join(directory), &mut paths);
+    }
+    // The table would match itself, and the launcher lint searches scripts for parts of names.
+    paths.retain(|path| {
+        !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
+    });
+    let (mut count, mut missing) = (0, Vec::new());
+    for path in paths {
+        let source = fs::read_to_string(&path).unwrap();
+        for name in variables_in(&source) {
+            count += 1;
+            if !is_documented(name) && !UNUSED.contains(&name) {
+                missing.push(format!("{name} in {}", path.display()));
+            }
+        }
+    }
+    assert!(count >= 100, "only {count} uses of variables were found");
+    assert!(missing.is_empty(), "add to common/src/environment.rs: {missing:#?}");
+}
+
+#[test]
+fn an_undocumented_variable_is_detected() {
+    let found = variables_in(r#"set("YARD_RANK"); set("YARD_NEW"); format!("YARD_OUTPUT_{id}")"#);
+    let results: Vec<_> = found.into_iter().map(|name| (name, is_documented(name))).collect();
+    assert_eq!(results, [("YARD_RANK", true), ("YARD_NEW", false), ("YARD_OUTPUT_", true)]);
+}
