@@ -198,7 +198,7 @@ fn nobody_gets_in_without_a_certificate_of_the_cluster() {
     assert_eq!(until_closed("a foreign certificate", &mut stream), b"");
     // And a client does not speak to a server of another cluster.
     let ran = other.yard(&["ls", "--address", &cluster.port.address()]).exits(69);
-    ran.says(&["cannot prove who it is"]);
+    ran.says(&["cannot verify the identity of"]);
 
     // A node's is none of a user.
     let config = cluster.home.path("config-node");

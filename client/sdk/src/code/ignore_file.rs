@@ -245,7 +245,7 @@ mod tests {
         for (bytes, cause) in [
             ([&b"data/\n"[..], &wide[2..]].concat(), "mixes encodings"),
             ([&wide[..], b"data/\n"].concat(), "mixes encodings"),
-            ([&wide[..], b"data\n"].concat(), "begins as UTF-16"),
+            ([&wide[..], b"data\n"].concat(), "starts as UTF-16"),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"# x\ngr\xf6\xdfe\n".to_vec(), ".gitignore:2:3: the file is not UTF-8"),
         ] {

@@ -354,7 +354,7 @@ fn dots_in_parameter_names_become_underscores() {
     let table = |text: &str| checked_with(&source, Some(command.as_bytes()), |_| Ok(text.into()));
     assert_eq!(table("model.lr\n0.1\n").unwrap().spec.parameters(0)[0].0, "model_lr");
     let without_names = table("cat.jpg,cat\ndog.png,dog\n").unwrap_err();
-    assert!(without_names.message.contains("cat.jpg names no parameter"));
+    assert!(without_names.message.contains("cat.jpg is not a valid parameter name"));
 }
 
 #[test]
