@@ -205,8 +205,8 @@ fn is_domain(word: &str) -> bool {
     [".io", ".com", ".org", ".net", ".dev", ".aws"].iter().any(|end| name.ends_with(end))
 }
 
-fn remote(text: &str) -> Result<Remote, BadReference> {
-    let text = text.strip_prefix("docker://").unwrap_or(text);
+/// Refuses what people paste in place of a reference: URLs, commands and local image ids.
+fn check_is_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return bad(
             Defect::Scheme(rest),
@@ -237,6 +237,12 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
             fix,
         );
     }
+    Ok(())
+}
+
+fn remote(text: &str) -> Result<Remote, BadReference> {
+    let text = text.strip_prefix("docker://").unwrap_or(text);
+    check_is_reference(text)?;
     let (name, digest) = match text.split_once('@') {
         None => (text, None),
         Some((name, digest)) => match Digest::parse(digest) {

@@ -4,9 +4,10 @@ use crate::lexer::{Layers, layers};
 use crate::repo::{self, File, Finding};
 
 /// Code that must not stay, and why.
-const BANNED_CODE: [(&str, &str); 5] = [
+const BANNED_CODE: [(&str, &str); 6] = [
     ("todo!(", "unfinished; return an error that says so, or finish it"),
     ("unimplemented!(", "unfinished; return an error that says so, or finish it"),
+    ("debug_assert!(", "no build runs it; use assert!"),
     ("dbg!(", "left from debugging"),
     ("#[ignore]", "say what the test needs, as in #[ignore = \"slow: needs JAX\"]"),
     ("allow(warnings", "name the one lint, and why"),

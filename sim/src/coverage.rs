@@ -88,8 +88,9 @@ impl Coverage {
     /// # Panics
     /// If the point is not listed.
     pub fn reach(&mut self, point: &'static str) {
-        debug_assert!(POINTS.contains(&point), "the point '{point}' is not listed");
-        self.0.insert(point, 1);
+        if self.0.insert(point, 1).is_none() {
+            assert!(POINTS.contains(&point), "the point '{point}' is not listed");
+        }
     }
 
     /// In how many runs.

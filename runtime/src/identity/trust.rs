@@ -209,7 +209,6 @@ fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityErro
         let (cluster, kind) = uri.strip_prefix(SCHEME)?.split_once("/ca/")?;
         Some((cluster.parse().ok()?, PrincipalKind::from_word(kind)?))
     });
-    debug_assert!(peer::only_uri(&found).and_then(Principal::from_uri).is_none());
     named.ok_or(IdentityError::BadBundle("a certificate does not name its cluster and kind"))
 }
 
