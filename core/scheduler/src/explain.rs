@@ -21,7 +21,6 @@ use yard_core::command::{Lack, ShareChoice};
 use yard_core::fit::{FreeResources, Unfit};
 use yard_core::state::{Excess, Failures, Job, Phase, State, pending_of};
 
-mod display;
 mod incapable;
 mod numbers;
 mod repair;

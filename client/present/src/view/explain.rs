@@ -26,15 +26,15 @@ fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
     }
 }
 
-/// The explanation without the state, for whoever has just told it.
+/// The explanation without the state, for callers that have just printed it.
 pub fn details(answer: &v1::ExplainResponse) -> String {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let now = answer.now.unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
     let mut out = String::new();
     match v1::Outlook::try_from(explanation.outlook) {
-        Ok(v1::Outlook::Starts) => out.push_str("it starts in the next round of the scheduler\n"),
-        Ok(v1::Outlook::Waits) => waits(&mut out, &job, &explanation),
+        Ok(v1::Outlook::Starts) => out.push_str("the job starts in the next scheduling round\n"),
+        Ok(v1::Outlook::Waits) => waits(&mut out, &job, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in &explanation.remarks {
@@ -53,20 +53,20 @@ pub fn details(answer: &v1::ExplainResponse) -> String {
     out
 }
 
-fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation) {
-    let _ = writeln!(out, "it waits: {}", text::reason(explanation.reason));
+fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation, now: v1::Stamp) {
+    let _ = writeln!(out, "pending reason: {}", text::reason(explanation.reason));
     for constraint in &explanation.constraints {
-        bullet(out, &constraint::text(constraint));
+        bullet(out, &constraint::text(constraint, now.cluster_ms));
     }
     let has =
         |is: fn(&What) -> bool| explanation.constraints.iter().flat_map(|it| &it.what).any(is);
     let counts_spares =
         has(|what| matches!(what, What::Nodes(_))) && !has(|what| matches!(what, What::Repair(_)));
     if job.spares > 0 && counts_spares {
-        bullet(out, &format!("the nodes that it wants include its spares: {}", job.spares));
+        bullet(out, &format!("the requested nodes include spares: {}", job.spares));
     }
     if !explanation.changes.is_empty() {
-        out.push_str("any of these would let it start at once:\n");
+        out.push_str("any of these would let it start immediately:\n");
         for change in &explanation.changes {
             bullet(out, &change_text(change));
         }
@@ -83,8 +83,8 @@ fn bullet(out: &mut String, what: &str) {
 
 fn change_text(change: &v1::Change) -> String {
     match (change.text.as_str(), &change.what) {
-        ("", Some(what)) => format!("{what:?}"),
-        ("", None) => "something that this version does not know".into(),
+        ("", Some(what)) => constraint::change(what),
+        ("", None) => "a change unknown to this version".into(),
         (text, _) => text.into(),
     }
 }
@@ -102,7 +102,7 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
     }
     if let Some(deadline) = progress.deadline_cluster_ms {
         let left = text::duration(deadline.saturating_sub(now.cluster_ms));
-        let _ = writeln!(out, "  {left} are left until its limit");
+        let _ = writeln!(out, "  {left} left until its time limit");
     }
     out.extend(progress.unheard.as_ref().map(super::isolation::unheard));
     let waits = progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
@@ -137,7 +137,7 @@ fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
         let nodes = progress.shares;
         let _ = writeln!(
             out,
-            "  it has {nodes} of up to {most} nodes, and grows at a checkpoint if more are free"
+            "  using {nodes} of up to {most} nodes; grows at a checkpoint if more are free"
         );
     }
     if job.spares > 0 {
@@ -166,11 +166,11 @@ fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp
     }
     if let Some(at) = progress.stall_cluster_ms {
         let left = text::duration(at.saturating_sub(now.cluster_ms));
-        let _ = writeln!(out, "  it ends for that in {left}: stall.kill");
+        let _ = writeln!(out, "  the attempt is killed in {left} (stall.kill)");
     }
     if !progress.silent_nodes.is_empty() {
         let nodes = progress.silent_nodes.join(", ");
-        let _ = writeln!(out, "  all of its ranks on {nodes} are silent; others are not");
+        let _ = writeln!(out, "  all ranks on {nodes} are stalled; others are not");
     }
     let Some(contrast) = &progress.contrast else { return };
     let ranks: Vec<String> = contrast.ranks.iter().map(silent_rank).collect();
@@ -178,13 +178,13 @@ fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp
     let _ = match v1::RankContrastKind::try_from(contrast.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
             let lead = text::duration(contrast.lead_ms);
-            writeln!(out, "  first to fall silent was {ranks}, {lead} before the next of {known}")
+            writeln!(out, "  first to stall was {ranks}, {lead} before the next of {known}")
         }
         Ok(v1::RankContrastKind::Silent) => {
-            writeln!(out, "  silent, while most of {known} ranks are not: {ranks}")
+            writeln!(out, "  stalled, while most of {known} ranks are not: {ranks}")
         }
         Ok(v1::RankContrastKind::Active) => {
-            writeln!(out, "  not silent, while most of {known} ranks are: {ranks}")
+            writeln!(out, "  not stalled, while most of {known} ranks are: {ranks}")
         }
         Ok(v1::RankContrastKind::Unspecified) | Err(_) => Ok(()),
     };
@@ -192,14 +192,14 @@ fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp
 
 fn silent_rank(one: &v1::SilentRank) -> String {
     let span = text::duration(one.silent_ms);
-    format!("rank {} on {} (silent for {span})", one.rank, text::harmless(&one.node))
+    format!("rank {} on {} (stalled for {span})", one.rank, text::harmless(&one.node))
 }
 
 fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, name: &str) {
     let cause = failure.cause.unwrap_or_default();
     let never = cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
     let what = match never {
-        true => "it ended without a start".to_string(),
+        true => "the task never started".to_string(),
         false => format!("attempt {} ended", failure.attempt),
     };
     let _ = write!(out, "{what}: {}", text::cause(&cause));
@@ -227,7 +227,7 @@ fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, 
     let shown = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
     if !shown.is_empty() {
         out.push_str(match v1::ExitKind::try_from(cause.kind) {
-            Ok(v1::ExitKind::PrepareFailed) => "  the last lines that were written before it:\n",
+            Ok(v1::ExitKind::PrepareFailed) => "  the last lines of the preparation log:\n",
             Ok(_) | Err(_) => "  the last lines of its standard error:\n",
         });
         for line in shown {
@@ -238,9 +238,9 @@ fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, 
         Ok(v1::NextStep::Retry) => {
             let wait = failure.retry_cluster_ms.map(|at| at.saturating_sub(now.cluster_ms));
             let when = wait.map_or(String::new(), |ms| format!(" in {}", text::duration(ms)));
-            let _ = writeln!(out, "  next: it is tried again{when}");
+            let _ = writeln!(out, "  next: the task is retried{when}");
         }
-        Ok(v1::NextStep::None) => out.push_str("  next: nothing; it is not tried again\n"),
+        Ok(v1::NextStep::None) => out.push_str("  next: nothing; the task is not retried\n"),
         Ok(v1::NextStep::Unspecified) | Err(_) => {}
     }
     match failure.hint.as_str() {
@@ -277,7 +277,9 @@ fn contrast(contrast: &v1::RankContrast) -> Value {
 /// The explanation as machines read it.
 pub fn value(answer: &v1::ExplainResponse) -> Value {
     let explanation = answer.explanation.clone().unwrap_or_default();
-    let constraints: Vec<String> = explanation.constraints.iter().map(constraint::text).collect();
+    let now_ms = answer.now.unwrap_or_default().cluster_ms;
+    let constraints: Vec<String> =
+        explanation.constraints.iter().map(|one| constraint::text(one, now_ms)).collect();
     let changes: Vec<String> = explanation.changes.iter().map(change_text).collect();
     let waits = explanation.reason != v1::PendingReason::Unspecified as i32;
     let failure = explanation.failure.as_ref().map(|failure| {
@@ -362,8 +364,9 @@ mod tests {
         };
         assert_eq!(
             render(&answer(explanation)),
-            "job 812 (llama-ft) is Queued\nit waits: Unsatisfiable\n  - it needs 4 nodes\n    \
-             2 could ever run it\nany of these would let it start at once:\n  - ask for 2 nodes\n"
+            "job 812 (llama-ft) is Queued\npending reason: Unsatisfiable\n  - it needs 4 \
+             nodes\n    2 could ever run it\nany of these would let it start immediately:\n  \
+             - ask for 2 nodes\n"
         );
     }
 
@@ -400,7 +403,7 @@ mod tests {
             "  memory at its peak: 1GiB of 2GiB\n",
             "    | line 11\n",
             "    | \u{fffd}[31mred\n",
-            "  next: nothing; it is not tried again\n",
+            "  next: nothing; the task is not retried\n",
             "  try: yard logs 812 --stderr --attempt 2\n",
         ] {
             assert!(text.contains(part), "{part:?} is not in\n{text}");
@@ -416,7 +419,7 @@ mod tests {
                 fault: v1::Fault::User.into(),
                 ..v1::ExitCause::default()
             }),
-            facts: vec!["it waited for the success of job 7, which is Failed".into()],
+            facts: vec!["the job depends on the success of job 7, which is Failed".into()],
             next: v1::NextStep::None.into(),
             ..v1::FailureReport::default()
         };
@@ -427,9 +430,9 @@ mod tests {
         }));
         assert_eq!(
             text,
-            "job 812 (llama-ft) is Failed\nit ended without a start: DependencyFailed\n  whose \
-             fault: a dependency's\n  it waited for the success of job 7, which is \
-             Failed\n  next: nothing; it is not tried again\n"
+            "job 812 (llama-ft) is Failed\nthe task never started: DependencyFailed\n  whose \
+             fault: a dependency's\n  the job depends on the success of job 7, which is \
+             Failed\n  next: nothing; the task is not retried\n"
         );
     }
 
@@ -486,15 +489,17 @@ mod tests {
         let said = text(v1::RankContrastKind::FellSilentFirst);
         let parts = [
             format!("  no rank wrote, computed or moved anything for 1m30s, since {since}\n"),
-            "  it ends for that in 1m: stall.kill\n".into(),
-            "  all of its ranks on n7 are silent; others are not\n".into(),
-            "  first to fall silent was rank 3 on n7 (silent for 2m10s), 40s before the next of 8\n"
+            "  the attempt is killed in 1m (stall.kill)\n".into(),
+            "  all ranks on n7 are stalled; others are not\n".into(),
+            "  first to stall was rank 3 on n7 (stalled for 2m10s), 40s before the next of 8\n"
                 .into(),
         ];
         assert_eq!(said, parts.concat());
         let said = text(v1::RankContrastKind::Silent);
-        assert!(said.ends_with("while most of 8 ranks are not: rank 3 on n7 (silent for 2m10s)\n"));
+        assert!(
+            said.ends_with("while most of 8 ranks are not: rank 3 on n7 (stalled for 2m10s)\n")
+        );
         let said = text(v1::RankContrastKind::Active);
-        assert!(said.contains("  not silent, while most of 8 ranks are: rank 3"), "{said}");
+        assert!(said.contains("  not stalled, while most of 8 ranks are: rank 3"), "{said}");
     }
 }

@@ -3,11 +3,12 @@
 pub mod admin;
 mod checkpoint;
 pub mod cluster;
-mod constraint;
+pub mod constraint;
 pub mod doctor;
 pub mod escapes;
 pub mod event;
 pub mod explain;
+pub mod failure;
 pub mod file;
 pub mod file_servers;
 pub mod images;
@@ -26,6 +27,7 @@ pub mod state;
 pub mod submission;
 pub mod timeline;
 pub mod top;
+pub mod unsatisfiable;
 pub mod volume;
 
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Pending reasons for lists of jobs, as far as they are seen without the scheduler.
 
-use super::submit::lacking;
+use super::submit::unsatisfiable::short_group;
 use crate::limits::SHAPES_JUDGED_MAX;
 use std::collections::BTreeMap;
 use yard_common::PendingReason;
@@ -40,7 +40,7 @@ impl<'a> PendingReasons<'a> {
         if self.hopeless.len() >= SHAPES_JUDGED_MAX {
             return false;
         }
-        let found = lacking(self.state, queue, &job.plan.shape).is_some();
+        let found = short_group(self.state, queue, &job.plan.shape).is_some();
         self.hopeless.insert(key, found);
         found
     }

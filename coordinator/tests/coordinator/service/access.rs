@@ -380,7 +380,7 @@ async fn a_reason_names_no_job_of_a_foreign_workspace() {
     let held = holders(&seen).unwrap();
     assert_eq!((held.holders.len(), held.hidden.unwrap().jobs), (0, 1), "{held:?}");
     assert!(seen.iter().any(|one| one.text.contains("1 job that you may not see")), "{seen:?}");
-    assert!(seen.iter().any(|one| one.text == "place 1 in queue default"), "{seen:?}");
+    assert!(seen.iter().any(|one| one.text == "the job is next in queue default"), "{seen:?}");
     let seen = constraints(admin.jobs.explain(request).await.unwrap().into_inner());
     assert_eq!(holders(&seen).unwrap().holders[0].job_id, secret);
     cluster.stop().await;

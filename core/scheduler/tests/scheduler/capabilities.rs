@@ -7,7 +7,7 @@ use yard_core::command::capability::LAUNCH;
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::JobPlan;
-use yard_scheduler::{Budget, Cache, Constraint, Policy, explain, lint, plan};
+use yard_scheduler::{Budget, Cache, Constraint, Incapable, Policy, explain, lint, plan};
 
 /// A job that needs launch specs.
 fn needy() -> JobPlan {
@@ -22,6 +22,16 @@ fn tell(lab: &mut Lab, node: NodeId, lacks: Option<&str>) {
     let capabilities = Some([found].into());
     let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };
     lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+}
+
+/// The nodes that a job's explanation lists as incapable: why, which, and whether that is all.
+fn incapable(lab: &Lab, job: JobId) -> Vec<(Incapacity, Vec<NodeId>, bool)> {
+    let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+    let lists = found.constraints.into_iter().filter_map(|one| match one {
+        Constraint::Incapable(all) => Some(all),
+        _ => None,
+    });
+    lists.flatten().map(|one: Incapable| (one.why, one.nodes, one.is_everywhere)).collect()
 }
 
 /// Commits what the scheduler plans now: which jobs start, and where.
@@ -44,14 +54,9 @@ fn a_job_goes_where_it_can_run_and_says_what_the_others_lack() {
     assert_eq!(schedule(&mut lab), []);
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
     assert_eq!(found.reason(), Some(PendingReason::Unsatisfiable));
-    let told = found.constraints.iter().map(|one| one.told(&lab.state, lab.now_ms, &|_| true));
-    let told = told.collect::<Vec<_>>().join("\n");
-    for part in [
-        "2 nodes (old, new): launch is not known to their agent (0.1.0)",
-        "bare lacks launch: install a kernel",
-    ] {
-        assert!(told.contains(part), "{told}");
-    }
+    let unknown = (Incapacity::Unknown("0.1.0".into()), vec![old, new], false);
+    let lacks = (Incapacity::Lacks("install a kernel".into()), vec![bare], false);
+    assert_eq!(incapable(&lab, job), [unknown, lacks]);
 
     tell(&mut lab, new, None);
     let plain = [lab.submit(single()), lab.submit(single())];
@@ -69,23 +74,19 @@ fn a_job_goes_where_it_can_run_and_says_what_the_others_lack() {
 }
 
 #[test]
-fn nodes_with_the_same_lack_are_told_in_one_line() {
+fn nodes_with_the_same_lack_are_grouped() {
     let mut lab = Lab::new();
     let nodes = ["n1", "n2", "n3"].map(|name| lab.join(name, 1, &[]));
     // Held: it waits though a node could run it.
     let job = lab.submit(JobPlan { hold: true, ..needy() });
-    let told = |lab: &Lab| -> Vec<String> {
-        let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-        let lacks = found.constraints.iter().filter(|one| matches!(one, Constraint::Incapable(_)));
-        lacks.map(|one| one.told(&lab.state, lab.now_ms, &|_| true)).collect()
-    };
-    assert_eq!(told(&lab), ["3 nodes (n1, n2, n3): launch is not known to their agent (0.1.0)"]);
+    assert_eq!(incapable(&lab, job), [(Incapacity::Unknown("0.1.0".into()), nodes.to_vec(), true)]);
     for node in nodes {
         tell(&mut lab, node, Some("install it"));
     }
-    assert_eq!(told(&lab), ["no node has launch: install it"]);
+    let lacks = Incapacity::Lacks("install it".into());
+    assert_eq!(incapable(&lab, job), [(lacks.clone(), nodes.to_vec(), true)]);
     tell(&mut lab, nodes[2], None);
-    assert_eq!(told(&lab), ["2 nodes (n1, n2) lack launch: install it"]);
+    assert_eq!(incapable(&lab, job), [(lacks, nodes[..2].to_vec(), false)]);
 }
 
 /// A machine says of a volume only that it does not answer: whoever says nothing has it.
@@ -118,10 +119,8 @@ fn a_job_goes_where_its_volumes_answer() {
     assert_eq!(found.reason(), Some(PendingReason::Resources));
     say(&mut lab, b, None);
     assert_eq!(schedule(&mut lab), [(jobs[0], b)]);
-    let found = explain(&lab.state, lab.now_ms, &Policy::default(), jobs[1], 0).unwrap();
-    let told = found.constraints.iter().map(|one| one.told(&lab.state, lab.now_ms, &|_| true));
-    let told = told.collect::<Vec<_>>().join("\n");
-    assert!(told.contains("on a, nas:/sets does not answer"), "{told}");
+    let hung = Incapacity::Lacks("nas:/sets does not answer".into());
+    assert_eq!(incapable(&lab, jobs[1]), [(hung, vec![a], false)]);
     say(&mut lab, a, None);
     assert_eq!(schedule(&mut lab), [(jobs[1], a)]);
 }

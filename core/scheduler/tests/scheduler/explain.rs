@@ -2,11 +2,11 @@
 
 use crate::support::*;
 use yard_common::cause::PrepareStep;
-use yard_common::id::{JobId, TaskRange};
+use yard_common::id::TaskRange;
 use yard_common::{ExitCause, PendingReason};
 use yard_core::command::{Command, JobCommand, NodeCommand};
 use yard_core::job::{Dependencies, JobPlan};
-use yard_scheduler::{Change, Constraint, Explanation, Holder, Policy, explain};
+use yard_scheduler::{Change, Constraint, Explanation, Policy, explain};
 
 /// Why the first task of an array waits that waits index by index for another one.
 fn explained(change: impl FnOnce(&mut JobPlan), held: bool) -> Explanation {
@@ -21,7 +21,7 @@ fn explained(change: impl FnOnce(&mut JobPlan), held: bool) -> Explanation {
     }
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0);
     let found = found.expect("the task exists");
-    assert!(found.constraints.contains(&Constraint::Dependency(vec![first])), "{found}");
+    assert!(found.constraints.contains(&Constraint::Dependency(vec![first])), "{found:?}");
     found
 }
 
@@ -35,14 +35,14 @@ fn a_dependency_comes_before_a_time() {
     let late = 1_800_000_000_000 + 3_600_000;
     let found = explained(|plan| plan.not_before_wall_ms = Some(late), false);
     assert_eq!(found.reason(), Some(PendingReason::Dependency));
-    assert!(matches!(found.constraints[1], Constraint::NotBefore(_)), "{found}");
+    assert!(matches!(found.constraints[1], Constraint::NotBefore(_)), "{found:?}");
 }
 
 #[test]
 fn a_release_alone_does_not_start_what_waits_for_another() {
     let found = explained(|_| (), true);
     assert_eq!(found.reason(), Some(PendingReason::Held));
-    assert!(!found.changes.contains(&Change::Release), "{found}");
+    assert!(!found.changes.contains(&Change::Release), "{found:?}");
 }
 
 #[test]
@@ -59,38 +59,7 @@ fn a_release_is_named_only_if_the_task_would_start_then() {
 }
 
 #[test]
-fn people_read_names_and_times_and_no_jobs_that_are_not_theirs() {
-    let mut lab = Lab::new();
-    lab.join("n0", 8, &[]);
-    let queue = lab.state.queues.iter().next().map(|(id, queue)| (id, queue.name.to_string()));
-    let (queue, name) = queue.expect("there is a queue");
-    let told = |constraint: Constraint, seen: &[u64]| {
-        constraint.told(&lab.state, lab.state.now_ms() + 1_000, &|job| seen.contains(&job.0))
-    };
-    let place = Constraint::Position { queue, ahead: 0 };
-    assert_eq!(told(place, &[]), format!("place 1 in queue {name}"));
-    assert_eq!(told(Constraint::QueueClosed(queue), &[]), format!("queue {name} starts nothing"));
-    // The state's time stands still while nothing is applied; people's does not.
-    let now_ms = lab.state.now_ms() + 1_000;
-    let at = |ms| Constraint::NotBefore(now_ms + ms);
-    assert_eq!(told(at(7_199_001), &[]), "not before: in 2h");
-    assert_eq!(told(Constraint::Backoff(now_ms + 30_000), &[]), "next attempt: in 30s");
-    assert_eq!(told(Constraint::Backoff(now_ms), &[]), "next attempt: now");
-    let holder = |job, nodes, gpu_parts| Holder { job: JobId(job), nodes, gpu_parts };
-    let held = Constraint::HeldBy(vec![holder(3, 2, 0), holder(4, 1, 10_000), holder(5, 2, 5_000)]);
-    assert_eq!(told(held.clone(), &[3, 4, 5]), held.to_string(), "who sees all is told all");
-    assert_eq!(
-        told(held.clone(), &[3]),
-        "held by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
-    );
-    assert_eq!(
-        told(Constraint::Claimed(vec![(JobId(4), 1)]), &[]),
-        "kept for those ahead: 1 job that you may not see (1 node)"
-    );
-}
-
-#[test]
-fn a_job_that_waits_for_a_cordoned_node_names_it_and_the_way_out() {
+fn a_job_that_waits_for_a_cordoned_node_names_it() {
     let mut lab = Lab::new();
     lab.join("n0", 8, &[]);
     let bad = lab.join("n1", 8, &[]);
@@ -104,23 +73,23 @@ fn a_job_that_waits_for_a_cordoned_node_names_it_and_the_way_out() {
     let job = lab.submit(gang(2, 1));
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
     let cordoned = Constraint::Cordoned(vec![bad]);
-    assert!(found.constraints.contains(&cordoned), "{found}");
-    let told = cordoned.told(&lab.state, lab.now_ms, &|_| true);
-    assert!(told.ends_with("yard node undrain n1"), "{told}");
+    assert!(found.constraints.contains(&cordoned), "{found:?}");
     lab.ok(lab.user(), Command::Node(NodeCommand::Undrain(bad)));
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    assert_eq!(found.reason(), None, "{found}");
+    assert_eq!(found.reason(), None, "{found:?}");
 }
 
 #[test]
-fn a_job_that_asks_for_gpus_hears_that_no_node_has_any() {
+fn a_job_that_asks_for_gpus_learns_that_no_node_has_any() {
     let mut lab = Lab::new();
     lab.join("n0", 8, &[]);
     let job = lab.submit(with_gpus(1));
-    let told = |lab: &Lab| {
-        explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap().to_string()
+    let lacks_gpus = |lab: &Lab| {
+        let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
+        let lacks = |one: &Constraint| matches!(one, Constraint::Nodes(all) if all[0].lacks_gpus());
+        found.constraints.iter().any(lacks)
     };
-    assert!(told(&lab).contains("no node has a GPU"), "{}", told(&lab));
+    assert!(lacks_gpus(&lab));
     lab.join("n1", 1, &["a100"]);
-    assert!(!told(&lab).contains("no node has a GPU"), "{}", told(&lab));
+    assert!(!lacks_gpus(&lab));
 }

@@ -60,8 +60,12 @@ fn look(lab: &mut Lab, node: NodeId, lacks: &[&str]) {
 
 fn why(lab: &Lab, job: JobId) -> String {
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    let told = found.constraints.iter().map(|one| one.told(&lab.state, lab.now_ms, &|_| true));
-    told.collect::<Vec<_>>().join("\n")
+    let lists = found.constraints.into_iter().filter_map(|one| match one {
+        yard_scheduler::Constraint::Lacking(nodes) => Some(nodes),
+        _ => None,
+    });
+    let nodes = lists.flatten().map(|(id, lack)| format!("{}: {lack}", lab.state.nodes[id].name));
+    nodes.collect::<Vec<_>>().join("; ")
 }
 
 #[test]

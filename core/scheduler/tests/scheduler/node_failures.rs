@@ -59,7 +59,7 @@ fn a_bad_machine_is_better_than_none() {
     lab.place(other, TaskRange::one(0), &[busy]);
     assert_eq!((fail(&mut lab), fail(&mut lab)), (bad, bad));
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
-    assert_eq!(found.reason(), None, "it starts at once: {found}");
+    assert_eq!(found.reason(), None, "it starts at once: {found:?}");
 }
 
 #[test]
@@ -94,9 +94,7 @@ fn why_says_which_machine_a_task_avoids() {
     let found = explain(&lab.state, lab.now_ms, &Policy::default(), job, 0).unwrap();
     let avoided = Avoided { node, attempt: Some(AttemptNumber(1)), is_bad: false };
     let avoids = Constraint::Avoids(vec![avoided]);
-    assert_eq!(found.constraints.last(), Some(&avoids), "{found}");
-    let told = avoids.told(&lab.state, lab.now_ms, &|_| true);
-    assert_eq!(told, "avoids n3, where attempt 1 failed, unless nothing else is free");
+    assert_eq!(found.constraints.last(), Some(&avoids), "{found:?}");
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn explained(
         Outlook::NotPending => false,
         Outlook::Waits(reason) => !starts && world.implied(id, task, reason),
     };
-    if sound { Ok(()) } else { Err(format!("the plan: {planned:#?}\nexplained as: {found}")) }
+    if sound { Ok(()) } else { Err(format!("the plan: {planned:#?}\nexplained as: {found:?}")) }
 }
 
 /// A state, and the plan for it.

@@ -5,7 +5,9 @@ use yard_common::id::{JobId, NodeId};
 use yard_convert::{
     TaskIndices, ToProto, limit_scope, mig_profile, node_name, queue_name, task_checkpoint,
 };
+use yard_core::command::{Incapacity, capability};
 use yard_core::state::State;
+use yard_present::view::constraint::{self as wording, CapabilityCause, MissingCapability};
 use yard_proto::v1::{self, change, constraint::What};
 use yard_scheduler::{
     Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
@@ -117,7 +119,48 @@ fn constraint<'a>(
             What::Position(v1::QueuePosition { queue: queue_name(state, *queue), ahead: *ahead })
         }
     };
-    v1::Constraint { what: Some(what), text: constraint.told(state, now_ms, sees) }
+    v1::Constraint { text: text(state, constraint, &what, now_ms), what: Some(what) }
+}
+
+/// The text of a constraint, including the details for which its message has no field.
+fn text(state: &State, constraint: &Constraint, what: &What, now_ms: u64) -> String {
+    match (constraint, what) {
+        (Constraint::Incapable(all), _) => incapable_text(state, all),
+        (Constraint::Lacking(nodes), _) => wording::missing(
+            nodes.iter().map(|(id, lack)| (node_name(state, *id), lack.to_string())),
+        ),
+        (Constraint::Avoids(nodes), What::Avoided(list)) => {
+            let excluded = nodes.iter().find(|one| one.is_bad);
+            let excluded = excluded.map(|one| node_name(state, one.node));
+            wording::avoided(&list.nodes, excluded.as_deref())
+        }
+        (Constraint::Repair(numbers), What::Repair(repair)) => {
+            wording::repair(repair, numbers.smaller.map(|(_, nodes_min)| nodes_min), now_ms)
+        }
+        _ => wording::describe(what, now_ms),
+    }
+}
+
+/// One line for each set of nodes that lack a capability.
+pub(crate) fn incapable_text(state: &State, all: &[Incapable]) -> String {
+    let line = |one: &Incapable| wording::missing_capability(&missing_capability(state, one));
+    all.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Resolves the names of nodes that lack a capability.
+pub(crate) fn missing_capability<'a>(state: &State, one: &'a Incapable) -> MissingCapability<'a> {
+    MissingCapability {
+        name: &one.name,
+        nodes: one.nodes.iter().map(|id| node_name(state, *id)).collect(),
+        cause: match &one.why {
+            Incapacity::Unknown(version) => CapabilityCause::UnknownToAgent(version),
+            Incapacity::Lacks(why) if capability::is_volume(&one.name) => {
+                CapabilityCause::Volume(why)
+            }
+            Incapacity::Lacks(why) => CapabilityCause::Prerequisite(why),
+        },
+        is_everywhere: one.is_everywhere,
+    }
 }
 
 fn avoided(state: &State, nodes: &[Avoided]) -> What {
@@ -154,7 +197,8 @@ fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJob
     })
 }
 
-fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
+/// The message for the node counts of a group.
+pub(crate) fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
     let unfit = group.unfit.iter().map(|(why, nodes)| {
         let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
         count.set_why(why.to_proto());
@@ -199,7 +243,7 @@ fn change_message(suggestion: &Change) -> v1::Change {
         Change::Release => change::What::Release(true),
         Change::OpenQueue => change::What::OpenQueue(true),
     };
-    v1::Change { what: Some(what), text: suggestion.to_string() }
+    v1::Change { text: wording::change(&what), what: Some(what) }
 }
 
 #[cfg(test)]

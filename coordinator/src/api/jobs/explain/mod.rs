@@ -3,7 +3,7 @@
 
 mod failure_report;
 mod findings;
-mod message;
+pub(super) mod message;
 mod stderr_tail;
 mod unavailable_mounts;
 mod unreachable_nodes;
@@ -146,6 +146,11 @@ impl Api {
                 }
             });
         }
+        for constraint in &mut explanation.constraints {
+            if let Some(what @ What::Nodes(_)) = &constraint.what {
+                constraint.text = yard_present::view::constraint::describe(what, state.now_ms());
+            }
+        }
     }
 
     /// What the present attempt waits for, as its nodes have told a member that leads: the part of
@@ -229,7 +234,8 @@ impl Api {
         let blame = ended.as_ref().and_then(|(_, kept)| kept.fault_of(task).copied());
         let (attempt, goes_on) = (report.attempt, report.next() == v1::NextStep::Retry);
         let end = FailedAttempt { view, id, job, task, status, cause, attempt, goes_on, blame };
-        (report.facts, report.hint) = (end.facts(), end.hint());
+        let failure = end.failure();
+        (report.facts, report.hint) = (failure.fact().into_iter().collect(), failure.hint());
         if let Some(cause) = report.cause.as_mut().filter(|_| end.moved_for_missing_path()) {
             cause.set_fault(v1::Fault::Infra);
         }

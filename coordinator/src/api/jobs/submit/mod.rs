@@ -3,6 +3,7 @@
 mod image_defaults;
 mod input_binding;
 mod unknown_names;
+pub(super) mod unsatisfiable;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -18,7 +19,6 @@ use input_binding::Submission;
 use std::io;
 use std::sync::Arc;
 use unknown_names::ProblemCollector;
-use yard_common::PendingReason;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::confidential::HIDDEN;
@@ -27,18 +27,14 @@ use yard_common::spec::run::InheritEnv;
 use yard_common::spec::storage::Output;
 use yard_common::spec::{Draft, Features, JobSpec};
 use yard_convert::ToProto;
-use yard_core::command::{
-    Actor, Command, Envelope, Incapacity, JobCommand, Rejection, Reply, Role, Submit,
-};
+use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply, Role, Submit};
 use yard_core::feature;
-use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Context, Group, Isolation, IsolationClass, Shape, compile};
+use yard_core::job::{Context, Isolation, IsolationClass, compile};
 use yard_core::launch::{self, CodeRef, Sources};
-use yard_core::state::{Job, Made, Queue, State};
+use yard_core::state::{Job, Made, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
 use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
-use yard_scheduler::{Constraint, Policy, explain};
 
 /// The name of a job file in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
@@ -436,7 +432,7 @@ impl Api {
             let command = Command::Job(JobCommand::Submit(Box::new(submit)));
             let reply = trial.apply(trial.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
-                Reply::Job(job) => unsatisfiable_warning(&trial, job),
+                Reply::Job(job) => unsatisfiable::dry_run_warning(&trial, job),
                 _ => None,
             }))
         };
@@ -525,32 +521,12 @@ fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
     }
 }
 
-/// A warning, if no machine that there is could ever run a job; with the scheduler's numbers.
-fn unsatisfiable_warning(state: &State, job: JobId) -> Option<Warning> {
-    let first = state.jobs.get(job)?.tasks.range().first;
-    let told = explain(state, state.now_ms(), &Policy::default(), job, first)?;
-    if told.reason() != Some(PendingReason::Unsatisfiable) {
-        return None;
-    }
-    let lack = told.constraints.iter().find(|one| matches!(one, Constraint::Incapable(_)));
-    let first = lack.or(told.constraints.first());
-    let message = first.map(|first| first.told(state, state.now_ms(), &|_| false));
-    let message = message.unwrap_or_default();
-    let changes: Vec<String> = told.changes.iter().map(ToString::to_string).collect();
-    let fix = match changes.is_empty() {
-        true if lack.is_some() => "upgrade them, or install what they lack".to_string(),
-        true => "ask for less, or add machines".to_string(),
-        false => changes.join("; or "),
-    };
-    Some(Warning { field: String::new(), message, fix })
-}
-
 /// The field of GPUs.
 const GPUS: &str = "resources.gpus";
 
 /// What is told of a job that is taken all the same.
 fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
-    let mut warnings: Vec<Warning> = never_fits(state, submit).into_iter().collect();
+    let mut warnings: Vec<Warning> = unsatisfiable::warning(state, submit).into_iter().collect();
     if spec.workdir.is_none() && spec.code.is_none() && !submit.plan.has_image() {
         let message = "no directory is named, so its ranks start in one that is removed with the \
                        attempt, and all that they write there";
@@ -585,66 +561,6 @@ fn in_env(spec: &JobSpec) -> Option<Warning> {
         "yard secret set NAME; then secrets: {{{first}: {{secret: NAME, as: env}}}} in place of it"
     );
     Some(Warning { field: "env".into(), message, fix })
-}
-
-/// A warning, if too few of the present machines could ever run a share of some group. Stops at
-/// enough, so that it costs little for jobs that are well.
-fn never_fits(state: &State, submit: &Submit) -> Option<Warning> {
-    let queue = state.queues.get(submit.queue)?;
-    let shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
-    let lacking: Vec<Warning> =
-        shapes.map(|shape| lacking(state, queue, shape)).collect::<Option<_>>()?;
-    lacking.into_iter().next()
-}
-
-/// What the machines lack for a shape; none: nothing.
-pub(crate) fn lacking(state: &State, queue: &Queue, shape: &Shape) -> Option<Warning> {
-    shape.groups.iter().find_map(|group| {
-        let wanted = usize::try_from(group.nodes_min).unwrap_or(usize::MAX);
-        let fits = |node: &yard_core::state::Node| -> Result<(), Unfit> {
-            fit::allowed(shape, &queue.set.pools, node)?;
-            let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
-            fit::ever(&Demand::of(shape, group, pool), None, node)
-        };
-        let could = |node| fits(node).map_or_else(|why| !why.is_for_ever(), |()| true);
-        let fitting = state.nodes.iter().filter(|(_, node)| could(node));
-        let found = fitting.take(wanted).count();
-        let is_main = &*group.name == "main";
-        (found < wanted).then(|| Warning {
-            field: if is_main { String::new() } else { format!("roles.{}", group.name) },
-            message: format!(
-                "{found} of the {} machines of the cluster could ever run a share of it, and it \
-                 needs {wanted}: it will wait",
-                state.nodes.len()
-            ),
-            fix: missing_capability(state, queue, shape, group).unwrap_or_else(|| {
-                "ask for less on each machine or for fewer machines, or add machines; `yard why` \
-                 tells the numbers"
-                    .into()
-            }),
-        })
-    })
-}
-
-/// What a node lacks that is large enough for a group, with the fix; none: there is no such node.
-fn missing_capability(
-    state: &State,
-    queue: &Queue,
-    shape: &Shape,
-    group: &Group,
-) -> Option<String> {
-    state.nodes.iter().find_map(|(_, node)| {
-        let is_incapable = fit::allowed(shape, &queue.set.pools, node) == Err(Unfit::Incapable);
-        let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
-        fit::ever(&Demand::of(shape, group, pool), None, node).ok()?;
-        let mut needs = shape.place.needs.iter().flatten();
-        let (name, why) = needs.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
-        let why = match why {
-            Incapacity::Lacks(why) => why.into(),
-            Incapacity::Unknown(version) => format!("its agent ({version}) does not offer that"),
-        };
-        Some(format!("node {} is large enough, but lacks {name}: {why}", node.name))
-    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The language of scenario scripts.
 
+mod explanation;
 mod script;
 mod show;
 mod words;

@@ -360,7 +360,7 @@ impl Script {
         let (job, task) = (JobId(number(0)), number(1) as TaskIndex);
         let (state, now_ms) = (&self.lab.state, self.lab.now_ms);
         let explanation = yard_scheduler::explain(state, now_ms, &self.policy, job, task);
-        format!("{}\n", explanation.expect("the task exists"))
+        format!("{}\n", super::explanation::render(&explanation.expect("the task exists")))
     }
 }
 

@@ -1,0 +1,245 @@
+//! The wording of failure reports: what happened to an attempt, and what to try.
+
+use crate::text;
+use yard_common::cause::{Fault, PrepareStep, start_words};
+use yard_common::spec::time::DurationMs;
+use yard_common::{Amounts, Bytes, ExitCause};
+
+/// The circumstances of a task or attempt that did not succeed.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// The exit cause.
+    pub cause: ExitCause,
+    /// The task as commands name it: `8`, or `8[6]` in an array.
+    pub task: String,
+    /// The number of the attempt, if a later one exists.
+    pub earlier_attempt: Option<u32>,
+    /// The name of the job's owner.
+    pub owner: String,
+    /// What happens to the task next.
+    pub next: Next,
+    /// Whether the job runs in an image.
+    pub has_image: bool,
+    /// The program that could not be started, if known.
+    pub program: Option<Program>,
+    /// The job's time limit.
+    pub time_limit_ms: Option<u64>,
+    /// The job's resource limits on the node.
+    pub limits: Option<Amounts>,
+    /// Why the task was cancelled, if known.
+    pub cancellation: Option<Cancellation>,
+    /// The dependency that failed, if known.
+    pub dependency: Option<Dependency>,
+}
+
+/// What happens to a task after a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// The task is not retried.
+    Nothing,
+    /// The task is retried.
+    Retry,
+    /// The task moves to a node that has the path which this node lacks.
+    Move,
+}
+
+/// The program that a node starts.
+#[derive(Clone, Debug)]
+pub enum Program {
+    /// The launcher's program, such as `mpirun`.
+    Launcher(&'static str),
+    /// The first argument of the job's command.
+    Command(String),
+}
+
+/// Why a task was cancelled.
+#[derive(Clone, Debug)]
+pub enum Cancellation {
+    /// The array exceeded `array.max_failures`.
+    TooManyFailures {
+        /// The number of failed tasks.
+        failures: u32,
+        /// The limit.
+        max: u32,
+    },
+    /// A user cancelled the task.
+    Requested {
+        /// The user's name.
+        by: String,
+        /// The reason given; may be empty.
+        reason: String,
+    },
+}
+
+/// A dependency that finished with another result than required.
+#[derive(Clone, Debug)]
+pub enum Dependency {
+    /// A job that the caller may not see.
+    Hidden,
+    /// A job or task that the caller may see.
+    Visible {
+        /// The job or task as commands name it.
+        name: String,
+        /// Its state.
+        state: String,
+        /// Whether it was required to succeed, as opposed to fail.
+        needs_success: bool,
+    },
+}
+
+impl Failure {
+    /// What happened, if there is more to say than the exit cause.
+    pub fn fact(&self) -> Option<String> {
+        Some(match self.cause {
+            ExitCause::DependencyFailed => match self.dependency.as_ref()? {
+                Dependency::Hidden => {
+                    "the job depends on a job that you may not see, which had another result".into()
+                }
+                Dependency::Visible { name, state, needs_success } => {
+                    let result = if *needs_success { "success" } else { "failure" };
+                    format!("the job depends on the {result} of job {name}, which is {state}")
+                }
+            },
+            ExitCause::Cancelled => match self.cancellation.as_ref()? {
+                Cancellation::TooManyFailures { failures, max } => format!(
+                    "{failures} tasks of the array failed, and array.max_failures is {max}: no \
+                     more of them were started"
+                ),
+                Cancellation::Requested { by, reason } if reason.is_empty() => {
+                    format!("cancelled by {by}")
+                }
+                Cancellation::Requested { by, reason } => format!("cancelled by {by}: {reason}"),
+            },
+            ExitCause::TimedOut => {
+                format!("the job's time limit is {}", DurationMs::new(self.time_limit_ms?)?)
+            }
+            ExitCause::OutOfMemory => {
+                let limit = Bytes(self.limits?.memory_bytes);
+                format!("the job reached its per-node memory limit: {limit}")
+            }
+            ExitCause::NodeOutOfMemory => {
+                "the node ran out of memory, and the kernel killed the job within its limit".into()
+            }
+            ExitCause::DiskFull => {
+                let limit = Bytes(self.limits.filter(|limits| limits.disk_bytes > 0)?.disk_bytes);
+                format!("the job's files and logs exceeded its per-node disk limit: {limit}")
+            }
+            ExitCause::StartFailed(errno) => {
+                let program = match self.program.as_ref()? {
+                    Program::Launcher(name) => *name,
+                    Program::Command(name) => name.as_str(),
+                };
+                let why = start_words(errno).map_or(format!("errno {errno}"), str::to_string);
+                format!("the program {program}: {why}")
+            }
+            _ => return None,
+        })
+    }
+
+    /// What to try; empty if there is no advice.
+    pub fn hint(&self) -> String {
+        let owner = &self.owner;
+        match (self.cause, self.cause.fault()) {
+            _ if self.next == Next::Move => self.general_hint().into(),
+            (ExitCause::Stalled, _) => {
+                format!("read the last log lines: {}; or raise stall.kill", self.logs(""))
+            }
+            (ExitCause::DependencyFailed, _) => match &self.dependency {
+                Some(Dependency::Visible { name, .. }) => {
+                    format!("yard why {}", text::quoted(name))
+                }
+                Some(Dependency::Hidden) | None => String::new(),
+            },
+            (ExitCause::PrepareFailed(PrepareStep::Login), _) => {
+                format!("ask an operator to set a Unix login: yard user set {owner} --unix LOGIN")
+            }
+            (ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_), _) => {
+                format!("read the preparation log: {}", self.logs(" --prepare"))
+            }
+            (_, Fault::User) if self.general_hint().is_empty() => {
+                format!("read the end of stderr: {}", self.logs(" --stderr"))
+            }
+            _ => self.general_hint().into(),
+        }
+    }
+
+    /// The advice that does not name the job.
+    fn general_hint(&self) -> &'static str {
+        let is_retried = self.next != Next::Nothing;
+        let has_launcher = matches!(self.program, Some(Program::Launcher(_)));
+        let is_aborted = matches!(self.cancellation, Some(Cancellation::TooManyFailures { .. }));
+        match (self.cause, self.cause.fault()) {
+            _ if self.next == Next::Move => {
+                "nothing: the node lacks what the job needs, so the job moves to one that has it"
+            }
+            (ExitCause::OutOfMemory, _) => "ask for more memory: resources.memory",
+            (ExitCause::DiskFull, _) => "ask for more disk: resources.disk; or write less",
+            (ExitCause::TimedOut, _) => "raise time_limit, or save checkpoints and resume",
+            (ExitCause::StartFailed(2 | 20), _) if self.has_image => {
+                "name a program or a shell that the image has; for a local one, use --workdir ."
+            }
+            (ExitCause::StartFailed(2 | 20), _) if has_launcher => {
+                "install Open MPI on the nodes, or name the directory of its mpirun in env.PATH"
+            }
+            (ExitCause::StartFailed(2 | 20), _) => {
+                "name a program that each node has; a script also needs its #! interpreter"
+            }
+            (ExitCause::StartFailed(13), _) => {
+                "make it executable for the job's user: chmod +x; it must not be a directory"
+            }
+            (ExitCause::StartFailed(_), _) => "check the command on the node",
+            (_, Fault::User | Fault::None) => "",
+            (_, Fault::Infra) if is_retried => {
+                "wait: the job is not to blame, and is retried within retry.infra"
+            }
+            (_, Fault::Infra) => "the job is not to blame: raise retry.infra, and submit it again",
+            (_, Fault::Reclaim) if is_retried => {
+                "the cluster reclaimed the resources; the job is queued again"
+            }
+            (_, Fault::Reclaim) => {
+                "the cluster reclaimed the resources: raise retry.preempted, and submit it again"
+            }
+            (ExitCause::Cancelled, _) if is_aborted => {
+                "see which tasks failed: yard show, yard why; or raise array.max_failures"
+            }
+            (_, Fault::Request) => "nothing: the job was stopped on request",
+        }
+    }
+
+    /// The command that shows the attempt's logs.
+    fn logs(&self, option: &str) -> String {
+        let attempt = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
+        format!("yard logs {}{option}{}", text::quoted(&self.task), attempt.unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failure(cause: ExitCause) -> Failure {
+        Failure {
+            cause,
+            task: "8[6]".into(),
+            earlier_attempt: Some(1),
+            owner: "ada".into(),
+            next: Next::Retry,
+            has_image: false,
+            program: Some(Program::Launcher("mpirun")),
+            time_limit_ms: None,
+            limits: None,
+            cancellation: None,
+            dependency: Some(Dependency::Hidden),
+        }
+    }
+
+    #[test]
+    fn hints_name_the_attempt_and_the_cause() {
+        let hint = failure(ExitCause::Exited(3)).hint();
+        assert_eq!(hint, "read the end of stderr: yard logs '8[6]' --stderr --attempt 1");
+        let not_found = failure(ExitCause::StartFailed(2));
+        assert_eq!(not_found.fact().unwrap(), "the program mpirun: not found");
+        assert!(not_found.hint().starts_with("install Open MPI"));
+        assert_eq!(failure(ExitCause::DependencyFailed).hint(), "", "the job is hidden");
+    }
+}

@@ -1,0 +1,108 @@
+//! Detects jobs that the current nodes could never run. [`yard_present`] words the warnings.
+
+use crate::api::jobs::explain::message;
+use std::collections::BTreeMap;
+use yard_common::id::{JobId, PoolId};
+use yard_common::state::NodeState;
+use yard_common::{Amounts, PendingReason};
+use yard_core::command::Submit;
+use yard_core::fit::{self, Demand, Unfit};
+use yard_core::job::{Group, Shape};
+use yard_core::state::{Node, Queue, State};
+use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
+use yard_proto::v1::Warning;
+use yard_scheduler::{Constraint, GroupNumbers, Incapable, Policy, explain};
+
+/// The scheduler's warning about a job that a dry run has added to `state`.
+pub(super) fn dry_run_warning(state: &State, job: JobId) -> Option<Warning> {
+    let first = state.jobs.get(job)?.tasks.range().first;
+    let found = explain(state, state.now_ms(), &Policy::default(), job, first)?;
+    if found.reason() != Some(PendingReason::Unsatisfiable) {
+        return None;
+    }
+    let missing = found.constraints.iter().find_map(|one| match one {
+        Constraint::Incapable(all) => Some(message::incapable_text(state, all)),
+        _ => None,
+    });
+    let explanation = message::explanation(state, &found, state.now_ms(), &|_| false);
+    Some(from_explanation(&explanation, missing))
+}
+
+/// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
+pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
+    let queue = state.queues.get(submit.queue)?;
+    let shape = &submit.plan.shape;
+    let (group, ever) = short_group(state, queue, shape)?;
+    if submit.plan.any_of.iter().any(|other| short_group(state, queue, other).is_none()) {
+        return None;
+    }
+    let all = || state.nodes.iter().map(|(_, node)| node);
+    let present = || all().filter(|node| node.state != NodeState::Removed);
+    let allowed = || present().filter(|node| matches(fit::allowed(shape, &queue.set.pools, node)));
+    let largest = allowed().map(|node| node.facts.amounts).reduce(|a, b| Amounts {
+        cpu_milli: a.cpu_milli.max(b.cpu_milli),
+        memory_bytes: a.memory_bytes.max(b.memory_bytes),
+        disk_bytes: a.disk_bytes.max(b.disk_bytes),
+    });
+    // Default amounts depend on the pool.
+    let pool: Option<PoolId> = allowed().map(|node| node.pool).next().or(shape.pool);
+    let pool = pool.and_then(|pool| state.pools.get(pool));
+    let numbers = GroupNumbers {
+        name: group.name.clone(),
+        wanted: group.nodes_min,
+        amounts: pool.map_or(Amounts::ZERO, |pool| pool.amounts_of(group)),
+        gpus: group.gpus.count,
+        nodes: count(present()),
+        ever,
+        free: 0,
+        unfit: BTreeMap::new(),
+        most_free: None,
+        most_free_gpus: 0,
+        together: None,
+        with_gpus: count(present().filter(|node| !node.facts.devices.is_empty())),
+    };
+    let incapable = incapable_node(state, queue, shape, group);
+    let missing = incapable.as_ref().map(|one| message::missing_capability(state, one));
+    let numbers = message::group_numbers(&numbers);
+    Some(too_few_nodes(&numbers, largest.as_ref().map(Into::into), missing.as_ref()))
+}
+
+/// The first group of a shape that too few nodes could ever run, and the number of those nodes.
+/// Stops counting at enough, so that it is cheap for jobs that fit.
+pub(crate) fn short_group<'a>(
+    state: &State,
+    queue: &Queue,
+    shape: &'a Shape,
+) -> Option<(&'a Group, u32)> {
+    shape.groups.iter().find_map(|group| {
+        let fits = |node: &Node| -> Result<(), Unfit> {
+            fit::allowed(shape, &queue.set.pools, node)?;
+            let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
+            fit::ever(&Demand::of(shape, group, pool), None, node)
+        };
+        let matching = state.nodes.iter().filter(|(_, node)| matches(fits(node)));
+        let found = count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
+        (found < group.nodes_min).then_some((group, found))
+    })
+}
+
+/// Whether a node passes a check, or fails it only temporarily.
+fn matches(check: Result<(), Unfit>) -> bool {
+    !check.is_err_and(Unfit::is_for_ever)
+}
+
+fn count(items: impl Iterator) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}
+
+/// A node that is large enough for a group, but lacks a capability.
+fn incapable_node(state: &State, queue: &Queue, shape: &Shape, group: &Group) -> Option<Incapable> {
+    state.nodes.iter().find_map(|(id, node)| {
+        let is_incapable = fit::allowed(shape, &queue.set.pools, node) == Err(Unfit::Incapable);
+        let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
+        fit::ever(&Demand::of(shape, group, pool), None, node).ok()?;
+        let mut needs = shape.place.needs.iter().flatten();
+        let (name, why) = needs.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
+        Some(Incapable { name: name.clone(), why, nodes: vec![id], is_everywhere: false })
+    })
+}
