@@ -65,7 +65,7 @@ pub(crate) fn read(file: &Path) -> BTreeMap<MemberId, AddressChange> {
             return BTreeMap::new();
         }
         Err(error) => {
-            tracing::warn!(%error, "new addresses cannot be read; say them again");
+            tracing::warn!(%error, "cannot read the new coordinator addresses; set them again");
             return BTreeMap::new();
         }
     };
@@ -189,7 +189,7 @@ impl AddressChanges {
         if let Some(file) = file
             && let Err(error) = std::fs::remove_file(&file)
         {
-            tracing::warn!(%error, file = %file.display(), "a file is left that says nothing new");
+            tracing::warn!(%error, file = %file.display(), "cannot remove an old address file");
         }
     }
 }
@@ -206,7 +206,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
             if now != own {
                 // The certificate names it, for programs of others that look at names.
                 let renewed = member.certificate.renew(&member);
-                tracing::info!(from = own, to = now, ?renewed, "this member has a new address");
+                tracing::info!(from = own, to = now, ?renewed, "coordinator address changed");
                 own = now;
             }
             sleep(LOOK).await;
@@ -239,7 +239,7 @@ async fn look(member: &Member) {
         let at = open.get(id).map_or(&peer.address, |known| &known.step.to);
         match member.peers.search(*id, at, told.clone()).await {
             Ok(()) => moves.found(*id, at),
-            Err(error) => tracing::debug!(member = %id, at, %error, "no member at this address"),
+            Err(error) => tracing::debug!(member = %id, at, %error, "address probe failed"),
         }
     }))
     .await;
@@ -251,12 +251,12 @@ async fn look(member: &Member) {
     if there.is_empty() {
         return;
     }
-    tracing::info!(?there, "members have new addresses");
+    tracing::info!(?there, "recording new coordinator addresses");
     match timeout(WRITE, member.raft.relocate(there)).await {
         Ok(Ok(())) => {}
         // It is tried again, here or by the next leader.
-        Ok(Err(error)) => tracing::debug!(%error, "the log does not take new addresses yet"),
-        Err(_) => tracing::warn!("the log takes long to take new addresses"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),
+        Err(_) => tracing::warn!("timed out committing the new coordinator addresses"),
     }
 }
 

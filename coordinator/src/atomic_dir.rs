@@ -12,16 +12,16 @@ use yard_runtime::files::{self, FileError, FolderLock};
 #[derive(Debug, Error)]
 pub enum AtomicDirError {
     /// There is something in the folder.
-    #[error("{} is not empty; it may be that of a member already", .0.display())]
+    #[error("{} is not empty; it may already belong to a coordinator", .0.display())]
     Exists(PathBuf),
     /// The folder is a link, or a file system of its own: nothing can be put in its place.
-    #[error("{path} is {1}, and no new folder can be put in its place", path = .0.display())]
+    #[error("cannot replace {path} with a new directory: it is {1}", path = .0.display())]
     Fixed(PathBuf, &'static str),
     /// The folder has no place beside it.
-    #[error("{} is no path of a folder", .0.display())]
+    #[error("{} is not a valid directory path", .0.display())]
     NoFolder(PathBuf),
     /// Another process makes the folder at this very time.
-    #[error("another process makes {} at this moment", .0.display())]
+    #[error("another process is creating {}", .0.display())]
     Busy(PathBuf, #[source] FileError),
     /// A step of the file system.
     #[error("cannot {step} {}", path.display())]
@@ -35,7 +35,7 @@ pub enum AtomicDirError {
         source: io::Error,
     },
     /// A file.
-    #[error("a file of the folder failed")]
+    #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
 }
 
@@ -77,15 +77,15 @@ impl AtomicDir {
             Ok(found) => {
                 let mode = u32::from(found.stx_mode);
                 if rustix::fs::FileType::from_raw_mode(mode).is_symlink() {
-                    return Err(AtomicDirError::Fixed(self.folder.clone(), "a link"));
+                    return Err(AtomicDirError::Fixed(self.folder.clone(), "a symlink"));
                 }
                 if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
-                    let what = "a file system of its own";
+                    let what = "a mount point";
                     return Err(AtomicDirError::Fixed(self.folder.clone(), what));
                 }
             }
             Err(rustix::io::Errno::NOENT) => return Ok(()),
-            Err(error) => return Err(failed(&self.folder, "look at")(error.into())),
+            Err(error) => return Err(failed(&self.folder, "inspect")(error.into())),
         }
         match std::fs::read_dir(&self.folder) {
             Ok(mut entries) => match entries.next() {
@@ -125,7 +125,7 @@ impl AtomicDir {
         for entry in entries {
             let entry = entry.map_err(failed(&self.beside, "read"))?;
             let (path, kind) = (entry.path(), entry.file_type());
-            let removed = match kind.map_err(failed(&path, "look at"))?.is_dir() {
+            let removed = match kind.map_err(failed(&path, "inspect"))?.is_dir() {
                 true => std::fs::remove_dir_all(&path),
                 false if entry.file_name() == files::LOCK_FILE => Ok(()),
                 false => std::fs::remove_file(&path),
@@ -138,7 +138,7 @@ impl AtomicDir {
     /// Puts the folder in its place, over an empty one if there is one.
     pub(crate) fn put(self) -> Result<(), AtomicDirError> {
         let rename = std::fs::rename(&self.beside, &self.folder);
-        rename.map_err(failed(&self.folder, "put in place"))?;
+        rename.map_err(failed(&self.folder, "rename the new directory to"))?;
         Ok(files::flush_folder(&self.parent)?)
     }
 }
@@ -162,16 +162,16 @@ mod tests {
         assert!(at("empty").is_ok());
         std::os::unix::fs::symlink(root.path().join("empty"), root.path().join("link")).unwrap();
         for link in ["link", "link/", "link/."] {
-            assert!(matches!(at(link), Err(AtomicDirError::Fixed(_, "a link"))), "{link}");
+            assert!(matches!(at(link), Err(AtomicDirError::Fixed(_, "a symlink"))), "{link}");
         }
         std::os::unix::fs::symlink("nowhere", root.path().join("dangling")).unwrap();
-        assert!(matches!(at("dangling"), Err(AtomicDirError::Fixed(_, "a link"))));
+        assert!(matches!(at("dangling"), Err(AtomicDirError::Fixed(_, "a symlink"))));
         std::fs::create_dir_all(root.path().join("full/of")).unwrap();
         assert!(matches!(at("full"), Err(AtomicDirError::Exists(_))));
         std::fs::write(root.path().join("file"), "").unwrap();
         assert!(matches!(at("file"), Err(AtomicDirError::Io { step: "read", .. })));
         let mount = AtomicDir::of(Path::new("/proc"), "new").unwrap().check();
-        assert!(matches!(mount, Err(AtomicDirError::Fixed(_, "a file system of its own"))));
+        assert!(matches!(mount, Err(AtomicDirError::Fixed(_, "a mount point"))));
     }
     #[test]
     fn one_process_at_a_time_makes_a_folder() {

@@ -17,13 +17,16 @@ const LOOK: Duration = Duration::from_secs(60);
 #[derive(Debug, Error)]
 pub enum ReplaceError {
     /// It cannot be made, read or written.
-    #[error("the identity of the member failed")]
+    #[error("cannot read or update the coordinator's identity")]
     Identity(#[from] IdentityError),
     /// It cannot be used.
-    #[error("the certificate cannot be used")]
+    #[error("cannot use the certificate")]
     Tls(#[from] TlsError),
     /// It is of another time than that of the clock here.
-    #[error("the certificate is not valid now, and the present one is; is the clock right?")]
+    #[error(
+        "the new certificate is not valid at this time, although the current one is; check \
+         the system clock"
+    )]
     OtherTime,
 }
 
@@ -111,14 +114,17 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     loop {
         if certificate.is_due(member.env.wall_ms(), jitter) {
             match certificate.renew(&member) {
-                Ok(Renewed::Done) => tracing::info!("the member has a new certificate"),
+                Ok(Renewed::Done) => tracing::info!("coordinator certificate renewed"),
                 Ok(Renewed::NoAuthority) => {
-                    tracing::warn!("the certificate ends soon, and this member has no authority");
+                    tracing::warn!(
+                        "the coordinator certificate expires soon, and cannot be renewed \
+                         without the certificate authority's keys"
+                    );
                 }
                 Ok(Renewed::Removed) => {
-                    tracing::warn!("the member was removed: its certificate is not renewed");
+                    tracing::warn!("certificate not renewed: this coordinator was removed");
                 }
-                Err(error) => tracing::error!(?error, "the certificate could not be renewed"),
+                Err(error) => tracing::error!(?error, "cannot renew the coordinator certificate"),
             }
         }
         tokio::select! {

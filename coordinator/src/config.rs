@@ -38,13 +38,18 @@ impl Options {
     }
 
     fn build(root: &mut Section<'_>) -> Option<Options> {
-        root.about("Where it keeps its keys, its certificate and its log");
+        root.about("Data directory for the coordinator's keys, certificate and Raft log");
         let folder: PathBuf = root.path("folder", Path::new(Options::FOLDER));
-        root.about("Where it keeps the keys that seal secrets: not within its folder");
+        root.about(
+            "Directory for the keys that encrypt secrets; must be outside the data directory",
+        );
         let keys: PathBuf = root.path("keys", &keys_beside(&folder));
-        root.about("The account that it runs as; what root makes for it is handed to this one");
+        root.about(
+            "Account that the coordinator runs as, and that owns the files which root \
+             creates for it",
+        );
         let user = root.optional("user", "the name of an account");
-        root.about("Where users, agents and the other coordinators connect");
+        root.about("Address that users, agents and the other coordinators connect to");
         let listen = root.value("listen", Options::LISTEN, "an address such as \"0.0.0.0:7100\"");
         let default_ms = LeaseTimes::DEFAULT.lease_ms();
         root.about(
@@ -69,19 +74,19 @@ impl Options {
 
 fn disk(root: &mut Section<'_>) -> DiskOptions {
     let DiskOptions { stuck_ms, floor_bytes, reserve_bytes } = DiskOptions::DEFAULT;
-    root.about("With less free space than this, in MiB, it takes no new work");
+    root.about("Free disk space, in MiB, below which the coordinator rejects new work");
     let floor_mib = root.number("disk_floor_mib", floor_bytes >> 20, 0..=DISK_MIB_MAX);
     // A frame of the log must fit into what is kept.
-    root.about("Space that is kept for what must go on then, in MiB");
+    root.about("Disk space, in MiB, reserved for essential writes when the disk is full");
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
-    root.about("A leader whose flush takes longer hands over, in milliseconds");
+    root.about("Flush time, in milliseconds, above which a leader transfers leadership");
     let stuck_ms = root.number("disk_stuck_ms", stuck_ms, 100..=60_000);
     DiskOptions { stuck_ms, floor_bytes: floor_mib << 20, reserve_bytes: reserve_mib << 20 }
 }
 
 /// The times of a lease of this length, within its bounds: renewed six times, as the default one.
 fn times(lease_ms: u64) -> LeaseTimes {
-    LeaseTimes::new(lease_ms, lease_ms / 6, 200).expect("the range of the setting is legal")
+    LeaseTimes::new(lease_ms, lease_ms / 6, 200).expect("the range of the setting is valid")
 }
 
 #[cfg(test)]

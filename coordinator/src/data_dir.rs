@@ -109,25 +109,25 @@ pub enum InitError {
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
     /// The address is not `host:port`.
-    #[error("the address of the member is not legal")]
+    #[error("the address of the coordinator is invalid")]
     Address(#[source] ConnectError),
     /// Keys and certificates.
-    #[error("the authority could not be made")]
+    #[error("cannot create the certificate authority")]
     Identity(#[from] IdentityError),
     /// Connections.
-    #[error("the new certificate cannot be used")]
+    #[error("cannot use the new certificate")]
     Tls(#[from] TlsError),
     /// The log.
-    #[error("the log could not be begun")]
+    #[error("cannot create the Raft log")]
     Start(#[from] StartError),
     /// The consensus.
-    #[error("the cluster could not be begun")]
+    #[error("cannot bootstrap the cluster")]
     Begin(#[from] MembersError),
     /// The first command.
-    #[error("the cluster could not be initialised: {0}")]
+    #[error("cannot initialize the cluster: {0}")]
     Refused(Rejection),
     /// The disk.
-    #[error("the member stopped")]
+    #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
 }
 
@@ -263,9 +263,9 @@ pub(crate) fn read_incarnation(dir: &DataDir) -> Result<Incarnation, Incarnation
 #[derive(Debug, Error)]
 pub enum IncarnationError {
     /// The file.
-    #[error("the life of the folder cannot be read")]
+    #[error("cannot read the cluster incarnation from the data directory")]
     File(#[from] FileError),
     /// It says something else.
-    #[error("{} names no life of a cluster", .0.display())]
+    #[error("{} does not contain a valid cluster incarnation", .0.display())]
     Unreadable(PathBuf),
 }

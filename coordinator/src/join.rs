@@ -68,31 +68,28 @@ pub struct Joined {
 #[derive(Debug, Error)]
 pub enum JoinError {
     /// The token is for something else.
-    #[error(
-        "this token is not one that a coordinator joins with; ask for one with \
-             `yard cluster token`"
-    )]
+    #[error("this is not a join token for coordinators; create one with `yard cluster token`")]
     OtherToken,
     /// Too many addresses, or none.
-    #[error("{0} addresses of coordinators; give at least one, and at most {MEMBERS_MAX}")]
+    #[error("{0} coordinator addresses were given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
     /// The own address is not `host:port`, or too long.
-    #[error("the address of the new member is not legal")]
+    #[error("the address of the new coordinator is invalid")]
     Address(#[source] ConnectError),
     /// The folder.
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
     /// A file.
-    #[error("a file of the folder failed")]
+    #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
     /// Keys and certificates.
-    #[error("what came cannot be used")]
+    #[error("the cluster sent invalid credentials")]
     Identity(#[from] IdentityError),
     /// Whoever answers there is not the cluster of the token.
     #[error("the secret was not sent")]
     Foreign(#[source] BootstrapError),
     /// Nobody let the machine in, in all the time that was given.
-    #[error("nobody lets this machine in: {last}")]
+    #[error("cannot join through any coordinator: {last}")]
     Nobody {
         /// The last that was heard.
         last: String,
@@ -101,13 +98,13 @@ pub enum JoinError {
     #[error("the cluster refuses: {}{}", .0.message, page(&.0.reason))]
     Refused(Box<Refused>),
     /// The answer is not whole.
-    #[error("the answer has no {0}")]
+    #[error("the join response has no {0}")]
     Missing(&'static str),
     /// The answer cannot be read.
-    #[error("the answer cannot be read")]
+    #[error("cannot decode the join response")]
     Convert(#[from] ConvertError),
     /// The answer speaks of somebody else.
-    #[error("the answer is for {found}, and the certificate for {certified}")]
+    #[error("the join response is for {found}, but the certificate is for {certified}")]
     Mixed {
         /// Of the answer.
         found: Principal,
@@ -330,7 +327,7 @@ fn keep(folder: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, JoinEr
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
-        return Err(IdentityError::BadBundle("it is of another cluster").into());
+        return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
     // A member that does not say has never heard of another life than the first.
     let incarnation = Incarnation(response.incarnation.max(1));

@@ -71,13 +71,13 @@ fn word(code: tonic::Code) -> &'static str {
 pub(crate) fn text(member: &Member) -> String {
     let metrics = &member.metrics;
     let mut registry = Registry::with_prefix("yard");
-    registry.register("calls", "Calls by the code of their status", metrics.calls.clone());
-    registry.register("plans", "Rounds of the scheduler", metrics.plans.clone());
+    registry.register("calls", "RPC calls by status code", metrics.calls.clone());
+    registry.register("plans", "Scheduler rounds", metrics.plans.clone());
     let broken = metrics.plans_broken.clone();
-    registry.register("plans_broken", "Rounds of the scheduler that ended with a panic", broken);
+    registry.register("plans_broken", "Scheduler rounds that panicked", broken);
     let spent = metrics.plan_us.clone();
-    registry.register("plan_microseconds", "Time that the scheduler took", spent);
-    let help = "Nodes that asked for the files of a job, by what they were sent to";
+    registry.register("plan_microseconds", "Time spent in the scheduler", spent);
+    let help = "Requests of nodes for job code, by the source they were directed to";
     registry.register("code_reads", help, metrics.code_reads.clone());
     let (index, state) = member.raft.state();
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -86,25 +86,29 @@ pub(crate) fn text(member: &Member) -> String {
         gauge.set(number(value));
         registry.register(name, help, gauge);
     };
-    gauge("applied_index", "The last applied position of the log", index.0);
-    gauge("leads", "Whether this member leads", u64::from(member.leads()));
-    gauge("members", "Members that get the log", member.raft.peers().len() as u64);
-    let flush = "Of the latest writes of the log, 99 of 100 were durable after this long";
+    gauge("applied_index", "Index of the last applied Raft log entry", index.0);
+    gauge("leads", "Whether this coordinator is the leader", u64::from(member.leads()));
+    gauge("members", "Coordinators that replicate the Raft log", member.raft.peers().len() as u64);
+    let flush = "99th percentile of recent Raft log flush latency";
     gauge("log_flush_p99_microseconds", flush, member.raft.flush_p99_us().unwrap_or(0));
     let disk = member.raft.disks().get(&member.id).copied();
     let (is_full, free_bytes) = disk.map_or((false, 0), |disk| (disk.is_full, disk.free_bytes));
-    gauge("disk_full", "Whether the disk has too little room for new work", u64::from(is_full));
-    gauge("disk_free_bytes", "Bytes that are free on the disk", free_bytes);
+    gauge(
+        "disk_full",
+        "Whether the disk has too little free space for new work",
+        u64::from(is_full),
+    );
+    gauge("disk_free_bytes", "Free disk space in bytes", free_bytes);
     let (equal, unequal) = member.raft.compared();
-    gauge("slices_equal", "Slices of the state found equal with another member's", equal);
-    gauge("members_differ", "Differences from other members", unequal);
+    gauge("slices_equal", "State slices that matched another coordinator's", equal);
+    gauge("members_differ", "Differences from other coordinators", unequal);
     gauge("sessions", "Control streams of agents", member.sessions.count() as u64);
     gauge("jobs", "Jobs in the state, ended ones included", state.jobs.len() as u64);
     gauge("jobs_pending", "Jobs with a task that waits in its queue", state.pending.len() as u64);
     gauge("allocations", "Allocations that hold resources", state.allocations.len() as u64);
     let held = state.allocations.iter();
     let stalled = held.filter(|(_, held)| held.silent_since_ms().is_some()).count() as u64;
-    let help = "Running attempts of which no rank has done anything for long";
+    let help = "Running attempts whose ranks are all stalled";
     gauge("attempts_stalled", help, stalled);
     let nodes: Family<Label, Gauge> = Family::default();
     for (_, node) in state.nodes.iter() {
@@ -149,7 +153,7 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
         unwell += i64::from(node.unwell);
         setup_due += i64::from(node.setup_due);
     }
-    registry.register("conditions", "What is wrong with nodes and GPUs", conditions);
+    registry.register("conditions", "Health conditions of nodes and GPUs", conditions);
     registry.register("gpus", "GPUs and MIG instances by their state", gpus);
     let mut gauge = |name: &str, help: &str, value: i64| {
         let gauge: Gauge = Gauge::default();
@@ -157,8 +161,8 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
         registry.register(name, help, gauge);
     };
     gauge("nodes_cordoned", "Nodes that are cordoned", cordoned);
-    gauge("nodes_unwell", "Nodes that take no work for a condition", unwell);
-    gauge("nodes_setup_due", "Nodes that have not done the setup of their pool", setup_due);
+    gauge("nodes_unwell", "Nodes that accept no jobs because of a health condition", unwell);
+    gauge("nodes_setup_due", "Nodes that have not completed their pool's setup", setup_due);
     // Of nodes with a stream to this member: those of the leader.
     let (mut busy_percent, mut power_mw, mut used_bytes, mut told) = (0_u64, 0_u64, 0_u64, 0);
     member.sessions.each_facts(|_, facts| {
@@ -171,7 +175,7 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
     });
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     gauge("gpus_told", "GPUs that the leader has readings of", told);
-    gauge("gpu_busy_percent_sum", "How busy these GPUs are, added up", number(busy_percent));
+    gauge("gpu_busy_percent_sum", "Total utilization of these GPUs", number(busy_percent));
     gauge("gpu_power_milliwatts_sum", "Power that these GPUs draw", number(power_mw));
     gauge("gpu_memory_used_bytes_sum", "Memory of these GPUs in use", number(used_bytes));
 }

@@ -25,25 +25,25 @@ use yard_runtime::tls::{ConnectError, endpoint};
 #[derive(Debug, Error)]
 pub enum OfflineError {
     /// Its certificate, or the keys of the CAs.
-    #[error("{} is not the folder of a coordinator", .0.display())]
+    #[error("{} is not a coordinator's data directory", .0.display())]
     Identity(PathBuf, #[source] IdentityError),
     /// Of which incarnation of the cluster it is.
     #[error(transparent)]
     Life(#[from] IncarnationError),
     /// It never had anything of the cluster.
-    #[error("{} has nothing of a cluster yet", .0.display())]
+    #[error("{} contains no cluster state yet", .0.display())]
     Empty(PathBuf),
     /// Its process runs.
-    #[error("the coordinator runs; stop it first")]
+    #[error("the coordinator is running; stop it first")]
     Runs,
     /// What it holds.
-    #[error("what the coordinator holds cannot be read")]
+    #[error("cannot read the coordinator's data")]
     Storage(#[source] StorageError),
     /// What it holds cannot be understood.
-    #[error("what the coordinator holds cannot be used")]
+    #[error("cannot load the coordinator's state")]
     Content(#[source] FatalError),
     /// There is no such member.
-    #[error("there is no coordinator {id}; there are {known}")]
+    #[error("there is no coordinator {id}; the coordinators are {known}")]
     NoMember {
         /// Who was named.
         id: MemberId,
@@ -51,13 +51,13 @@ pub enum OfflineError {
         known: String,
     },
     /// Not `host:port`.
-    #[error("the new address of coordinator {0} is not legal")]
+    #[error("the new address of coordinator {0} is invalid")]
     Address(MemberId, #[source] ConnectError),
     /// Two members at one address.
     #[error("coordinators {0} and {1} cannot both be at {2}")]
     Twice(MemberId, MemberId, String),
     /// The file with the new addresses.
-    #[error("the new addresses cannot be written down")]
+    #[error("cannot save the new addresses")]
     File(#[from] FileError),
 }
 

@@ -56,28 +56,28 @@ pub(crate) enum Asked<T> {
 #[derive(Debug, Error)]
 pub(crate) enum PeerError {
     /// Its address.
-    #[error("its address is not legal")]
+    #[error("the coordinator's address is invalid")]
     Address(#[from] ConnectError),
     /// The question or the answer is not within its bounds.
-    #[error("a message is not legal")]
+    #[error("a message is invalid")]
     Payload(#[from] PayloadError),
     /// It, or the way to it.
     #[error("the call failed: {0}")]
     Call(Box<Status>),
     /// It is of another incarnation of the cluster.
-    #[error("it is of life {0} of the cluster")]
+    #[error("the coordinator belongs to cluster incarnation {0}")]
     OtherIncarnation(Incarnation),
     /// It has as much to do as it takes. Nothing was done.
-    #[error("it is busy")]
+    #[error("the coordinator is busy")]
     Busy {
         /// When to ask again.
         retry_after_ms: u64,
     },
     /// It took too long.
-    #[error("it did not answer in time")]
+    #[error("the coordinator did not answer in time")]
     Late,
     /// It answered nothing that this version knows.
-    #[error("its answer has a form that is not known")]
+    #[error("the coordinator's response has an unknown format")]
     Unknown,
 }
 

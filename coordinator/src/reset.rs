@@ -28,17 +28,17 @@ pub struct Resident {
 #[derive(Debug, Error)]
 pub enum ResetError {
     /// There is no such folder.
-    #[error("there is no folder {}", .0.display())]
+    #[error("directory {} does not exist", .0.display())]
     Absent(PathBuf),
     /// It is not that of a member.
-    #[error("{} is not the folder of a coordinator; remove it by hand if that is meant",
+    #[error("{} is not a coordinator's data directory; if you mean to delete it, do so manually",
         .0.display())]
     Foreign(PathBuf),
     /// What it leads to would stay, or be removed elsewhere.
-    #[error("{} is a link; remove what it leads to by hand, and then the link", .0.display())]
+    #[error("{} is a symlink; remove its target manually, and then the symlink", .0.display())]
     Link(PathBuf),
     /// Its process runs.
-    #[error("the coordinator runs; stop it first")]
+    #[error("the coordinator is running; stop it first")]
     Runs(#[source] FileError),
     /// It cannot be removed.
     #[error("cannot remove {}", .0.display())]

@@ -66,43 +66,43 @@ pub enum RestoreError {
     #[error(transparent)]
     AtomicDir(#[from] AtomicDirError),
     /// The address is not `host:port`.
-    #[error("the address of the member is not legal")]
+    #[error("the address of the coordinator is invalid")]
     Address(#[source] ConnectError),
     /// The clock is wrong.
     #[error(
-        "the clock of this machine is {behind_s} s behind that of the backup; set it first: the \
-             new life is told from former ones by it"
+        "the system clock is {behind_s} s behind the time of the backup; set it first: the \
+         new cluster incarnation is derived from it"
     )]
     Clock {
         /// How far.
         behind_s: u64,
     },
     /// The clock is wrong, or was once.
-    #[error("the clock shows a time that no life can be named after")]
+    #[error("the system clock is, or once was, too far in the future; check `date`")]
     Far,
     /// A file.
-    #[error("a file of the folder failed")]
+    #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
     /// Keys and certificates.
-    #[error("no certificate could be made for the member")]
+    #[error("cannot issue the coordinator's certificate")]
     Identity(#[from] IdentityError),
     /// Connections.
-    #[error("the new certificate cannot be used")]
+    #[error("cannot use the new certificate")]
     Tls(#[from] TlsError),
     /// The state could not be put in place.
-    #[error("the state could not be put in place")]
+    #[error("cannot install the restored state")]
     Storage(#[from] StorageError),
     /// The log.
-    #[error("the log could not be begun")]
+    #[error("cannot create the Raft log")]
     Start(#[from] StartError),
     /// The consensus.
-    #[error("the cluster could not be begun")]
+    #[error("cannot bootstrap the cluster")]
     Begin(#[from] MembersError),
     /// The command that begins the life.
-    #[error("the new life could not be begun: {0}")]
+    #[error("cannot start the new cluster incarnation: {0}")]
     Refused(Rejection),
     /// The disk.
-    #[error("the member stopped")]
+    #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
 }
 
@@ -210,7 +210,7 @@ async fn fill(
     // Last, and as far as there is room: without them their jobs fail, and all others go on.
     let packs = left.map(|left| DataDir::of(&left).packs);
     if let Err(error) = restore_code(env, &dir.packs, packs.as_deref(), code.as_deref()) {
-        tracing::error!(error, "the files that travel with jobs are not restored");
+        tracing::error!(error, "cannot restore the uploaded code of jobs");
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ use yard_core::launch::LAUNCHERS;
 use yard_core::lease::LeaseTimes;
 use yard_proto::PUBLIC_DESCRIPTORS;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
-use yard_runtime::shutdown::{Ended, Tasks};
+use yard_runtime::shutdown::{Ended, Outcome, Tasks};
 use yard_runtime::tls::{Admit, Bounds, ClientTls, Incoming, ServerTls, TlsError};
 
 /// How long writes that came before the next leader worked may take to be answered by it.
@@ -162,32 +162,40 @@ pub fn features() -> Features {
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// Its certificate or its authority.
-    #[error("the identity of the member cannot be used; was `coordinator init` run?")]
+    #[error("cannot load the coordinator's identity; was `coordinator init` run?")]
     Identity(#[from] IdentityError),
     /// Of which incarnation of the cluster it is.
     #[error(transparent)]
     Life(#[from] IncarnationError),
     /// The certificate is somebody else's.
-    #[error("the certificate in the folder is that of {0}, not of a member")]
+    #[error("the certificate in the data directory belongs to {0}, not to a coordinator")]
     NotAMember(Principal),
     /// Connections.
-    #[error("the certificate cannot be used")]
+    #[error("cannot use the certificate")]
     Tls(#[from] TlsError),
     /// The address is taken, or not one of this machine.
-    #[error("cannot listen at {0}")]
+    #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] io::Error),
     /// What tells of the calls cannot be built.
-    #[error("the descriptors of the calls cannot be read")]
+    #[error("cannot load the gRPC reflection descriptors")]
     Reflection(#[source] tonic_reflection::server::Error),
     /// The log or the consensus.
-    #[error("the member cannot start")]
+    #[error("cannot start the coordinator")]
     Start(#[from] proposer::StartError),
     /// The disk, or a broken rule: the process must end with [`EXIT_CODE`].
-    #[error("the member had to stop")]
+    #[error("the coordinator stopped after a fatal error")]
     Fatal(#[source] Arc<FatalError>),
     /// A part of the member ended by itself.
-    #[error("the part {} of the member ended: {:?}", .0.name, .0.outcome)]
+    #[error("the coordinator's {} task {}", .0.name, outcome_text(&.0.outcome))]
     Part(Ended),
+}
+
+fn outcome_text(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Returned => "exited unexpectedly".into(),
+        Outcome::Panicked(message) => format!("panicked: {message}"),
+        Outcome::Aborted => "was aborted".into(),
+    }
 }
 
 impl ServeError {
@@ -495,7 +503,7 @@ impl Service {
             },
         };
         for part in unclean {
-            tracing::debug!(?part, "a part of the member had to be stopped");
+            tracing::debug!(?part, "a coordinator task did not stop cleanly");
         }
         let outcome = match ended {
             Some(outcome) => outcome,
@@ -540,7 +548,7 @@ async fn hand_over(member: &Member) {
         }
         return;
     };
-    tracing::info!(member = %member.id, to = %successor, "hands the lead over");
+    tracing::info!(member = %member.id, to = %successor, "transferring leadership before shutdown");
     if member.raft.transfer_leadership(successor).await.is_err() {
         return;
     }
@@ -589,7 +597,7 @@ async fn serve(
 ) {
     let ended = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
     if let Err(error) = ended {
-        tracing::error!(?error, "the server ended");
+        tracing::error!(?error, "the gRPC server failed");
     }
 }
 

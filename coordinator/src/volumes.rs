@@ -27,11 +27,12 @@ impl FromStr for AllowedServers {
 
     fn from_str(text: &str) -> Result<AllowedServers, String> {
         let servers = text.strip_prefix("nfs:").filter(|servers| !servers.is_empty());
-        let servers = servers.ok_or("write nfs: and a network, an address or a name behind it")?;
+        let servers =
+            servers.ok_or("expected nfs: followed by a network, an address or a host name")?;
         if let Some(domain) = servers.strip_prefix('*') {
             return match domain.len() > 1 && domain.starts_with('.') && !domain.contains('*') {
                 true => Ok(AllowedServers(Servers::Domain(domain.to_ascii_lowercase()))),
-                false => Err(format!("{servers:?} is no domain such as *.corp.example")),
+                false => Err(format!("{servers:?} is not a domain pattern such as *.corp.example")),
             };
         }
         let (address, bits) =
@@ -39,12 +40,12 @@ impl FromStr for AllowedServers {
         let Ok(address) = address.parse::<IpAddr>() else {
             return match bits {
                 None => Ok(AllowedServers(Servers::Host(servers.to_ascii_lowercase()))),
-                Some(_) => Err(format!("{address:?} is no address")),
+                Some(_) => Err(format!("{address:?} is not an IP address")),
             };
         };
         let most = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.map_or(Ok(most), str::parse).ok().filter(|bits| *bits <= most);
-        let bits = bits.ok_or_else(|| format!("a network of it has 0 to {most} bits"))?;
+        let bits = bits.ok_or_else(|| format!("the prefix length must be from 0 to {most}"))?;
         Ok(AllowedServers(Servers::Network(address, bits)))
     }
 }
@@ -97,8 +98,8 @@ pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Pr
     for (at, mount) in spec.mounts.iter().enumerate() {
         if logs.is_some_and(|dir| mount.covers(dir)) {
             let problem = format!(
-                "only the job's own processes see {}, and its output is delivered by another: name \
-                 a directory that the nodes have",
+                "{} is visible only to the job's processes, but the agent exports the logs: \
+                 name a directory that the nodes have",
                 mount.path
             );
             return Err(("logs.dir".into(), problem));

@@ -224,10 +224,13 @@ pub enum BackupError {
     #[error("cannot {1} {path}", path = .0.display())]
     Io(PathBuf, &'static str, #[source] io::Error),
     /// Something else.
-    #[error("this is no backup of a cluster")]
+    #[error("the file is not a cluster backup")]
     Foreign,
     /// Of a version that this program does not know.
-    #[error("the backup has format {found}, and this program knows none above {FORMAT_WITH_KEYS}")]
+    #[error(
+        "the backup has format {found}, and this version supports formats up to \
+         {FORMAT_WITH_KEYS}; use a newer version"
+    )]
     Format {
         /// Its format.
         found: u8,
@@ -239,15 +242,15 @@ pub enum BackupError {
         part: String,
     },
     /// It ends too early.
-    #[error("the backup is not whole: it ends within {part}")]
+    #[error("the backup is truncated: it ends within {part}")]
     CutOff {
         /// Where.
         part: String,
     },
     /// The cluster that it is of understood more.
     #[error(
-        "the backup is of feature level {found}, and this program understands {known}; take a \
-             newer one"
+        "the backup has feature level {found}, and this version supports levels up to \
+         {known}; use a newer version"
     )]
     Level {
         /// Its level.
@@ -256,19 +259,19 @@ pub enum BackupError {
         known: FeatureLevel,
     },
     /// The keys in it.
-    #[error("the keys in the backup cannot be used")]
+    #[error("the keys in the backup are invalid")]
     Keys(#[source] IdentityError),
     /// The state in it.
-    #[error("the state in the backup cannot be read")]
+    #[error("cannot decode the state in the backup")]
     State(#[source] minicbor::decode::Error),
     /// How the keys of secrets are sealed in it.
-    #[error("the keys of secrets in the backup cannot be opened: {0}")]
+    #[error("cannot decrypt the sealing keys in the backup: {0}")]
     Recipe(#[source] RecipeError),
     /// They do not open.
     #[error("this is not the passphrase that the backup was made with")]
     Passphrase,
     /// Its parts speak of different clusters.
-    #[error("the parts of the backup are not of one cluster")]
+    #[error("the parts of the backup belong to different clusters")]
     Mixed,
 }
 

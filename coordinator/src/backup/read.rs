@@ -144,8 +144,8 @@ impl Reader {
             Some(Kind::Keys | Kind::SealedKeys | Kind::State) => {
                 format!("part {} of the state", self.pieces + 1)
             }
-            Some(Kind::Pack | Kind::PackData) => "the files of jobs".into(),
-            Some(Kind::End) => "what follows the end".into(),
+            Some(Kind::Pack | Kind::PackData) => "the job code".into(),
+            Some(Kind::End) => "the data after the end marker".into(),
         }
     }
 
@@ -331,7 +331,7 @@ pub(crate) fn take_code(path: &Path, import: Import) -> Result<(), BackupError> 
     reader.import = Some(import);
     read(path, &mut reader)?;
     let ended = reader.import.as_mut().map_or(Ok(()), Import::end);
-    let step = "take the files of jobs from";
+    let step = "import job code from";
     ended.map_err(|error| BackupError::Io(path.into(), step, std::io::Error::other(error)))?;
     reader.finish().map(drop)
 }

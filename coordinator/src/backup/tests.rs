@@ -116,7 +116,7 @@ fn a_backup_that_is_cut_short_is_never_whole() {
         }
     }
     let text = read(&bytes[..bytes.len() - 1], 1_000).unwrap_err().to_string();
-    assert_eq!(text, "the backup is not whole: it ends within part 2 of the state");
+    assert_eq!(text, "the backup is truncated: it ends within part 2 of the state");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn parts_of_two_backups_do_not_fit_together() {
     }
     let more = [&one[..], b"x"].concat();
     let error = read(&more, 1_000).unwrap_err().to_string();
-    assert_eq!(error, "the backup is damaged: what follows the end");
+    assert_eq!(error, "the backup is damaged: the data after the end marker");
 }
 
 #[test]

@@ -65,7 +65,7 @@ where
         writer.part(Kind::SealedKeys, &to_bytes(sealed))?;
     }
     if let Err(error) = minicbor::encode(state, &mut writer) {
-        return Err(error.into_write().expect("only the writing of it can fail"));
+        return Err(error.into_write().expect("encoding fails only on write errors"));
     }
     writer.flush_piece()?;
     if let Some(packs) = code {

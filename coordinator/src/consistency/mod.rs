@@ -172,8 +172,8 @@ impl ConsistencyChecker {
                 || (leader == Some(acked.vote.leader) && last < acked.last.index)
         });
         let what = match (forgot, lost) {
-            (true, _) => "a vote that this member gave",
-            (false, true) => "entries that this member acked",
+            (true, _) => "a vote that this coordinator cast",
+            (false, true) => "entries that this coordinator acknowledged",
             (false, false) => return,
         };
         self.0.parts.fault.set(FatalError::OldCopy { from, what });
@@ -181,7 +181,7 @@ impl ConsistencyChecker {
 
     /// Answers another member. The caller has made sure that a member asks.
     pub(crate) fn answer(&self, body: &[u8]) -> Result<Bytes, AnswerError> {
-        let unknown = || AnswerError::Unknown("a question about what is held here".into());
+        let unknown = || AnswerError::Unknown("a consistency check request".into());
         let ask: CompareRpc = unpack(body).ok_or_else(unknown)?;
         let Parts { consensus, shared, .. } = &self.0.parts;
         // Before anything is noted: what the asker says now is no news of the past.
@@ -208,7 +208,9 @@ impl ConsistencyChecker {
         let (question, lane) = (Question::Compare, Lane::Control);
         let letter = Letter { to, peer, lane, question, body, deadline: WAIT };
         let answer = timeout(WAIT, self.0.parts.transport.ask(letter)).await.ok()?;
-        let answer = answer.map_err(|error| tracing::debug!(%error, "not compared")).ok()?;
+        let answer = answer
+            .map_err(|error| tracing::debug!(%error, "consistency check request failed"))
+            .ok()?;
         let say: CompareReply = unpack(&answer).filter(CompareReply::is_sound)?;
         self.note(to, say.own);
         self.check_own(to, &say.known);
@@ -288,7 +290,7 @@ impl ConsistencyChecker {
             (false, true) => "replies and events",
             (false, false) => "the digest of the records",
         };
-        let what = format!("{what}, from those of member {member}");
+        let what = format!("{what}, compared with coordinator {member}");
         self.conclude(leader, &held, ours.index, what)
     }
 
@@ -296,7 +298,7 @@ impl ConsistencyChecker {
     fn tell_schema(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
         let (ours, theirs) = (ours.schema, theirs.schema);
         if ours != theirs && !self.0.told_schema.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%member, ours, theirs, "members of these versions cannot be compared");
+            tracing::warn!(%member, ours, theirs, "these coordinator versions cannot be compared");
         }
     }
 
@@ -328,7 +330,7 @@ impl ConsistencyChecker {
         let slices = ours.order.from..ours.order.to;
         let odd = slices.zip(ours.hashes.iter().zip(&theirs.hashes)).filter(|(_, (a, b))| a != b);
         let names: Vec<String> = odd.map(|(slice, _)| slice_name(slice)).collect();
-        let what = format!("the state ({}), from that of member {member}", names.join(", "));
+        let what = format!("the state ({}), compared with coordinator {member}", names.join(", "));
         self.conclude(leader, &held, ours.order.at, what)
     }
 
@@ -342,9 +344,9 @@ impl ConsistencyChecker {
         let Parts { own, consensus, fault, .. } = &self.0.parts;
         let verdict = judge(*own, leader, &consensus.voters(), held);
         self.0.unequal.fetch_add(1, Ordering::Relaxed);
-        let told = (format!("at entry {index} of the log: {what}"), self.0.parts.env.boot_ms());
+        let told = (format!("at log entry {index}: {what}"), self.0.parts.env.boot_ms());
         *self.0.difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(told);
-        tracing::error!(%index, what, ?held, ?verdict, "members differ");
+        tracing::error!(%index, what, ?held, ?verdict, "the states of coordinators differ");
         if verdict == Verdict::Odd {
             fault.set(FatalError::Differs { index, what });
         }
@@ -386,7 +388,7 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
         undecided = if verdict == Verdict::Undecided { undecided + 1 } else { 0 };
         if undecided >= UNDECIDED_MAX {
             let index = *checker.0.parts.shared.index().borrow();
-            let what = "the leader, and no third member can be asked".into();
+            let what = "the leader disagrees, and no third coordinator is reachable".into();
             checker.0.parts.fault.set(FatalError::Differs { index, what });
         }
     }

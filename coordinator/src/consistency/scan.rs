@@ -51,7 +51,7 @@ pub(super) async fn run(shared: Shared, env: Arc<dyn Env>, scans: Scans, stop: C
         };
         match run_blocking(&*env, hash).await {
             Ok(scanned) => scans.keep(scanned),
-            Err(error) => tracing::debug!(%error, "a scan was cut off"),
+            Err(error) => tracing::debug!(%error, "consistency scan interrupted"),
         }
     }
 }

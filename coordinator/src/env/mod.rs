@@ -182,6 +182,6 @@ where
         let _ = done.send(work());
     };
     env.blocking(Box::new(job)).await;
-    let gone = || io::Error::new(io::ErrorKind::Interrupted, "blocking work was not finished");
+    let gone = || io::Error::new(io::ErrorKind::Interrupted, "a blocking task did not finish");
     outcome.await.unwrap_or_else(|_| Err(gone().into()))
 }

@@ -63,19 +63,24 @@ impl Watch {
         sessions.arbiters.ask(given_up).into_iter().for_each(|arbiter| sessions.wake(arbiter));
         self.is_near = is_near;
         if !held_back.is_empty() {
-            tracing::debug!(nodes = ?held_back, "the eviction limit holds nodes back");
+            tracing::debug!(nodes = ?held_back, "the eviction limit delays marking nodes Lost");
         }
         // While it is near, arbiters are still answering.
         if !is_near && std::mem::replace(&mut self.undecided, undecided.len()) < undecided.len() {
-            let advice = "use `yard node confirm-dead` for those that are off";
-            tracing::warn!(nodes = ?undecided, "most nodes are silent: their work stays; {advice}");
+            let advice = "their jobs are not rescheduled until they reconnect or you run \
+                          `yard node confirm-dead` for those that are powered off";
+            tracing::warn!(nodes = ?undecided, "most nodes are unreachable; {advice}");
         }
         let commands = commands.into_iter().map(Command::Node).chain(roll.map(Command::Cluster));
         let proposals = commands.map(|command| async move {
             match member.raft.propose(Actor::Leader, None, &command).await {
-                Ok(Ok(_)) => tracing::info!(?command, "judged nodes"),
-                Ok(Err(rejection)) => tracing::debug!(%rejection, ?command, "came too late"),
-                Err(error) => tracing::debug!(%error, ?command, "was not committed"),
+                Ok(Ok(_)) => tracing::info!(?command, "node liveness change committed"),
+                Ok(Err(rejection)) => {
+                    tracing::debug!(%rejection, ?command, "node liveness change is outdated")
+                }
+                Err(error) => {
+                    tracing::debug!(%error, ?command, "node liveness change not committed")
+                }
             }
         });
         proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
@@ -90,7 +95,8 @@ impl Watch {
             let sweep = sweep(*id);
             Either::Left(async move {
                 let answer = member.peers.sweep(*id, &peer.address, &sweep).await;
-                let missing = |error| tracing::debug!(member = %id, %error, "no answer to a sweep");
+                let missing =
+                    |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
                 answer.map_err(missing).ok()
             })
         });

@@ -63,7 +63,7 @@ async fn step(member: &Member) {
         next = standing.next(&state.members);
     }
     if next != Step::Nothing {
-        tracing::info!(?next, "the members change");
+        tracing::info!(?next, "changing Raft membership");
     }
     let address = |id| {
         let record = state.members.get(id);
@@ -83,7 +83,7 @@ async fn step(member: &Member) {
         Ok(Ok(())) => {}
         // Whoever leads now goes on.
         Ok(Err(MembersError::NotLeader { .. } | MembersError::Stopped)) => {}
-        Ok(Err(error)) => tracing::debug!(%error, ?next, "the members do not change yet"),
-        Err(_) => tracing::warn!(?next, "a change of the members takes long"),
+        Ok(Err(error)) => tracing::debug!(%error, ?next, "cannot change Raft membership yet"),
+        Err(_) => tracing::warn!(?next, "timed out changing Raft membership"),
     }
 }

@@ -59,13 +59,13 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
             biased;
             () = over(&mut leadership, id, stop) => false,
             ended = tasks.next_ended() => {
-                tracing::error!(?ended, "a part of the leader's work ended by itself");
+                tracing::error!(?ended, "a leader task exited unexpectedly");
                 true
             }
         };
         let stopped = async {
             for ended in tasks.stop(GRACE).await {
-                tracing::warn!(?ended, "a part of the leader's work had to be stopped");
+                tracing::warn!(?ended, "a leader task did not stop cleanly");
             }
         };
         tokio::pin!(stopped);

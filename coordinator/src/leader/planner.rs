@@ -127,12 +127,12 @@ async fn round(member: &Member, cache: &mut Cache) -> Round {
         }
         Ok(Ok(_)) => Round::More,
         Ok(Err(rejection)) => {
-            tracing::warn!(%rejection, "a plan was refused");
+            tracing::warn!(%rejection, "scheduling plan rejected");
             Round::Futile
         }
         Err(ProposeError::Stopped) => Round::Stopped,
         Err(error) => {
-            tracing::debug!(%error, "a plan was not committed");
+            tracing::debug!(%error, "scheduling plan not committed");
             Round::Futile
         }
     }
@@ -154,7 +154,7 @@ async fn decide(member: &Member, cache: &mut Cache, state: State, now_ms: u64) -
             Some(planned)
         }
         Err(error) => {
-            tracing::error!(%error, "the scheduler failed; it is tried again without its cache");
+            tracing::error!(%error, "the scheduler failed; retrying without its cache");
             None
         }
     }

@@ -130,7 +130,7 @@ impl LogReplicas {
             Ok::<_, io::Error>(taken)
         };
         run_blocking(&*self.env, work).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "copies of output are not taken");
+            tracing::debug!(%error, "cannot store log replicas");
             vec![false; len]
         })
     }
@@ -148,7 +148,7 @@ impl LogReplicas {
             Ok::<_, io::Error>(Some((offset, Bytes::from(bytes))))
         };
         run_blocking(&*self.env, work).await.unwrap_or_else(|error| {
-            tracing::warn!(%stream, %error, "a copy of output cannot be read");
+            tracing::warn!(%stream, %error, "cannot read a log replica");
             None
         })
     }
@@ -165,7 +165,7 @@ impl LogReplicas {
             Ok::<_, io::Error>(())
         };
         if let Err(error) = run_blocking(&*self.env, work).await {
-            tracing::debug!(%error, "copies of output cannot be looked through");
+            tracing::debug!(%error, "cannot scan log replicas");
         }
     }
 }
@@ -227,7 +227,7 @@ impl ReplicaIndex {
     fn remove(&mut self, folder: &dyn Folder, stream: StreamId) {
         self.drop_entry(stream);
         if let Err(error) = folder.remove(&stream.to_string()) {
-            tracing::debug!(%stream, %error, "a copy of output cannot be removed");
+            tracing::debug!(%stream, %error, "cannot remove a log replica");
         }
     }
 

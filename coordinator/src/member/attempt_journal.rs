@@ -54,7 +54,7 @@ impl AttemptJournal {
     pub(crate) fn open(path: PathBuf, env: Arc<dyn Env>) -> (AttemptJournal, Vec<Noted>) {
         let mut journal = AttemptJournal { path, env, open: None };
         let noted = journal.read().unwrap_or_else(|error| {
-            tracing::warn!(%error, "what was remembered of attempts cannot be read");
+            tracing::warn!(%error, "cannot read the attempt history");
             Vec::new()
         });
         (journal, noted)
@@ -204,7 +204,7 @@ pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: 
             let Ok((back, done)) = run_blocking(&*member.env, work).await else { return };
             journal = back;
             if let Err(error) = done {
-                tracing::debug!(%error, "what is remembered of attempts is not written down");
+                tracing::debug!(%error, "cannot write the attempt history");
             }
         }
         if is_last {

@@ -53,7 +53,9 @@ async fn ask_all(member: &Member, told: &mut BTreeSet<MemberId>) -> bool {
             Ok(()) => {
                 told.insert(*id);
             }
-            Err(error) => tracing::debug!(%id, %error, "a member does not tell of attempts"),
+            Err(error) => {
+                tracing::debug!(%id, %error, "cannot fetch the attempt history from a coordinator")
+            }
         }
     }
     others().all(|(id, _)| told.contains(id))

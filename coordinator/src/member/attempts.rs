@@ -51,7 +51,7 @@ pub(crate) struct Page {
 }
 
 impl Payload for Page {
-    const NAME: &'static str = "remembered attempts";
+    const NAME: &'static str = "attempt history";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 }
 

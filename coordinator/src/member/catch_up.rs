@@ -44,7 +44,9 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                     let there = seen.wait_for(|seen| *seen >= index).await;
                     return there.is_ok();
                 }
-                Err(error) => tracing::debug!(%error, "not known yet how far the cluster is"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot determine the cluster's commit index yet")
+                }
             }
             tokio::time::sleep(pause.next(member.env.random())).await;
         }
@@ -54,7 +56,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         there = caught_up => there,
     };
     if there {
-        tracing::info!(member = %member.id, "is up to date");
+        tracing::info!(member = %member.id, "coordinator is up to date");
         member.caught_up.0.send_replace(true);
     }
     // A part that ends by itself ends the member.

@@ -25,7 +25,7 @@ pub(crate) struct DryRun {
 
 /// There are too many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("{EXPLAINS_MAX} jobs are being explained or tried out at present; try again")]
+#[error("too many concurrent explanations and dry runs (limit: {EXPLAINS_MAX}); try again")]
 pub(crate) struct TooManyDryRuns;
 
 impl Default for DryRuns {

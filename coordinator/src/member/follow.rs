@@ -27,7 +27,7 @@ pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: Ca
             Ok(Update::Entry(entry)) => take(&member, &entry),
             Ok(Update::Replaced(_)) => start_anew(&member),
             Err(SubscriptionError::Lagged(missed)) => {
-                tracing::warn!(missed, "entries were applied faster than they were followed");
+                tracing::warn!(missed, "missed applied log entries; reloading the state");
                 start_anew(&member);
             }
             Err(SubscriptionError::Stopped) => return,

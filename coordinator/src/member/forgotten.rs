@@ -25,7 +25,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 move |job: JobId| job < state.jobs.next_id() && state.jobs.get(job).is_none();
             member.log_replicas.forget(is_forgotten.clone()).await;
             if let Err(error) = member.outputs.forget(is_forgotten).await {
-                tracing::debug!(%error, "copies of outputs cannot be looked through");
+                tracing::debug!(%error, "cannot scan output replicas");
             }
             sleep(PAUSE).await;
             // What was forgotten since the look has left its note.

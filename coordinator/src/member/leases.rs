@@ -194,7 +194,7 @@ impl Promiser {
                 if !error.is_full() {
                     return self.raft.fail(FatalError::Storage(error));
                 }
-                tracing::warn!(%error, "a promise has to wait");
+                tracing::warn!(%error, "cannot persist a lease promise yet; retrying");
                 tokio::select! {
                     () = stop.cancelled() => return,
                     () = sleep(FULL_AGAIN) => {}

@@ -18,13 +18,13 @@ use yard_runtime::backoff::Backoff;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum ReadIndexError {
     /// Nobody leads, or cannot be reached.
-    #[error("no leader answers at present; try again")]
+    #[error("no leader is reachable; try again")]
     NoLeader,
     /// Too many wait.
-    #[error("too many reads wait; try again")]
+    #[error("too many pending reads; try again")]
     Overloaded,
     /// This member stops.
-    #[error("this member is stopping; ask another one")]
+    #[error("this coordinator is stopping; ask another one")]
     Stopped,
 }
 
@@ -130,7 +130,7 @@ impl Confirmer {
             Ok(Asked::Answer(index)) => Some(index),
             Ok(Asked::NotLeader) => None,
             Err(error) => {
-                tracing::debug!(%leader, %error, "a read was not confirmed");
+                tracing::debug!(%leader, %error, "the leader did not confirm a read");
                 None
             }
         }

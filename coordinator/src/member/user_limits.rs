@@ -70,7 +70,7 @@ impl UserLimits {
     /// Waits until a long job file may be read: behind one of each other user at most.
     pub(crate) async fn reader(&self) -> OwnedSemaphorePermit {
         let reader = Arc::clone(&self.readers).acquire_owned().await;
-        reader.expect("it is never closed")
+        reader.expect("the semaphore is never closed")
     }
 }
 
@@ -138,7 +138,7 @@ impl PerUserLimit {
         // If nobody waits for it any more, the turn is dropped with its place, or without one.
         let mut turn = UserPermit { limit: self.clone(), user, place: None };
         let place = self.places(user).acquire_owned().await;
-        turn.place = Some(place.expect("it is never closed"));
+        turn.place = Some(place.expect("the semaphore is never closed"));
         turn
     }
 

@@ -41,7 +41,7 @@ impl Packs {
                 })
             };
             let Some((table, reader)) = found else {
-                tracing::warn!("the files of a job that lives are not in the backup");
+                tracing::warn!("the code of an unfinished job is missing from the backup");
                 continue;
             };
             if table.contents.is_empty() {

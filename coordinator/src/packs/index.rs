@@ -82,7 +82,7 @@ impl Index {
                 _ => continue,
             };
             let Some((table, used_ms)) = read else {
-                tracing::warn!(name, "a part of the code of jobs is not whole, and is removed");
+                tracing::warn!(name, "removing an incomplete code bundle");
                 folder.remove(&name)?;
                 continue;
             };
@@ -241,7 +241,7 @@ impl Index {
             match folder.remove(&name) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(name, %error, "code of a job cannot be removed"),
+                Err(error) => tracing::warn!(name, %error, "cannot remove a code bundle"),
             }
         }
     }
@@ -358,12 +358,18 @@ impl std::fmt::Display for Shortage {
             Shortage::Owner(max) => {
                 write!(
                     f,
-                    "that of your live jobs and of the last hour has all of your {} MiB",
+                    "the code of your unfinished jobs and of the last hour's uploads fills \
+                     your quota of {} MiB",
                     mib(max)
                 )
             }
             Shortage::All(max) => {
-                write!(f, "that of live jobs and of the last hour has all of the {} MiB", mib(max))
+                write!(
+                    f,
+                    "the code of unfinished jobs and of the last hour's uploads fills the \
+                     limit of {} MiB",
+                    mib(max)
+                )
             }
             Shortage::Disk(max) => {
                 write!(f, "less than {} MiB of a coordinator's disk would be free", mib(max))

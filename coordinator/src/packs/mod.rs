@@ -82,16 +82,16 @@ pub(crate) const OUTPUTS: Bounds = Bounds { prefix: "output", kept_ms: 0, same_m
 #[derive(Debug, Error)]
 pub(crate) enum PacksError {
     /// The disk.
-    #[error("the code cannot be written: {0}")]
+    #[error("cannot write the code: {0}")]
     Disk(#[from] io::Error),
     /// There is no room for it.
-    #[error("there is no room for the code: {0}")]
+    #[error("not enough space for the code: {0}")]
     Full(Shortage),
     /// A content is another one than the list says.
     #[error("a file arrived damaged: its SHA-256 is not {}", hex(.0))]
     Damaged(Hash),
     /// There is more or less of it than the list says.
-    #[error("what was sent is not as long as the list of the files says")]
+    #[error("the size of the upload does not match its file list")]
     Length,
 }
 

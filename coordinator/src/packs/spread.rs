@@ -47,12 +47,12 @@ pub(crate) async fn spread(member: &Arc<Member>, tree: TreeId) -> Result<Spread,
         async move { (id, bring(&member, id, &peer.address, tree, list).await) }
     };
     let mut brought: FuturesUnordered<_> = others.map(bring).collect();
-    let mut last = "there are no others".to_string();
+    let mut last = "there are no other coordinators".to_string();
     while !state.membership.is_majority(|id| held.contains(&id)) {
         match brought.next().await {
             Some((id, Ok(true))) => drop(held.insert(id)),
             Some((_, Ok(false))) => {}
-            Some((id, Err(error))) => last = format!("member {id}: {error}"),
+            Some((id, Err(error))) => last = format!("coordinator {id}: {error}"),
             None if list.is_none() => return Ok(Spread::Missing),
             None => return Ok(Spread::TooFew(last)),
         }
@@ -84,7 +84,7 @@ async fn bring(
     let wanted = positions.iter().filter_map(|at| contents.get(*at as usize).copied());
     let wanted: Vec<Content> = wanted.collect();
     let reader = member.packs.contents(owner, wanted).await.map_err(|error| error.to_string())?;
-    let reader = reader.ok_or("some of it has gone here meanwhile")?;
+    let reader = reader.ok_or("part of the code was removed during replication")?;
     let head = PackHead { owner_id: owner.0, list, positions };
     let pieces = pieces(Arc::clone(&member.env), reader, head);
     member.peers.put_pack(id, address, pieces).await.map_err(told)?;
@@ -100,7 +100,7 @@ pub(crate) async fn is_supplied(member: &Member, id: MemberId) -> bool {
         let Ok(Some(list)) = member.packs.list(tree).await else { continue };
         let brought = bring(member, id, &address, tree, Some(list)).await;
         if brought != Ok(true) {
-            tracing::debug!(%id, ?brought, "it does not vote yet: it lacks files of jobs");
+            tracing::debug!(%id, ?brought, "promotion to voter delayed: job code is missing");
             return false;
         }
     }
@@ -132,7 +132,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         }
         loop {
             if let Err(error) = look(&member).await {
-                tracing::warn!(%error, "the code of jobs cannot be looked through");
+                tracing::warn!(%error, "cannot check the replication of job code");
             }
             sleep(PERIOD).await;
         }
@@ -153,7 +153,7 @@ async fn look(member: &Arc<Member>) -> Result<(), PacksError> {
     for tree in needed {
         let outcome = spread(member, tree).await?;
         if outcome != Spread::Held {
-            tracing::warn!(?outcome, "too few members have the files of a job that lives");
+            tracing::warn!(?outcome, "too few coordinators have the code of an unfinished job");
         }
     }
     Ok(())

@@ -114,7 +114,7 @@ impl Drop for Question {
         let silent = all.get(&self.end).and_then(|known| known.silent_since);
         if silent.is_some_and(|since| since.elapsed() >= self.connections.silent) {
             let (member, line) = self.end;
-            tracing::debug!(%member, ?line, "nothing comes back; connects anew");
+            tracing::debug!(%member, ?line, "coordinator connection is unresponsive; reconnecting");
             // Who waits on it yet keeps it.
             all.remove(&self.end);
         }

@@ -30,30 +30,30 @@ use yard_core::state::State;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
     /// This member does not lead. The command had no effect.
-    #[error("this member does not lead")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who does, if known.
         hint: Option<MemberId>,
     },
     /// Too much waits already. The command had no effect.
-    #[error("too many commands wait; try again")]
+    #[error("too many pending commands; try again")]
     Overloaded,
     /// The command is too large. It had no effect.
-    #[error("a command of {bytes} bytes; at most {COMMAND_BYTES_MAX} are taken")]
+    #[error("the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge {
         /// Its size.
         bytes: usize,
     },
     /// The disks of this leader, or of too many members, have no room for it. The command had no
     /// effect.
-    #[error("the disk is full: nothing new is taken; cancels and the ends of jobs are")]
+    #[error("the disk is full: new work is rejected, but jobs can still finish or be cancelled")]
     DiskFull,
     /// This member has stopped. The command had no effect.
-    #[error("this member has stopped")]
+    #[error("this coordinator has stopped")]
     Stopped,
     /// The command may have taken effect, or may yet. Ask again with the same request id: it
     /// takes effect once.
-    #[error("nobody can say yet whether the command takes effect; ask again as the same request")]
+    #[error("the command may or may not take effect; retry with the same request id")]
     Unknown,
 }
 
@@ -102,7 +102,7 @@ pub enum SubscriptionError {
     #[error("{0} entries were missed; read the state again")]
     Lagged(u64),
     /// This member has stopped.
-    #[error("this member has stopped")]
+    #[error("this coordinator has stopped")]
     Stopped,
 }
 
@@ -283,7 +283,9 @@ impl Handle {
         if peers.is_empty() {
             self.0.consensus.initialize(peer).await?;
         } else if peers.len() > 1 {
-            return Err(MembersError::Refused("this member is part of a cluster already".into()));
+            return Err(MembersError::Refused(
+                "this coordinator is part of a cluster already".into(),
+            ));
         }
         let made = self.propose_first(first).await?;
         if made.is_err() {

@@ -10,16 +10,16 @@ use yard_common::id::{LogIndex, MemberId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReadError {
     /// Ask the leader.
-    #[error("this member does not lead")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who does, if known.
         hint: Option<MemberId>,
     },
     /// Too many wait.
-    #[error("too many reads wait; try again")]
+    #[error("too many pending reads; try again")]
     Overloaded,
     /// This member has stopped.
-    #[error("this member has stopped")]
+    #[error("this coordinator has stopped")]
     Stopped,
 }
 

@@ -51,10 +51,16 @@ impl Janitor {
             match look.await {
                 Ok(None) => {}
                 Ok(Some(true)) => {
-                    tracing::warn!(free_bytes = free_bytes(), "the disk is full: no new work");
+                    tracing::warn!(
+                        free_bytes = free_bytes(),
+                        "the disk is full: rejecting new work"
+                    );
                 }
                 Ok(Some(false)) => {
-                    tracing::info!(free_bytes = free_bytes(), "the disk has room again");
+                    tracing::info!(
+                        free_bytes = free_bytes(),
+                        "the disk has free space again: accepting new work"
+                    );
                 }
                 Err(error) => return self.fault.set(FatalError::Storage(error)),
             }
@@ -84,7 +90,7 @@ impl Janitor {
         let Some(to) = voters.into_iter().find(|member| has_room(member) && fit(member)) else {
             return 0;
         };
-        tracing::warn!(%to, "the disk is full; handing over");
+        tracing::warn!(%to, "the disk is full; transferring leadership");
         // Whether it takes the lead will be seen.
         let _ = self.consensus.transfer(to).await;
         HAND_OVER_LOOKS

@@ -64,10 +64,10 @@ impl DiskOptions {
 #[derive(Debug, Error)]
 pub enum StartError {
     /// Its files.
-    #[error("cannot open the data folder")]
+    #[error("cannot open the data directory")]
     Storage(#[from] StorageError),
     /// The consensus.
-    #[error("cannot start the consensus")]
+    #[error("cannot start Raft")]
     Consensus(#[source] Arc<FatalError>),
 }
 

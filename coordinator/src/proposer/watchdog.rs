@@ -104,7 +104,7 @@ impl Watchdog {
             let successor = self.consensus.successors().first().copied();
             let successor = successor.filter(|_| !handed_over);
             if let Some(successor) = successor {
-                tracing::warn!(stuck_ms, %successor, "the disk is stuck; handing over");
+                tracing::warn!(stuck_ms, %successor, "the disk is stuck; transferring leadership");
                 handed_over = self.consensus.transfer(successor).await.is_ok();
             }
         }

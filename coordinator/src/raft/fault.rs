@@ -16,7 +16,8 @@ pub enum FatalError {
     Storage(#[source] StorageError),
     /// The cluster is at a feature level that this program does not understand.
     #[error(
-        "the cluster is at feature level {level}, and this program understands {max}; {missing}"
+        "the cluster is at feature level {level}, and this program supports levels up to \
+         {max}; {missing}"
     )]
     TooOld {
         /// The level of the cluster.
@@ -27,7 +28,7 @@ pub enum FatalError {
         missing: Missing,
     },
     /// An entry of the log cannot be read: a newer version wrote it.
-    #[error("entry {index} of the log has a form that this program does not know; {missing}")]
+    #[error("log entry {index} has a format that this program does not know; {missing}")]
     UnknownEntry {
         /// The entry.
         index: LogIndex,
@@ -38,7 +39,10 @@ pub enum FatalError {
         source: minicbor::decode::Error,
     },
     /// A snapshot cannot be read.
-    #[error("the snapshot at entry {index} has a form that this program does not know; {missing}")]
+    #[error(
+        "the snapshot at entry {index} has a format that this program does not know; \
+         {missing}"
+    )]
     UnknownSnapshot {
         /// The last entry in it.
         index: LogIndex,
@@ -49,15 +53,15 @@ pub enum FatalError {
         source: minicbor::decode::Error,
     },
     /// An entry broke a rule of the state, and cannot even be refused.
-    #[error("entry {index} of the log breaks a rule of the state, and could not be refused")]
+    #[error("log entry {index} breaks a rule of the state, and could not be rejected")]
     Broken {
         /// The entry that was applied.
         index: LogIndex,
     },
     /// This member holds something else than the others. What it would answer may be wrong.
     #[error(
-        "this member differs from the others, at entry {index} of the log: {what}. It \
-         stops before anybody relies on it"
+        "this coordinator differs from the others at log entry {index}: {what}. It stops to \
+         avoid serving inconsistent state"
     )]
     Differs {
         /// An entry that both had applied.
@@ -67,8 +71,9 @@ pub enum FatalError {
     },
     /// The folder is an older copy of itself.
     #[error(
-        "the folder is an older copy of itself: member {from} knows of {what} which is not \
-         in it. It must not be used any more: what was promised from it is forgotten"
+        "the data directory was rolled back to an older copy: coordinator {from} has a \
+         record of {what}, which the directory lacks. Do not use it again: Raft is unsafe \
+         with lost votes or entries"
     )]
     OldCopy {
         /// Who knows.
@@ -78,18 +83,18 @@ pub enum FatalError {
     },
     /// It is no member any more.
     #[error(
-        "this coordinator was removed from the cluster, as member {by} says; what is in its folder \
-         is out of date"
+        "this coordinator was removed from the cluster, according to coordinator {by}; its \
+         data directory is out of date"
     )]
     Removed {
         /// Who says so.
         by: MemberId,
     },
     /// The consensus stopped by itself.
-    #[error("the consensus stopped: {0}")]
+    #[error("Raft stopped: {0}")]
     Consensus(String),
     /// The disk does not answer, and nobody took the lead over.
-    #[error("the disk has not finished a flush for {0} ms, and no other member took over")]
+    #[error("the disk has not finished a flush for {0} ms, and no other coordinator took over")]
     StuckDisk(u64),
 }
 
@@ -106,7 +111,7 @@ pub struct Missing {
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Missing { own, version } = self;
-        write!(f, "it is of version {own}: install ")?;
+        write!(f, "this is version {own}: install ")?;
         match version.is_empty() || version == own {
             true => write!(f, "the version that the others have"),
             false => write!(f, "version {version} or a later one"),

@@ -31,16 +31,16 @@ use tokio::sync::Mutex;
 #[derive(Debug, Error)]
 pub enum AnswerError {
     /// It is too long.
-    #[error("a message of {0} bytes; at most {MEMBER_MESSAGE_BYTES_MAX} are taken")]
+    #[error("the message has {0} bytes; the limit is {MEMBER_MESSAGE_BYTES_MAX}")]
     TooLong(usize),
     /// It does not make sense, or a newer version sent it.
-    #[error("a message of a form that is not known: {0}")]
+    #[error("unknown message format: {0}")]
     Unknown(String),
     /// The disk has no room for it.
-    #[error("the disk of this member is full")]
+    #[error("the disk of this coordinator is full")]
     Full,
     /// This member has stopped, or its disk refused.
-    #[error("this member cannot answer: {0}")]
+    #[error("this coordinator cannot answer: {0}")]
     Stopped(String),
 }
 
@@ -101,7 +101,7 @@ pub(super) async fn answer(
         Question::PreVote => vote(raft, unpack(body)?, true).await,
         Question::Snapshot => incoming.take(raft, unpack(body)?).await,
         Question::Transfer => transfer(raft, unpack(body)?).await,
-        Question::Compare => Err(unknown("it is not for the consensus")),
+        Question::Compare => Err(unknown("not a Raft message")),
     }
 }
 
@@ -112,7 +112,7 @@ async fn append(raft: &RaftNode, ask: AppendRpc) -> Result<Bytes, AnswerError> {
         if let Payload::Members(members) = &entry.payload
             && !members_are_sound(members)
         {
-            return Err(unknown("members without an address"));
+            return Err(unknown("coordinators without an address"));
         }
     }
     let request = AppendEntriesRequest::<Config> {
@@ -177,7 +177,7 @@ impl Incoming {
     async fn take(&self, raft: &RaftNode, ask: SnapshotRpc) -> Result<Bytes, AnswerError> {
         check([&ask.meta.last].into_iter().chain(&ask.meta.members_at))?;
         if !members_are_sound(&ask.meta.members) {
-            return Err(unknown("members without an address"));
+            return Err(unknown("coordinators without an address"));
         }
         let (vote, last, snapshots) = (ask.vote, ask.last, self.snapshots.clone());
         let mut slot = self.receiving.lock().await;

@@ -86,8 +86,8 @@ impl Consensus {
             let has = view.matched.get(&to).map_or(0, |index| index.0);
             let lacks = view.last.0.saturating_sub(has);
             return Err(MembersError::Refused(format!(
-                "member {to} lacks {lacks} entries of the log; try again when \
-                 `yard cluster status` shows it 0 behind"
+                "coordinator {to} is {lacks} log entries behind; try again when `yard \
+                 cluster status` shows it 0 behind"
             )));
         }
         self.raft.trigger().transfer_leader(to.0).await.map_err(|_| MembersError::Stopped)

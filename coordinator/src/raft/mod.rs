@@ -107,7 +107,7 @@ pub(crate) enum NotDone {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembersError {
     /// Only the leader can.
-    #[error("this member does not lead")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who does, if known.
         hint: Option<MemberId>,
@@ -116,10 +116,10 @@ pub enum MembersError {
     #[error("{0}")]
     Refused(String),
     /// The lead was lost meanwhile; whether the change was made will be seen.
-    #[error("the lead was lost; look at the members to see whether the change was made")]
+    #[error("leadership was lost; check `yard cluster status` to see whether the change was made")]
     Unknown,
     /// This member has stopped.
-    #[error("this member has stopped")]
+    #[error("this coordinator has stopped")]
     Stopped,
 }
 
@@ -358,7 +358,7 @@ impl Consensus {
                 Err(error) => return error.to_string(),
             }
             if metrics.changed().await.is_err() {
-                return "its task has ended".into();
+                return "the Raft task exited".into();
             }
         }
     }

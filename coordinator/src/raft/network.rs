@@ -165,7 +165,9 @@ impl Link {
             }
         }
         // Another transfer came in between; openraft tries again after a pause.
-        Err(StreamingError::Unreachable(Unreachable::from_string("the pieces came out of order")))
+        Err(StreamingError::Unreachable(Unreachable::from_string(
+            "snapshot chunks arrived out of order",
+        )))
     }
 }
 
@@ -203,8 +205,9 @@ impl RaftNetworkV2<Config> for Link {
                 AppendEntriesResponse::PartialSuccess(last.map(position_to_raft))
             }
             AppendReply::Conflict if acked.is_some_and(|a| a.covers(ask.vote, ask.previous)) => {
-                tracing::error!(member = %self.to, "it lacks what it has acked: an older copy?");
-                let text = format!("member {} lacks what it has acked", self.to);
+                tracing::error!(member = %self.to, "peer lost acknowledged entries: rolled back?");
+                let text =
+                    format!("coordinator {} lacks log entries that it acknowledged", self.to);
                 return Err(RPCError::Unreachable(Unreachable::from_string(text)));
             }
             AppendReply::Conflict => AppendEntriesResponse::Conflict,

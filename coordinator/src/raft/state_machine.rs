@@ -150,7 +150,7 @@ impl StateMachine {
         let done = apply_all(commands, watched, |envelope, command| {
             let (applied, broken) = inner.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = broken {
-                tracing::error!(%index, rule, reply = ?applied.reply, "an entry breaks a rule");
+                tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
                 inner.broken = Some((index, rule));
             }
             applied
@@ -305,7 +305,7 @@ impl RaftSnapshotBuilder<Config> for Builder {
             let mut writer = snapshots.create(meta)?;
             match minicbor::encode(&state, &mut writer) {
                 Ok(()) => writer.finish(),
-                Err(error) => Err(error.into_write().expect("only the writing of it can fail")),
+                Err(error) => Err(error.into_write().expect("encoding fails only on write errors")),
             }
         };
         let built = run_blocking(&**self.snapshots.env(), write).await;
@@ -317,7 +317,7 @@ impl RaftSnapshotBuilder<Config> for Builder {
         let kept = match (kept, last) {
             // The log is as long as it was, and the one before is as good as it was.
             (Err(error), Some(last)) if error.is_full() => {
-                tracing::warn!(%error, "no room for a snapshot");
+                tracing::warn!(%error, "cannot write a snapshot: the disk is full");
                 Ok(last)
             }
             (kept, _) => kept,

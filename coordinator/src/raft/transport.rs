@@ -57,13 +57,13 @@ pub struct Letter {
 #[derive(Clone, Debug, Error)]
 pub enum TransportError {
     /// There is no connection; a pause before the next try helps.
-    #[error("member {0} cannot be reached: {1}")]
+    #[error("coordinator {0} cannot be reached: {1}")]
     Unreachable(MemberId, String),
     /// It took too long.
-    #[error("member {0} did not answer in time")]
+    #[error("coordinator {0} did not answer in time")]
     Timeout(MemberId),
     /// The other side refused or failed; the next message may do better.
-    #[error("member {0} gave no answer: {1}")]
+    #[error("the request to coordinator {0} failed: {1}")]
     Failed(MemberId, String),
 }
 

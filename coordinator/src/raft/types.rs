@@ -90,7 +90,7 @@ pub(super) fn members_to_ours(membership: &Membership<u64, Peer>) -> Members {
         ids
     });
     let (voters, joint) = (halves.next().unwrap_or_default(), halves.next());
-    assert!(halves.next().is_none(), "a change of members has two halves");
+    assert!(halves.next().is_none(), "a joint configuration has at most two voter sets");
     let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone())).collect();
     Members { voters, joint, peers }
 }

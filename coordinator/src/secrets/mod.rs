@@ -37,26 +37,27 @@ const LINE_BYTES: usize = 65;
 pub(crate) enum SecretError {
     /// The folder of the keys.
     #[error(
-        "the keys of secrets cannot be kept on coordinator {0}: {1}; run `yard coordinator \
-         install` there once more, or name a folder of its account with `keys` in coordinator.toml"
+        "cannot store the keys of secrets on coordinator {0}: {1}; run `yard coordinator \
+         install` there again, or set `keys` in coordinator.toml to a directory that its \
+         account owns"
     )]
     Keep(MemberId, io::Error),
     /// Too few members have the key.
     #[error(
-        "a majority of the coordinators must keep the key of a secret, and {0} of them did not: \
-         `yard cluster status` shows who is away"
+        "a majority of the coordinators must store the key of a secret, and {0} of them did \
+         not: `yard cluster status` shows which are unreachable"
     )]
     Spread(usize),
     /// Nobody has the key.
     #[error(
-        "no coordinator has the key that it was sealed with: put the key back (docs/secrets.md), \
-         or set the secret again"
+        "no coordinator has the key that the secret was encrypted with: restore the key \
+         (docs/secrets.md), or set the secret again"
     )]
     NoKey,
     /// This member has no key, and others that may have it do not answer.
     #[error(
-        "the key of a secret is not here, and {0} coordinators that may have it do not answer: \
-         `yard cluster status` shows who is away"
+        "this coordinator lacks the key of a secret, and {0} coordinators that may have it \
+         do not answer: `yard cluster status` shows which are unreachable"
     )]
     Away(usize),
     /// What is there does not open.
@@ -124,8 +125,10 @@ fn read_all(folder: &Path) -> BTreeMap<u64, Arc<SealingKey>> {
         let text = files::read_private(&path, CONFIG_FILE_BYTES_MAX).map(Zeroizing::new);
         let key = text.map_err(|error| error.to_string());
         let key = key.and_then(|text| SealingKey::from_text(&text).map_err(|e| e.to_string()));
-        key.inspect_err(|error| tracing::error!(path = %path.display(), error, "a key is not read"))
-            .ok()
+        key.inspect_err(
+            |error| tracing::error!(path = %path.display(), error, "cannot read a sealing key"),
+        )
+        .ok()
     });
     keys.map(|key| (key.id(), Arc::new(key))).collect()
 }
@@ -185,7 +188,7 @@ pub(crate) async fn open(
         None => match ask(member, id).await {
             Ok(text) => keep(member, &text).await.or_else(|error| {
                 // Jobs need not fail for a disk that takes no key: the next one is asked for again.
-                tracing::warn!(%error, "a key of secrets is used, and not kept");
+                tracing::warn!(%error, "cannot store a sealing key; using it from memory");
                 SealingKey::from_text(&text).map(Arc::new)
             })?,
             Err(error) => return Err(error),
@@ -206,8 +209,8 @@ pub(crate) async fn all_keys(
             match fetch(member, id).await {
                 Ok(_) => {}
                 Err(SecretError::NoKey) => tracing::warn!(
-                    "a backup goes without the key of some secrets, which no coordinator has: put \
-                     the key back, or set them again"
+                    "the backup lacks the key of some secrets, because no coordinator has \
+                     it: restore the key, or set the secrets again"
                 ),
                 Err(error) => return Err(error),
             }
@@ -253,7 +256,7 @@ async fn ask(member: &Member, id: u64) -> Result<Zeroizing<String>, SecretError>
             Ok(SealingKeyResponse { key: Some(key) }) => return Ok(Zeroizing::new(key.text)),
             Ok(SealingKeyResponse { key: None }) => {}
             Err(error) => {
-                tracing::debug!(%other, %error, "a member does not say whether it has a key");
+                tracing::debug!(%other, %error, "cannot query a coordinator for a sealing key");
                 away += 1;
             }
         }
@@ -273,7 +276,9 @@ async fn spread(member: &Member, key: &SealingKey) -> Result<(), SecretError> {
         let request = SealingKeyRequest { id: key.id(), key: Some(text) };
         match member.peers.sealing_key(*other, &peer.address, request).await {
             Ok(_) => drop(having.insert(*other)),
-            Err(error) => tracing::warn!(%other, %error, "a member keeps no key of secrets"),
+            Err(error) => {
+                tracing::warn!(%other, %error, "cannot replicate a sealing key to a coordinator")
+            }
         }
     }
     let (_, state) = member.raft.state();
@@ -300,7 +305,7 @@ pub(crate) async fn gather(member: Arc<Member>, stop: CancellationToken) {
                 ids.filter(|id| member.sealing_keys.get(*id).is_none()).collect();
             for id in missing {
                 if let Err(error) = fetch(&member, id).await {
-                    tracing::warn!(%error, "the key of some secrets is not here");
+                    tracing::warn!(%error, "cannot fetch a missing sealing key");
                 }
             }
             sleep(LOOK).await;

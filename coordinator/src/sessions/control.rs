@@ -52,7 +52,8 @@ pub(crate) fn control(
 ) -> Answers<CoordinatorMessage> {
     let handle = member.sessions.enter(node);
     let Some(handle) = handle else {
-        let (leader, reason) = (leader_of(&member), "this member does not lead".to_string());
+        let (leader, reason) =
+            (leader_of(&member), "this coordinator is not the leader".to_string());
         let goodbye = message(What::Goodbye(Goodbye { leader, reason, removed: false }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
@@ -173,7 +174,7 @@ impl Session {
                 return None;
             }
             if let Err(reason) = self.step().await {
-                tracing::debug!(node = %self.node, reason, "a control stream ends");
+                tracing::debug!(node = %self.node, reason, "control stream closed");
                 let leader = leader_of(&self.member);
                 let removed = self.member.raft.state().1.nodes.get(self.node).is_none();
                 self.out.push_back(message(What::Goodbye(Goodbye { leader, reason, removed })));
@@ -195,9 +196,10 @@ impl Session {
         tokio::select! {
             biased;
             // First: a member that stops leads no more, and that is not the reason.
-            () = self.member.stop.cancelled() => Err("this member is stopping".into()),
+            () = self.member.stop.cancelled() => Err("this coordinator is stopping".into()),
             () = self.handle.over.cancelled() => {
-                Err("this member leads no more, or the agent has a newer stream".into())
+                Err("this coordinator is no longer the leader, or the agent has a newer \
+                     stream".into())
             }
             answer = self.batches.next(), if is_busy => {
                 if let Some(upto) = answer.map_err(|error| error.to_string())? {
@@ -220,8 +222,8 @@ impl Session {
                 self.heard = Instant::now();
                 match heard {
                     Ok(Some(message)) => self.on_message(message).await,
-                    Ok(None) => Err("the agent has ended the stream".into()),
-                    Err(status) => Err(format!("the stream broke: {}", status.message())),
+                    Ok(None) => Err("the agent closed the stream".into()),
+                    Err(status) => Err(format!("the stream was interrupted: {}", status.message())),
                 }
             }
             () = due(self.serves.due) => {
@@ -229,7 +231,7 @@ impl Session {
                 Ok(())
             }
             () = sleep_until(silent) => {
-                Err(format!("nothing was heard for {SESSION_SILENT_MS} ms"))
+                Err(format!("no message was received for {SESSION_SILENT_MS} ms"))
             }
         }
     }
@@ -243,12 +245,15 @@ impl Session {
             Some(Said::Hello(hello)) => self.on_hello(&hello).await,
             Some(Said::Reports(reports)) => {
                 if self.agent.is_none() {
-                    return Err("reports before a hello".into());
+                    return Err("the agent sent reports before its hello".into());
                 }
                 // A stream loses nothing: one on which a batch is missing has broken.
                 if reports.nth != self.batches_heard + 1 {
                     let expected = self.batches_heard + 1;
-                    return Err(format!("batch {} came where {expected} was due", reports.nth));
+                    return Err(format!(
+                        "received batch {}, expected batch {expected}",
+                        reports.nth
+                    ));
                 }
                 self.batches_heard = reports.nth;
                 let reports = Vec::<Report>::from_payload(&reports.payload);
@@ -292,7 +297,7 @@ impl Session {
             // The agent is told how much was heard of it, and finds out by that whether its disk is
             // older. A leader that was deposed and has not noticed may know of less itself.
             let sure = self.member.raft.read_barrier().await;
-            sure.map_err(|error| format!("this member may lead no more: {error}"))?;
+            sure.map_err(|error| format!("this coordinator may no longer be the leader: {error}"))?;
         }
         let fence = Fence::from_payload(&hello.fence).map_err(|error| error.to_string())?;
         let inventory = Inventory::from_payload(&hello.inventory);
@@ -333,12 +338,15 @@ impl Session {
     /// What hellos and pings have in common.
     fn on_alive(&mut self, held: Option<u64>, sent: u64, fence: Fence) -> Result<(), End> {
         if sent != self.batches_heard {
-            return Err(format!("{sent} batches were sent, {} came", self.batches_heard));
+            return Err(format!(
+                "the agent sent {sent} batches, but {} were received",
+                self.batches_heard
+            ));
         }
         let now_ms = self.member.env.boot_ms();
         self.member.sessions.hold(self.node, held.map(LeaseId), now_ms);
         if !self.peer.is_current(self.member.env.wall_ms()) {
-            return Err("the certificate of this stream has run out".into());
+            return Err("the certificate of this stream has expired".into());
         }
         self.sent = self.sent.max(fence);
         Ok(())
@@ -374,7 +382,7 @@ impl Session {
                 self.update();
                 self.push()
             }
-            Ok(Err(rejection)) => Err(format!("the inventory was refused: {rejection}")),
+            Ok(Err(rejection)) => Err(format!("the inventory was rejected: {rejection}")),
             Err(error) => Err(format!("the inventory was not committed: {error}")),
         }
     }

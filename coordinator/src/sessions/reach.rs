@@ -20,7 +20,7 @@ use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, memb
 #[derive(Debug, Error)]
 pub(crate) enum ReachError {
     /// They have nothing to say to each other.
-    #[error("these nodes are not of one gang, or it has ended")]
+    #[error("these nodes are not in the same gang, or its attempt has finished")]
     NoGang,
     /// The bound is reached.
     #[error(transparent)]
@@ -73,7 +73,11 @@ pub(crate) async fn reach(
             let why = if is_missing { ReachError::NoShim } else { ReachError::Refused };
             return Err(why(error.message));
         }
-        Ok(_) => return Err(ReachError::Refused("it is of a version without links".into())),
+        Ok(_) => {
+            return Err(ReachError::Refused(
+                "its agent does not support gang links; upgrade it".into(),
+            ));
+        }
         Err(status) => return Err(ReachError::Refused(status.message().into())),
     }
     Ok(Box::pin(stream::unfold((answer, permit), |(mut answer, permit)| async {

@@ -44,19 +44,19 @@ pub(super) struct RelayPermit {
 #[derive(Debug, Error)]
 pub(crate) enum RelayError {
     /// Whoever is asked should be spoken to.
-    #[error("this is the member that is asked for: connect to it")]
+    #[error("cannot relay to this coordinator itself: connect to it directly")]
     Itself,
     /// Nobody to carry it to.
     #[error("no leader is known at present; try again")]
     NoLeader,
     /// Nobody of that number.
-    #[error("there is no member {0}; `yard cluster status` lists them")]
+    #[error("there is no coordinator {0}; `yard cluster status` lists them")]
     NoMember(MemberId),
     /// The bound is reached.
-    #[error("too many connections are carried; try again later, or ask another member")]
+    #[error("too many relayed connections; try again later, or ask another coordinator")]
     TooMany,
     /// It is not reached from here either.
-    #[error("the member does not answer: {0}")]
+    #[error("the coordinator does not answer: {0}")]
     Unreachable(io::Error),
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn relay(
 ) -> Result<Answers<RelayPiece>, RelayError> {
     let (host, port) = target(member, to)?;
     let place = member.relays.enter(node).ok_or(RelayError::TooMany)?;
-    tracing::debug!(%node, host, port, "carries a connection to another member");
+    tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
     let far = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let near = Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out);

@@ -19,13 +19,13 @@ type Outcome = Result<Result<Reply, Rejection>, ProposeError>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BatchError {
     /// The state refused them.
-    #[error("reports were refused: {0}")]
+    #[error("reports were rejected: {0}")]
     Refused(Rejection),
     /// They were not committed.
     #[error("reports were not committed: {0}")]
     NotCommitted(ProposeError),
     /// The agent sent more than it may before an answer.
-    #[error("more than {AGENT_SENDS_MAX} reports without an answer")]
+    #[error("more than {AGENT_SENDS_MAX} unacknowledged reports")]
     TooMany,
 }
 

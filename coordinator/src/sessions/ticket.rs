@@ -51,19 +51,19 @@ pub(crate) struct Answer {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum AskError {
     /// Its agent has no control stream at present.
-    #[error("the agent of node {0} is not in touch at present; try again")]
+    #[error("the agent of node {0} is not connected; try again")]
     NotInTouch(NodeId),
     /// It was told and did not dial back.
-    #[error("the agent of node {0} did not open a data stream; can it reach this member?")]
+    #[error("the agent of node {0} did not open a data stream; can it reach this coordinator?")]
     NoDial(NodeId),
     /// Nobody leads.
-    #[error("no leader answers at present; try again")]
+    #[error("no leader is reachable; try again")]
     NoLeader,
     /// Too many questions.
-    #[error("too many questions to agents wait; try again")]
+    #[error("too many pending requests to agents; try again")]
     TooMany,
     /// Too many of one user.
-    #[error("{0} questions of yours to agents wait, the most for one user; try again")]
+    #[error("you have {0} pending requests to agents, which is the per-user limit; try again")]
     TooManyOfOne(usize),
 }
 
@@ -156,7 +156,7 @@ async fn tell(member: &Member, node: NodeId, call: DataCall) -> Result<bool, Ask
         Ok(Asked::Answer(told)) => Ok(told),
         Ok(Asked::NotLeader) => Err(AskError::NoLeader),
         Err(error) => {
-            tracing::debug!(%to, %error, "the leader did not call an agent");
+            tracing::debug!(%to, %error, "cannot call an agent through the leader");
             Err(AskError::NoLeader)
         }
     }
@@ -171,18 +171,19 @@ pub(crate) async fn dial_back(
     node: NodeId,
     mut inbound: Streaming<AgentData>,
 ) -> Result<Answers<MemberData>, Status> {
-    let refused = || Status::permission_denied("the ticket is not good: unknown, used, or too old");
+    let refused = || Status::permission_denied("the ticket is unknown, already used, or expired");
     let first = timeout(Duration::from_millis(TICKET_LIFE_MS), inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no ticket came"))??;
+    let first =
+        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
     let Some(What::Ticket(shown)) = first.and_then(|data| data.what) else {
-        return Err(Status::invalid_argument("the ticket comes first"));
+        return Err(Status::invalid_argument("the ticket must be the first message"));
     };
     let now_ms = member.env.boot_ms();
     let waiting = member.tickets.redeem(&shown, node, now_ms).ok_or_else(refused)?;
     let wanted = CancellationToken::new();
     let answer = Answer { inbound, _wanted: wanted.clone().drop_guard() };
     // Whoever asked is gone: nothing is wanted any more.
-    waiting.opened.send(answer).map_err(|_| Status::cancelled("the answer is wanted no more"))?;
+    waiting.opened.send(answer).map_err(|_| Status::cancelled("the request was cancelled"))?;
     let question = MemberData { what: Some(waiting.question) };
     let stop = member.stop.clone();
     let over = async move {
@@ -206,7 +207,11 @@ impl Answer {
             match self.inbound.message().await? {
                 Some(AgentData { what: Some(What::End(_)) }) => return Ok(None),
                 // An agent that dies ends the stream as well, without a last word.
-                None => return Err(Status::unavailable("it ended before the answer did")),
+                None => {
+                    return Err(Status::unavailable(
+                        "the agent closed the stream before the response was complete",
+                    ));
+                }
                 Some(AgentData { what: Some(what) }) => return Ok(Some(what)),
                 // Something of a newer version.
                 Some(AgentData { what: None }) => {}

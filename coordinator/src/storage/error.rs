@@ -22,7 +22,7 @@ pub enum StorageError {
         source: Arc<io::Error>,
     },
     /// Another process uses the folder.
-    #[error("another process uses this data folder; two would destroy it")]
+    #[error("another process uses this data directory; stop it first")]
     Locked,
     /// A file is not as it was written.
     #[error("{file} is damaged at byte {offset}: {what}. Nothing was changed")]
@@ -51,7 +51,7 @@ pub enum StorageError {
         wanted: Box<Identity>,
     },
     /// The files were written by another version.
-    #[error("{file} has format {found}; this program knows format {known} only")]
+    #[error("{file} has format {found}; this program supports only format {known}")]
     OtherFormat {
         /// The file.
         file: String,
@@ -127,6 +127,10 @@ impl StorageError {
 impl From<io::Error> for StorageError {
     /// Work that was cut off because the process ends.
     fn from(source: io::Error) -> StorageError {
-        StorageError::Io { step: "finish", file: "blocking work".into(), source: Arc::new(source) }
+        StorageError::Io {
+            step: "finish",
+            file: "a blocking task".into(),
+            source: Arc::new(source),
+        }
     }
 }

@@ -173,13 +173,18 @@ pub(super) fn scan(name: &str, bytes: &[u8], previous: Option<u32>) -> Result<Sc
                 (scan.end, scan.crc) = (from + header.body + 1, header.crc);
             }
             None if any_frame(behind(rest)) => {
-                return damaged(at, "a frame is broken, and good ones follow it");
+                return damaged(at, "a frame is corrupt, and valid frames follow it");
             }
             None if is_torn(bytes, at) => {
                 scan.torn = true;
                 return Ok(scan);
             }
-            None => return damaged(at, "the last frame is broken, and no crash can have done it"),
+            None => {
+                return damaged(
+                    at,
+                    "the last frame is corrupt in a way that a crash cannot explain",
+                );
+            }
         }
     }
 }
@@ -276,7 +281,7 @@ mod tests {
             if sector * SECTOR < end {
                 lost[sector * SECTOR..end].fill(0);
                 let error = scan("f", &lost, Some(0)).unwrap_err();
-                assert!(error.to_string().contains("good ones follow"), "{error}");
+                assert!(error.to_string().contains("valid frames follow"), "{error}");
             }
         }
     }

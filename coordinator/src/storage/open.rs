@@ -156,10 +156,13 @@ fn check_meta(folder: &dyn Folder, identity: &Identity) -> Result<(), StorageErr
     let bytes = file.read_all().map_err(StorageError::io("read", META))?;
     let scan = frame::scan(META, &bytes, Some(0))?;
     let damaged = |what| StorageError::Damaged { file: META.into(), offset: 0, what };
-    let body =
-        scan.bodies.first().filter(|_| !scan.torn).ok_or_else(|| damaged("it is cut off"))?;
+    let body = scan
+        .bodies
+        .first()
+        .filter(|_| !scan.torn)
+        .ok_or_else(|| damaged("the file is truncated"))?;
     let meta: Meta = minicbor::decode(&bytes[body.clone()])
-        .map_err(|_| damaged("it has a form that is not known"))?;
+        .map_err(|_| damaged("the file has an unknown format"))?;
     check_head(META, meta.format, &meta.identity, identity)
 }
 

@@ -57,15 +57,16 @@ impl Kept {
         let bytes = file.read_all().map_err(StorageError::io("read", NAME))?;
         let scan = frame::scan(NAME, &bytes, Some(0))?;
         let damaged = |what| StorageError::Damaged { file: NAME.into(), offset: 0, what };
-        let unknown = |_| damaged("it has a form that is not known");
-        let (head, rest) = scan.bodies.split_first().ok_or_else(|| damaged("it is cut off"))?;
+        let unknown = |_| damaged("the file has an unknown format");
+        let (head, rest) =
+            scan.bodies.split_first().ok_or_else(|| damaged("the file is truncated"))?;
         let head: PromisesHead = minicbor::decode(&bytes[head.clone()]).map_err(unknown)?;
         check_head(NAME, head.format, &head.identity, &identity)?;
         if rest.is_empty() {
-            return Err(damaged("it is cut off"));
+            return Err(damaged("the file is truncated"));
         }
         if (bytes.len() as u64) < head.length {
-            return Err(damaged("the file is shorter than it was"));
+            return Err(damaged("the file is shorter than its recorded length"));
         }
         let (folder, length) = (Arc::clone(folder), head.length);
         let (end, crc) = (scan.end as u64, scan.crc);

@@ -62,7 +62,7 @@ pub(super) fn replay(
             replay.frame(&segment, identity, frame, &bytes[body.clone()], body.start)?;
         }
         if scan.bodies.is_empty() {
-            let (file, what) = (segment.name.to_string(), "its head is gone");
+            let (file, what) = (segment.name.to_string(), "the segment header is missing");
             return Err(StorageError::Damaged { file, offset: 0, what });
         }
         if last {
@@ -105,10 +105,10 @@ impl Replay {
             let (record, len) = take(&body[at..]).map_err(damaged)?;
             let is_head = matches!(record, Record::Segment(_));
             if self.closed {
-                return Err(damaged("the file goes on after its last record"));
+                return Err(damaged("the file has data after its last record"));
             }
             if is_head != (frame == 0 && at == 0) {
-                return Err(damaged("a file begins with its head, and has no other"));
+                return Err(damaged("the segment header is missing or repeated"));
             }
             match record {
                 Record::Segment(head) => {
@@ -136,7 +136,7 @@ impl Replay {
     /// A file begins.
     fn head(&mut self, segment: &Segment, head: &SegmentHead) -> Result<(), &'static str> {
         if head.number != segment.number {
-            return Err("the file has the name of another");
+            return Err("the file name does not match the segment header");
         }
         if !std::mem::replace(&mut self.begun, true) {
             self.index.set_vote(head.vote);

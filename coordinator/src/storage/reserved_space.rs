@@ -49,7 +49,9 @@ impl Reserve {
     /// # Errors
     /// Those of the file system.
     pub fn free_bytes(&self) -> Result<u64, StorageError> {
-        self.folder.free_bytes().map_err(StorageError::io("look at the room of", "the folder"))
+        self.folder
+            .free_bytes()
+            .map_err(StorageError::io("check the free space of", "the data directory"))
     }
 
     /// Makes it, unless it is there. Blocks.
@@ -84,7 +86,7 @@ impl Reserve {
         }
         file.sync().map_err(StorageError::io("sync", temporary))?;
         self.folder.rename(temporary, NAME).map_err(StorageError::io("rename", temporary))?;
-        self.folder.sync().map_err(StorageError::io("sync the folder of", NAME))
+        self.folder.sync().map_err(StorageError::io("sync the directory of", NAME))
     }
 
     /// Held while the file is made, or made use of: a new one must not take the name of one that

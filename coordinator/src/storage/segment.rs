@@ -68,16 +68,16 @@ pub(super) fn put(buffer: &mut Vec<u8>, record: &Record) {
 
 /// The first record of these bytes, and how many bytes it takes.
 pub(super) fn take(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
-    let prefix = bytes.get(..PREFIX).ok_or("a record is cut off")?;
+    let prefix = bytes.get(..PREFIX).ok_or("a record is truncated")?;
     let number = |at: usize| {
         u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]])
     };
     let end = PREFIX + number(0) as usize;
-    let body = bytes.get(PREFIX..end).ok_or("a record is cut off")?;
+    let body = bytes.get(PREFIX..end).ok_or("a record is truncated")?;
     if crc32fast::hash(body) != number(4) {
         return Err("a record does not match its CRC");
     }
-    let record = minicbor::decode(body).map_err(|_| "a record has a form that is not known")?;
+    let record = minicbor::decode(body).map_err(|_| "a record has an unknown format")?;
     Ok((record, end))
 }
 
@@ -157,7 +157,7 @@ impl Segment {
     fn name_it(&self, folder: &dyn Folder, from: &str) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", from))?;
         folder.rename(from, &self.name).map_err(StorageError::io("rename", from))?;
-        folder.sync().map_err(StorageError::io("sync the folder of", &self.name))
+        folder.sync().map_err(StorageError::io("sync the directory of", &self.name))
     }
 
     /// How many bytes it can take without more of the disk.
@@ -233,7 +233,11 @@ impl Segment {
 
     /// A length that the file has said of itself.
     pub(super) fn is_as_long_as(&self, length: u64) -> Result<(), &'static str> {
-        if self.allocated < length { Err("the file is shorter than it was") } else { Ok(()) }
+        if self.allocated < length {
+            Err("the file is shorter than its recorded length")
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes the last file one to rely on and to go on with: see [`write_again`]. Its length is
@@ -257,7 +261,7 @@ pub(super) fn write_again(
     scan: &Scan,
 ) -> Result<(), StorageError> {
     bytes[scan.end..].fill(0);
-    file.write_at(0, &bytes).map_err(StorageError::io("write again", name))?;
+    file.write_at(0, &bytes).map_err(StorageError::io("rewrite", name))?;
     file.sync().map_err(StorageError::io("sync", name))
 }
 

@@ -100,7 +100,7 @@ pub(super) fn write_whole(
     }
     file.sync().map_err(StorageError::io("sync", &temporary))?;
     folder.rename(&temporary, name).map_err(StorageError::io("rename", &temporary))?;
-    folder.sync().map_err(StorageError::io("sync the folder of", name))
+    folder.sync().map_err(StorageError::io("sync the directory of", name))
 }
 
 fn name_of(position: Position) -> String {
@@ -154,17 +154,17 @@ impl Snapshots {
         let bytes = file.read_all().map_err(StorageError::io("read", name))?;
         let scan = frame::scan(name, &bytes, Some(0))?;
         let [head, .., end] = &scan.bodies[..] else {
-            return Err(damaged("it is cut off"));
+            return Err(damaged("the file is truncated"));
         };
         let (begin, chunks) = (head.end as u64 + 1, &scan.bodies[1..scan.bodies.len() - 1]);
-        let unknown = |_| damaged("it has a form that is not known");
+        let unknown = |_| damaged("the file has an unknown format");
         let head: SnapshotHead = minicbor::decode(&bytes[head.clone()]).map_err(unknown)?;
         check_head(name, head.format, &head.identity, &self.identity)?;
         let end: SnapshotEnd =
-            minicbor::decode(&bytes[end.clone()]).map_err(|_| damaged("it is cut off"))?;
+            minicbor::decode(&bytes[end.clone()]).map_err(|_| damaged("the file is truncated"))?;
         let len: usize = chunks.iter().map(ExactSizeIterator::len).sum();
         if scan.torn || len as u64 != end.bytes || name_of(head.meta.last) != name {
-            return Err(damaged("it is not what its name and its end say"));
+            return Err(damaged("the contents do not match the file's name or trailer"));
         }
         let (name, meta) = (name.into(), Arc::new(head.meta));
         Ok(Snapshot { file, name, meta, begin, bytes: end.bytes, written: None })
@@ -203,7 +203,7 @@ impl Snapshots {
         }
         self.adopt(snapshot)?;
         *latest = index;
-        let names = self.folder.list().map_err(StorageError::io("list", "the folder"))?;
+        let names = self.folder.list().map_err(StorageError::io("list", "the directory"))?;
         for name in names.iter().filter(|name| position_of(name).is_some()) {
             if **name != *snapshot.name {
                 self.folder.remove(name).map_err(StorageError::io("remove", name))?;
@@ -221,7 +221,7 @@ impl Snapshots {
         let renamed = self.folder.rename(&temporary.name, &snapshot.name);
         renamed.map_err(StorageError::io("rename", &temporary.name))?;
         temporary.adopted.store(true, Ordering::Release);
-        self.folder.sync().map_err(StorageError::io("sync the folder of", &snapshot.name))
+        self.folder.sync().map_err(StorageError::io("sync the directory of", &snapshot.name))
     }
 }
 
@@ -319,7 +319,7 @@ impl Snapshot {
         let scan = frame::scan(&self.name, &bytes, None)?;
         match &scan.bodies[..] {
             [body] if body.len() as u64 == len => Ok(bytes[body.clone()].to_vec()),
-            _ => Err(damaged("a chunk is not what was written")),
+            _ => Err(damaged("a chunk is corrupt")),
         }
     }
 

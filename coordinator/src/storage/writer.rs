@@ -194,7 +194,7 @@ impl Writer {
         while let Some(full) = self.full.pop_front_if(|full| full.highest <= purged) {
             self.folder.remove(&full.name).map_err(StorageError::io("remove", &full.name))?;
             // One by one, so that a crash never leaves a hole between files.
-            self.folder.sync().map_err(StorageError::io("sync the folder of", &full.name))?;
+            self.folder.sync().map_err(StorageError::io("sync the directory of", &full.name))?;
         }
         Ok(())
     }

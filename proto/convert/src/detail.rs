@@ -245,7 +245,7 @@ pub fn messages(
     for detail in details {
         let len = detail.encoded_len();
         if len > room {
-            let what = "detail of an assignment";
+            let what = "assignment detail";
             return Err(PayloadError::TooLong { what, found: len, limit: room });
         }
         if size + len > room {

@@ -25,18 +25,19 @@ impl ToProto for Export {
 /// What is wrong with it.
 pub fn file_server_told(told: internal::FileServer) -> Result<(Vec<Export>, Vec<String>), String> {
     if let Some(client) = told.clients.iter().find(|client| !is_client(client)) {
-        return Err(format!("{client:?} is no address and no network"));
+        return Err(format!("{client:?} is not an IP address or network"));
     }
     let exports = told.exports.into_iter().map(|export| {
         let number = u16::try_from(export.number).ok().filter(|number| *number > 0);
-        let number = number.ok_or_else(|| format!("no export has the number {}", export.number))?;
+        let number =
+            number.ok_or_else(|| format!("{} is not a valid export number", export.number))?;
         let (name, directory) = (&export.name, &export.directory);
         if !is_word(name)
             || name.contains('/')
             || !directory.starts_with('/')
             || !is_word(directory)
         {
-            return Err(format!("{directory:?} is not served as {name:?}"));
+            return Err(format!("cannot export {directory:?} as {name:?}: invalid name or path"));
         }
         let (name, directory) = (export.name.into(), export.directory.into());
         Ok(Export { number, name, directory, read_only: export.read_only })

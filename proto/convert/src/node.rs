@@ -132,7 +132,7 @@ fn lacks(state: &State, id: NodeId, node: &Node) -> Vec<Condition> {
         let since_wall_ms = looked.as_ref().map_or(state.clock.wall_ms, |one| one.since_wall_ms);
         let why = match looked.and_then(|looked| looked.lack) {
             Some(lack) => format!("{lack}, and the pool needs it"),
-            None => format!("{} has not been looked for yet", look.path),
+            None => format!("{} has not been checked yet", look.path),
         };
         condition(ConditionKind::NotMounted, since_wall_ms, why)
     });

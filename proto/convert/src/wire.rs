@@ -31,7 +31,7 @@ pub enum PayloadError {
         limit: usize,
     },
     /// Not the bytes of such a value.
-    #[error("{what}: not readable: {why}")]
+    #[error("cannot decode {what}: {why}")]
     Unreadable {
         /// The kind.
         what: &'static str,
@@ -39,7 +39,7 @@ pub enum PayloadError {
         why: String,
     },
     /// Bytes behind the value.
-    #[error("{what}: {extra} bytes too many behind the value")]
+    #[error("{what}: {extra} trailing bytes after the value")]
     Trailing {
         /// The kind.
         what: &'static str,
@@ -124,13 +124,13 @@ payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
     Ack = "ack", SMALL_PAYLOAD_BYTES_MAX;
     Refusal = "refusal", SMALL_PAYLOAD_BYTES_MAX;
-    Question = "question to an arbiter", SMALL_PAYLOAD_BYTES_MAX;
+    Question = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
     Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
     LaunchSpec = "launch spec", LAUNCH_BYTES_MAX;
     Forward = "forwarded command", PAYLOAD_BYTES_MAX;
-    Forwarded = "answer to a forwarded command", PAYLOAD_BYTES_MAX;
+    Forwarded = "reply to a forwarded command", PAYLOAD_BYTES_MAX;
 }
 
 impl Payload for Desired {
@@ -161,7 +161,7 @@ impl Payload for Receipt {
 }
 
 impl Payload for Vec<Kept> {
-    const NAME: &'static str = "things that are kept";
+    const NAME: &'static str = "cached items";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn check(&self) -> Result<(), String> {
@@ -276,7 +276,7 @@ pub struct Swept {
 }
 
 impl Payload for Swept {
-    const NAME: &'static str = "answer to a sweep";
+    const NAME: &'static str = "lease sweep reply";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
     fn check(&self) -> Result<(), String> {

@@ -84,7 +84,8 @@ impl Api {
         });
         // This coordinator may not have applied the allocation yet.
         let job = state.jobs.get(id).filter(|_| holds);
-        let job = job.ok_or_else(|| Refusal::unavailable("the node does not hold this job"))?;
+        let job =
+            job.ok_or_else(|| Refusal::unavailable("the job is not assigned to this node"))?;
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
         let input = spec.inputs.iter().find(|(name, _)| name.as_str() == wanted.input);
         let bound = input.and_then(|(_, input)| {

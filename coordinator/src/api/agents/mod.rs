@@ -151,7 +151,7 @@ impl AgentService for Api {
             None => None,
             Some(Ok(Ok(to))) => Some(MemberId(to)),
             Some(_) => {
-                let problem = format!("`{RELAY_TO}` is not the number of a member");
+                let problem = format!("`{RELAY_TO}` is not a coordinator id");
                 return Err(Refusal::plain(Code::InvalidArgument, problem).into());
             }
         };
@@ -173,7 +173,12 @@ impl AgentService for Api {
         request: Request<Streaming<internal::RelayPiece>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        let bad = || Refusal::plain(Code::InvalidArgument, "the call names no link of a gang");
+        let bad = || {
+            Refusal::plain(
+                Code::InvalidArgument,
+                "the request's metadata does not identify a gang link",
+            )
+        };
         let call = LinkCall::read(request.metadata()).ok_or_else(bad)?;
         let reached = reach(self, node, &call, request.into_inner()).await;
         let refusal = |error: ReachError| {
@@ -209,8 +214,11 @@ impl Api {
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         let written = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
         let Reply::Node { node, lease, generation } = written.reply else {
-            tracing::error!(reply = ?written.reply, "a join was answered with something else");
-            return Err(Refusal::plain(Code::Internal, "the answer names no node"));
+            tracing::error!(reply = ?written.reply, "unexpected reply to a node join");
+            return Err(Refusal::plain(
+                Code::Internal,
+                "internal error: the reply to the join has no node id",
+            ));
         };
         let issued = self.issue(&request.csr_der, Principal::Node(node), &names)?;
         let (_, state) = self.raft.state();
@@ -234,7 +242,10 @@ impl Api {
     ) -> Result<internal::RenewResponse, Refusal> {
         let renewal = Renewal::from_payload(&request.renewal)?;
         if renewal.node != who.node()? {
-            return Err(Refusal::plain(Code::PermissionDenied, "a lease of another node"));
+            return Err(Refusal::plain(
+                Code::PermissionDenied,
+                "cannot renew the lease of another node",
+            ));
         }
         let answer = match self.leases.renew(&renewal) {
             Ok(ack) => renew_response::Answer::Ack(ack.to_payload()?),

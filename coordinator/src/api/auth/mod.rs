@@ -75,7 +75,7 @@ impl ApiCaller {
         match self.principal() {
             Some(Principal::Member(id)) => Ok(id),
             Some(Principal::Node(_) | Principal::User(_)) | None => {
-                Err(wrong_caller_kind("a member"))
+                Err(wrong_caller_kind("a coordinator"))
             }
         }
     }
@@ -87,7 +87,7 @@ impl ApiCaller {
 
     /// Its certificate.
     pub(crate) fn peer(&self) -> Result<Arc<Peer>, Refusal> {
-        self.peer.clone().ok_or_else(|| wrong_caller_kind("a certificate"))
+        self.peer.clone().ok_or_else(|| wrong_caller_kind("authenticated with a certificate"))
     }
 
     fn principal(&self) -> Option<Principal> {
@@ -96,7 +96,11 @@ impl ApiCaller {
 }
 
 fn wrong_caller_kind(what: &str) -> Refusal {
-    Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, format!("this needs {what}"))
+    Refusal::new(
+        Code::PermissionDenied,
+        ErrorCode::NotAllowed,
+        format!("the caller must be {what}"),
+    )
 }
 
 /// Puts authentication before a service.
@@ -190,7 +194,7 @@ where
                 None => answer.await?,
                 Some(limit) => match timeout(limit, answer).await {
                     Ok(response) => response?,
-                    Err(_) => Status::deadline_exceeded("the request took too long").into_http(),
+                    Err(_) => Status::deadline_exceeded("the request timed out").into_http(),
                 },
             };
             let status = Status::from_header_map(response.headers());
@@ -212,7 +216,7 @@ impl<S> AuthService<S> {
         match self.limits.enter(stranger.address) {
             Some(permit) => Ok(Some(permit)),
             None => {
-                let message = "too many calls at a time on a connection without a certificate";
+                let message = "too many concurrent calls on a connection without a certificate";
                 Err(Refusal::plain(Code::ResourceExhausted, message))
             }
         }
@@ -265,7 +269,8 @@ fn same_incarnation(
         return Ok(());
     }
     let message = format!(
-        "member {} is of life {} of the cluster, and does not listen to one of life {incarnation}",
+        "coordinator {} belongs to cluster incarnation {}, and rejects callers from \
+         incarnation {incarnation}",
         member.id, member.incarnation
     );
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotAMember, message))
@@ -274,7 +279,7 @@ fn same_incarnation(
 /// What the call needs, if a peer may make it.
 fn admit(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
     let Some(need) = permission(path) else {
-        return Err(Refusal::plain(Code::Unimplemented, "there is no such call"));
+        return Err(Refusal::plain(Code::Unimplemented, "unknown RPC method"));
     };
     check_permission(member, need, peer).map(|()| need)
 }
@@ -284,7 +289,7 @@ fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> R
         return Ok(());
     }
     let Some(peer) = peer else {
-        let message = "this call needs a certificate: log in, or join, with a token first";
+        let message = "this call needs a certificate: log in or join with a token first";
         return Err(Refusal::plain(Code::Unauthenticated, message));
     };
     let (_, state) = member.raft.state();
@@ -309,16 +314,22 @@ fn check_permission(member: &Member, need: Permission, peer: Option<&Peer>) -> R
 }
 
 fn needed(need: Permission) -> String {
+    let user = |role: Role| match role {
+        Role::Viewer => "a user with the role Viewer",
+        Role::User => "a user with the role User",
+        Role::Operator => "a user with the role Operator",
+        Role::Admin => "a user with the role Admin",
+    };
     match need {
-        Permission::Token | Permission::Known => "a certificate".into(),
+        Permission::Token | Permission::Known => "authenticated with a certificate".into(),
         Permission::User => "a user".into(),
-        Permission::Somewhere(role) => format!("a user with the role {role:?} in a workspace"),
-        Permission::Cluster(role) => format!("a user with the role {role:?} in the cluster"),
+        Permission::Somewhere(role) => format!("{} in a workspace", user(role)),
+        Permission::Cluster(role) => format!("{} in the cluster", user(role)),
         Permission::AgentOrCluster(role) => {
-            format!("the agent of the node, or a user with the role {role:?} in the cluster")
+            format!("the agent of the node, or {} in the cluster", user(role))
         }
         Permission::Agent => "the agent of a node".into(),
-        Permission::Member => "a member of the coordinator".into(),
+        Permission::Member => "a coordinator".into(),
     }
 }
 
@@ -334,14 +345,14 @@ fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
     };
     if !peer.is_current(member.env.wall_ms()) {
-        let message = "the certificate has run out; log in, or join, anew";
+        let message = "the certificate has expired; log in or join again";
         return Err(Refused::plain(Code::Unauthenticated, message).with("expired", true).into());
     }
     // The state may lack whoever was added after the last snapshot, and know whoever was revoked
     // since. Other members come in: without them this one would never catch up.
     if !member.caught_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
         return Err(Refusal::unavailable(
-            "this member has just started, and is not up to date yet",
+            "this coordinator has just started, and has not caught up yet; try again",
         ));
     }
     if state.revocations.contains(&peer.serial) {
@@ -350,7 +361,7 @@ fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(
     let exists = match peer.principal {
         Principal::User(id) => match state.principals.get(id) {
             Some(user) if !user.disabled && !user.counts(peer.issued_wall_ms()) => {
-                let message = "the certificates that this user had were revoked; log in anew";
+                let message = "this user's certificates were revoked; log in again";
                 let refused = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, message);
                 return Err(refused.with(VALID_FROM, user.valid_from_wall_ms.unwrap_or(0)).into());
             }
@@ -375,14 +386,16 @@ fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal
         return Ok(());
     }
     if state.has_left(id) {
-        let message = format!("member {id} was removed from the cluster");
+        let message = format!("coordinator {id} was removed from the cluster");
         return Err(Refusal::new(Code::Unauthenticated, ErrorCode::NotAMember, message));
     }
     // One that is behind does not know whoever joined since, and its leader may be one of them:
     // numbers only rise.
     match peers.last_key_value().is_none_or(|(last, _)| id > *last) {
         true => Ok(()),
-        false => Err(Refusal::unavailable(format!("member {id} is not known here yet"))),
+        false => Err(Refusal::unavailable(format!(
+            "coordinator {id} is not known to this coordinator yet"
+        ))),
     }
 }
 
@@ -404,14 +417,20 @@ fn serve_plain_http(member: &Member, path: &str, peer: Option<&Peer>) -> http::R
                     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
                     (200, kind, metrics::text(member))
                 }
-                Some(Err(_)) | None => (403, "text/plain", "a certificate is needed\n".to_string()),
+                Some(Err(_)) | None => {
+                    (403, "text/plain", "a client certificate is required\n".to_string())
+                }
             }
         }
-        _ => (404, "text/plain", "there are /healthz, /readyz and /metrics\n".to_string()),
+        _ => (
+            404,
+            "text/plain",
+            "not found; the endpoints are /healthz, /readyz and /metrics\n".to_string(),
+        ),
     };
     let mut response = http::Response::new(body(text));
     *response.status_mut() =
-        http::StatusCode::from_u16(status).expect("the numbers above are legal");
+        http::StatusCode::from_u16(status).expect("the status codes above are valid");
     let kind = http::HeaderValue::from_static(kind);
     response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
     response

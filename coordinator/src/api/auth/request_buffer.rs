@@ -41,7 +41,7 @@ pub(crate) async fn read(mut body: Body, mut room: UserPermit) -> Result<Body, R
 
 /// Somebody sends more at once than is kept.
 pub(crate) fn no_room() -> Refusal {
-    Refusal::unavailable("too much of what you asked for waits at this coordinator; try again")
+    Refusal::unavailable("too many of your requests are pending at this coordinator; try again")
 }
 
 impl HttpBody for BufferedRequest {

@@ -96,7 +96,10 @@ impl Bounded {
 }
 
 fn too_long() -> Status {
-    let message = format!("a request with a token has at most {UNAUTHENTICATED_BYTES_MAX} bytes");
+    let message = format!(
+        "the request exceeds the limit of {UNAUTHENTICATED_BYTES_MAX} bytes for calls with a \
+         token"
+    );
     Status::out_of_range(message)
 }
 

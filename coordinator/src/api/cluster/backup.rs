@@ -32,7 +32,10 @@ impl Api {
     ) -> Result<Answers<v1::SnapshotPiece>, Refusal> {
         self.authority()?;
         let turn = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
-            let message = format!("{BACKUPS_MAX} backup is being written by this member already");
+            let message = format!(
+                "this coordinator is already writing a backup (limit: {BACKUPS_MAX}); try \
+                 again later"
+            );
             Refusal::unavailable(message)
         })?;
         self.fresh(LogIndex(0)).await?;
@@ -43,7 +46,7 @@ impl Api {
         };
         let head = self.backup_head(index, &state);
         let head = BackupHead { has_secret_keys: sealed.is_some(), ..head };
-        tracing::info!(user = %who.user()?, %index, "a backup of the cluster is handed out");
+        tracing::info!(user = %who.user()?, %index, "sending a cluster backup");
         let (pieces, mut queue) = mpsc::channel::<Bytes>(BACKUP_PIECES_MAX);
         let api = self.clone();
         let write = move || {
@@ -59,7 +62,7 @@ impl Api {
         let written = async move { run_blocking::<(), io::Error>(&*env, write).await };
         let failed = stream::once(written.boxed()).filter_map(async |written| {
             let error = written.err()?;
-            Some(Err(Status::unavailable(format!("the backup was not completed: {error}"))))
+            Some(Err(Status::unavailable(format!("cannot complete the backup: {error}"))))
         });
         let pieces = stream::poll_fn(move |context| queue.poll_recv(context));
         let pieces = pieces.map(|data| Ok(v1::SnapshotPiece { data }));
@@ -76,7 +79,12 @@ impl Api {
         with: &v1::Secret,
         recipe: &str,
     ) -> Result<SealedKeys, Refusal> {
-        let bad = || Refusal::invalid("seal_keys_with", "it is a key with the recipe for it");
+        let bad = || {
+            Refusal::invalid(
+                "seal_keys_with",
+                "expected a sealing key and its derivation parameters",
+            )
+        };
         let with = SealingKey::from_text(&with.text).map_err(|_| bad())?;
         recipe.parse::<Recipe>().map_err(|_| bad())?;
         let keys = secrets::all_keys(self, state).await?;

@@ -44,7 +44,8 @@ impl Api {
         let missing: Vec<String> =
             wanted.iter().filter_map(|id| upgrade_blocker(level, *id, &told)).collect();
         if !missing.is_empty() {
-            let message = format!("the level cannot rise to {level} yet: {}", missing.join("; "));
+            let message =
+                format!("cannot raise the feature level to {level} yet: {}", missing.join("; "));
             return Err(too_old(message));
         }
         // Apply looks again: one that has joined meanwhile was not asked.
@@ -68,8 +69,8 @@ impl Api {
             return Ok(());
         }
         Err(too_old(format!(
-            "the cluster is at feature level {level}, and version {version} understands levels up \
-             to {max}; install version {} or a later one. The token is as good as before",
+            "the cluster is at feature level {level}, and version {version} supports levels \
+             up to {max}; install version {} or a later one",
             state.level_version
         )))
     }
@@ -85,9 +86,9 @@ fn upgrade_blocker(level: FeatureLevel, id: MemberId, told: &MemberStatuses) -> 
         Some(Ok(about)) if about.feature_level_max >= level.0 => None,
         Some(Ok(about)) => {
             let (version, max) = (&about.version, about.feature_level_max);
-            Some(format!("member {id} (version {version}) understands levels up to {max}"))
+            Some(format!("coordinator {id} (version {version}) supports levels up to {max}"))
         }
-        Some(Err(why)) => Some(format!("member {id} does not answer: {why}")),
-        None => Some(format!("member {id} has joined, and does not run yet")),
+        Some(Err(why)) => Some(format!("coordinator {id} does not answer: {why}")),
+        None => Some(format!("coordinator {id} has joined, but is not running yet")),
     }
 }

@@ -34,7 +34,7 @@ impl Api {
     }
 
     fn led_by(&self, leader: Option<MemberId>) -> Refusal {
-        let message = "this member does not lead";
+        let message = "this coordinator is not the leader";
         let refused = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, message);
         match leader.and_then(|leader| self.address_of(leader)) {
             Some(leader) => refused.with("leader", leader.address).into(),
@@ -78,10 +78,11 @@ impl Api {
             view.matched.get(&id).map(|matched| view.last.0.saturating_sub(matched.0))
         });
         let why = match lag {
-            Some(lag) => format!("it lacks {lag} entries of the log, or does not answer"),
-            None => "it does not listen yet: run it".into(),
+            Some(lag) => format!("it is {lag} log entries behind, or does not answer"),
+            None => "it is not running yet; start it".into(),
         };
-        let message = format!("member {id} votes as soon as it can, which is not yet: {why}");
+        let message =
+            format!("coordinator {id} cannot vote yet, and is promoted as soon as it can: {why}");
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message))
     }
 
@@ -113,8 +114,8 @@ impl Api {
         if view.standing.voters.contains(&id) && !rest.is_empty() && !view.standing.works(&rest) {
             let answer = rest.intersection(&view.standing.answers).count();
             let message = format!(
-                "of the {} voting members that would be left only {answer} answer, which is no \
-                 majority; start the others first, or remove those",
+                "of the {} voting coordinators that would remain, only {answer} answer, \
+                 which is not a quorum; start the others first, or remove them",
                 rest.len()
             );
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
@@ -128,7 +129,7 @@ impl Api {
         if self.wait_for_members(|state| !self.is_known_member(id, state)).await {
             return Ok(self.members_now());
         }
-        Err(Refusal::unavailable(format!("member {id} is to leave, and is not gone yet")))
+        Err(Refusal::unavailable(format!("the removal of coordinator {id} is still in progress")))
     }
 
     /// Another member is to lead.
@@ -158,7 +159,7 @@ impl Api {
         if let Some(to) = to
             && !self.wait_for_leader_view(fit).await.as_ref().is_some_and(answers)
         {
-            let message = format!("member {to} does not answer");
+            let message = format!("coordinator {to} does not answer");
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
         let to = self.hand_over_to(to).await?;
@@ -191,7 +192,8 @@ impl Api {
 
     async fn hand_over_to(&self, to: Option<MemberId>) -> Result<MemberId, Refusal> {
         let to = to.ok_or_else(|| {
-            let message = "there is no other voting member that answers and has the log";
+            let message = "cannot transfer leadership: no other voting coordinator is reachable \
+                           and up to date";
             Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message)
         })?;
         if to != self.id {
@@ -216,7 +218,7 @@ impl Api {
         match timeout(HAND_OVER, taken).await {
             Ok(true) => Ok(to),
             Ok(false) | Err(_) => {
-                Err(Refusal::unavailable(format!("member {to} did not take the lead")))
+                Err(Refusal::unavailable(format!("coordinator {to} did not become the leader")))
             }
         }
     }

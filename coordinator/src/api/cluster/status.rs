@@ -67,12 +67,12 @@ impl Api {
         let differs = self.raft.difference().map(|what| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::MembersDiffer.to_string(),
-            message: format!("it found another coordinator to differ, {what}"),
+            message: format!("this coordinator's state differs from another's {what}"),
         });
         let broken = self.raft.broken().map(|(index, rule)| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::RuleBroken.to_string(),
-            message: format!("entry {index} of the log breaks a rule and was refused: {rule}"),
+            message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
         });
         full.map(alarm).chain(differs).chain(broken).collect()
     }

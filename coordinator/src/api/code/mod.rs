@@ -116,14 +116,14 @@ impl Api {
             match next(inputs).await?.and_then(|input| input.what) {
                 Some(upload_request::What::List(piece)) => {
                     if bytes.len() + piece.len() > CODE_LIST_BYTES_MAX {
-                        let problem = format!("more than {CODE_LIST_BYTES_MAX} bytes");
+                        let problem = format!("the file list exceeds {CODE_LIST_BYTES_MAX} bytes");
                         return Err(Refusal::invalid("list", &problem));
                     }
                     bytes.extend_from_slice(&piece);
                 }
                 Some(upload_request::What::ListEnd(_)) => break,
                 Some(upload_request::What::Data(_)) | None => {
-                    return Err(Refusal::invalid("list", "it comes first, and ends with list_end"));
+                    return Err(Refusal::invalid("list", "must come first, and end with list_end"));
                 }
             }
         }
@@ -142,7 +142,8 @@ impl Api {
         let (files, bytes) = (manifest.entries().len(), manifest.bytes());
         if files > CODE_FILES_MAX || bytes > CODE_BYTES_MAX {
             let problem = format!(
-                "{files} files of {bytes} bytes; at most {CODE_FILES_MAX} of {CODE_BYTES_MAX} bytes"
+                "the upload has {files} files and {bytes} bytes; the limits are \
+                 {CODE_FILES_MAX} files and {CODE_BYTES_MAX} bytes"
             );
             return Err(Refusal::invalid("list", &problem));
         }
@@ -162,7 +163,7 @@ impl Api {
                 self.packs.begin(user, listed.bytes.clone(), listed.wanted(), None).await?;
             while let Some(input) = next(&mut inputs).await? {
                 let Some(upload_request::What::Data(data)) = input.what else {
-                    return Err(Refusal::invalid("data", "nothing else follows the list"));
+                    return Err(Refusal::invalid("data", "only data may follow the list"));
                 };
                 upload.write(data).await?;
             }
@@ -220,7 +221,7 @@ impl Api {
     ) -> Result<internal::PutPackResponse, Refusal> {
         let first = next(&mut pieces).await?.and_then(|piece| piece.what);
         let Some(put_pack_request::What::Head(head)) = first else {
-            return Err(Refusal::invalid("head", "it comes first"));
+            return Err(Refusal::invalid("head", "must be the first message"));
         };
         let contents = self.manifest(head.list.clone()).await?.contents();
         let contents = contents_at(&contents, &head.positions);
@@ -228,7 +229,7 @@ impl Api {
             self.packs.begin(PrincipalId(head.owner_id), head.list, contents, None).await?;
         while let Some(piece) = next(&mut pieces).await? {
             let Some(put_pack_request::What::Data(data)) = piece.what else {
-                return Err(Refusal::invalid("data", "nothing else follows the head"));
+                return Err(Refusal::invalid("data", "only data may follow the head"));
             };
             upload.write(data).await?;
         }
@@ -245,13 +246,16 @@ impl Api {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
         // This member may not have heard of the assignment yet, and another one may have the files.
-        let elsewhere = |what: &str| Refusal::unavailable(format!("{what}; ask another member"));
+        let elsewhere =
+            |what: &str| Refusal::unavailable(format!("{what}; ask another coordinator"));
         let found = tree_for(&state, node, job).zip(requesting_node(&state, node, &request));
-        let (tree, asker) =
-            found.ok_or_else(|| elsewhere("the node has nothing of this job here"))?;
+        let (tree, asker) = found.ok_or_else(|| {
+            elsewhere("this coordinator has no assignment of the job's code to the node")
+        })?;
         // A member without the files sends nobody anywhere.
         let reader = self.packs.tree(tree).await?;
-        let reader = reader.ok_or_else(|| elsewhere("its files are not here"))?;
+        let reader =
+            reader.ok_or_else(|| elsewhere("this coordinator does not have the job's code"))?;
         let mut reading = self.packs.sources.enter(&self.env, tree.1, asker);
         if let Some(source) = reading.source.take() {
             self.metrics.code_read("node");
@@ -339,7 +343,7 @@ impl CodeTransfer {
             }
             Err(error) => {
                 self.offset = u64::MAX;
-                Some(Err(Status::unavailable(format!("it cannot be read: {error}"))))
+                Some(Err(Status::unavailable(format!("cannot read the job's code: {error}"))))
             }
         }
     }
@@ -395,39 +399,47 @@ pub(crate) fn code_message(code: &CodeRef) -> v1::CodeRef {
 }
 
 fn hash(bytes: &[u8]) -> Result<Hash, Refusal> {
-    let problem = || Refusal::invalid("code.tree", &format!("{} bytes, not 32", bytes.len()));
+    let problem =
+        || Refusal::invalid("code.tree", &format!("expected 32 bytes, found {}", bytes.len()));
     bytes.try_into().map_err(|_| problem())
 }
 
 /// The next message of somebody who sends many.
 pub(crate) async fn next<T>(messages: &mut Streaming<T>) -> Result<Option<T>, Refusal> {
-    let late = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stands still");
-    let broken = |status: Status| Refusal::unavailable(format!("it broke: {}", status.message()));
+    let late = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stalled");
+    let broken = |status: Status| {
+        Refusal::unavailable(format!("the upload was interrupted: {}", status.message()))
+    };
     timeout(PATIENCE, messages.message()).await.map_err(late)?.map_err(broken)
 }
 
 fn missing() -> Refusal {
-    let message = "the files of the job were not uploaded, or are gone since";
+    let message = "the job's code was not uploaded, or has expired; submit the job again";
     Refusal::new(Code::FailedPrecondition, ErrorCode::CodeMissing, message)
 }
 
 fn too_few(why: &str) -> Refusal {
-    Refusal::unavailable(format!("too few coordinators take the files of the job: {why}"))
+    Refusal::unavailable(format!(
+        "cannot replicate the job's code to a quorum of coordinators: {why}"
+    ))
 }
 
 impl From<PacksError> for Refusal {
     fn from(error: PacksError) -> Refusal {
         match &error {
             PacksError::Disk(disk) if disk.kind() != io::ErrorKind::StorageFull => {
-                tracing::error!(?disk, "code of a job cannot be written or read");
-                Refusal::plain(Code::Internal, "the coordinator cannot keep code; see its log")
+                tracing::error!(?disk, "cannot read or write job code");
+                Refusal::plain(
+                    Code::Internal,
+                    "cannot store the job's code; see the coordinator's log",
+                )
             }
             PacksError::Disk(_) | PacksError::Full(_) => {
                 Refusal::new(Code::ResourceExhausted, ErrorCode::LimitReached, error.to_string())
             }
             PacksError::Damaged(_) | PacksError::Length => Refusal::invalid(
                 "data",
-                &format!("{error}; did a file change while it was sent? Submit again"),
+                &format!("{error}; did a file change during the upload? Submit again"),
             ),
         }
     }

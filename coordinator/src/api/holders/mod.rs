@@ -92,7 +92,8 @@ impl Api {
         let view = self.view(who, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let settings = request.settings.as_ref();
-        let settings = settings.ok_or_else(|| Refusal::invalid("settings", "give all of them"))?;
+        let settings = settings
+            .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
         let change = yard_convert::queue_change(&view.state, settings)?;
         let command = Command::Holder(Holder::SetQueue(id, change));
         self.changed(who, &request.request_id, command).await
@@ -155,7 +156,7 @@ impl Api {
         let longest_ms = self.leases.longest().lease_ms();
         if change.lease_ms > longest_ms {
             let problem = format!(
-                "{} ms; the members of this cluster wait for {longest_ms} ms at most",
+                "{} ms exceeds the longest lease that the coordinators allow, {longest_ms} ms",
                 change.lease_ms
             );
             return Err(Refusal::invalid("settings.lease_ms", &problem));
@@ -182,7 +183,8 @@ impl Api {
         let view = self.view(who, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         let settings = request.settings.as_ref();
-        let settings = settings.ok_or_else(|| Refusal::invalid("settings", "give all of them"))?;
+        let settings = settings
+            .ok_or_else(|| Refusal::invalid("settings", "required; send the complete settings"))?;
         let change = self.pool_change(&view, Some(settings))?;
         let command = Command::Holder(Holder::SetPool(id, change));
         self.changed(who, &request.request_id, command).await

@@ -143,7 +143,9 @@ impl Api {
     ) -> Result<Answers<v1::PullImageResponse>, Refusal> {
         let problem = match request.reference.parse() {
             Ok(Reference::Registry(_)) => None,
-            Ok(Reference::File(_)) => Some("a file cannot be pulled; run a job in it".to_string()),
+            Ok(Reference::File(_)) => {
+                Some("an image file cannot be pulled; run a job with it instead".to_string())
+            }
             Err(bad) => Some(bad.to_string()),
         };
         problem.map_or(Ok(()), |problem| Err(Refusal::invalid("reference", &problem)))?;
@@ -175,7 +177,8 @@ impl Api {
         let node = yard_convert::node_id(&view.state, name)?;
         let lack = view.state.nodes[node].facts.incapacity(capability::IMAGE);
         if let Some(Incapacity::Unknown(version)) = lack {
-            let problem = format!("the agent of {name} ({version}) knows no images; upgrade it");
+            let problem =
+                format!("the agent of {name} ({version}) does not support images; upgrade it");
             return Err(Refusal::plain(Code::FailedPrecondition, problem));
         }
         let want = member_data::What::Image(ImageWant { what: Some(want) });
@@ -191,6 +194,6 @@ fn is_on(state: &State, id: AllocationId, node: NodeId) -> bool {
 async fn single_response<T>(mut answers: Answers<T>) -> Result<T, Refusal> {
     match answers.next().await {
         Some(answer) => answer.map_err(|status| Refusal::plain(status.code(), status.message())),
-        None => Err(Refusal::unavailable("the node has said nothing")),
+        None => Err(Refusal::unavailable("the node closed the stream without a response")),
     }
 }

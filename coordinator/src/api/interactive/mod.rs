@@ -83,7 +83,7 @@ impl Api {
     ) -> Result<Answers<v1::ExecOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
         let Some(v1::exec_input::What::Start(start)) = first else {
-            return Err(Refusal::invalid("start", "it comes first"));
+            return Err(Refusal::invalid("start", "must be the first message"));
         };
         check(&start)?;
         let target = self.target(who, start.place.as_ref()).await?;
@@ -116,10 +116,10 @@ impl Api {
     ) -> Result<Answers<v1::ForwardOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
         let Some(v1::forward_input::What::Start(start)) = first else {
-            return Err(Refusal::invalid("start", "it comes first"));
+            return Err(Refusal::invalid("start", "must be the first message"));
         };
         let port = u16::try_from(start.port).ok().filter(|port| *port > 0);
-        let port = port.ok_or_else(|| Refusal::invalid("start.port", "it is 1 to 65535"))?;
+        let port = port.ok_or_else(|| Refusal::invalid("start.port", "must be from 1 to 65535"))?;
         let target = self.target(who, start.place.as_ref()).await?;
         self.audit_session(who, target.job, target.task, Interaction::Forward(port)).await?;
         let want = ForwardWant {
@@ -167,7 +167,8 @@ impl Api {
         who: &ApiCaller,
         place: Option<&v1::RankPlace>,
     ) -> Result<SessionTarget, Refusal> {
-        let place = place.ok_or_else(|| Refusal::invalid("start.place", "it is missing"))?;
+        let place =
+            place.ok_or_else(|| Refusal::invalid("start.place", "the field is required"))?;
         let view = self.view(who, None).await?;
         let (id, _) = view.job(place.job_id)?;
         let job = view.authorise_session(id)?;
@@ -199,7 +200,7 @@ impl Api {
         let command = Command::Job(JobCommand::Interact { job, task, interaction });
         self.change(who, &request, command).await?;
         let user = who.user()?;
-        tracing::info!(%user, %job, task, ?interaction, "a job is visited");
+        tracing::info!(%user, %job, task, ?interaction, "interactive access to a job");
         Ok(())
     }
 }
@@ -211,35 +212,41 @@ impl View {
         if self.owns_or_is(job, Role::Admin) {
             return Ok(job);
         }
-        let message = "this needs the owner of the job, or an admin of its workspace: whoever \
-                       visits a job acts as its owner";
+        let message = "only the owner of the job, or an admin of its workspace, may do this: the \
+             session runs as the job's owner";
         Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
     }
 }
 
 /// The first message of a client.
 pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Refusal> {
-    let late = |_| Refusal::plain(Code::DeadlineExceeded, "nothing was asked");
+    let late = |_| {
+        Refusal::plain(
+            Code::DeadlineExceeded,
+            "timed out waiting for the first message of the stream",
+        )
+    };
     let came = timeout(PATIENCE, inputs.message()).await.map_err(late)?;
     let broken = |status: Status| Refusal::plain(status.code(), status.message());
-    came.map_err(broken)?.ok_or_else(|| Refusal::invalid("start", "it comes first"))
+    came.map_err(broken)?.ok_or_else(|| Refusal::invalid("start", "must be the first message"))
 }
 
 fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
     let bytes: usize = start.words.iter().map(String::len).sum();
     if start.words.len() > EXEC_WORDS_MAX || bytes > EXEC_WORDS_BYTES_MAX {
         let problem = format!(
-            "{} words of {bytes} bytes; at most {EXEC_WORDS_MAX} of {EXEC_WORDS_BYTES_MAX}",
+            "the command has {} arguments and {bytes} bytes; the limits are {EXEC_WORDS_MAX} \
+             arguments and {EXEC_WORDS_BYTES_MAX} bytes",
             start.words.len()
         );
         return Err(Refusal::invalid("start.words", &problem));
     }
     if start.words.iter().any(|word| word.contains('\0')) {
-        return Err(Refusal::invalid("start.words", "a word holds a zero byte"));
+        return Err(Refusal::invalid("start.words", "an argument contains a NUL byte"));
     }
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-+._".contains(&byte);
     if start.term.len() > TERMINAL_NAME_BYTES_MAX || !start.term.bytes().all(is_name) {
-        return Err(Refusal::invalid("start.term", "it is no name of a kind of terminal"));
+        return Err(Refusal::invalid("start.term", "not a valid terminal type"));
     }
     let size = start.terminal.unwrap_or_default();
     if size.columns.max(size.rows) > TERMINAL_SIZE_MAX {

@@ -68,8 +68,8 @@ fn unreported(job: &Job, status: &TaskStatus, explanation: &Explanation) -> Opti
     let progress = explanation.progress.as_ref();
     let is_waiting = matches!(status.phase, Phase::Blocked | Phase::Queued | Phase::Backoff(_));
     let text = if progress.is_some_and(|progress| progress.checkpoint_until_cluster_ms.is_some()) {
-        "the job has not reported a checkpoint yet. If it never calls `yard report`, this wait is \
-         in vain: set checkpoint.format, or checkpoint.notice: 0s"
+        "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
+         wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_waiting && checkpoint.mode == CheckpointMode::Published {
         "the next attempt starts from the beginning, because the job has reported no checkpoint"
     } else {

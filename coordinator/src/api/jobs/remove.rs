@@ -24,8 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// Machines that are asked at the same time.
 const AT_ONCE: usize = 32;
 /// What is said where the journal of attempts lacks some.
-const FORGOTTEN: &str = "where some of its attempts ran is not remembered: what they left there \
-                         stays until its time is over (logs.keep)";
+const FORGOTTEN: &str = "the nodes of some attempts are no longer on record: their files stay \
+                         there until they expire (logs.keep)";
 
 impl Api {
     pub(crate) async fn remove_job(

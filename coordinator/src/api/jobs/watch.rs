@@ -63,7 +63,8 @@ impl Api {
         request: v1::WatchJobsRequest,
     ) -> Result<Answers<v1::WatchResponse>, Refusal> {
         if request.job_ids.len() > WATCH_JOBS_MAX {
-            let problem = format!("{} jobs; at most {WATCH_JOBS_MAX}", request.job_ids.len());
+            let problem =
+                format!("{} jobs exceed the limit of {WATCH_JOBS_MAX}", request.job_ids.len());
             return Err(Refusal::invalid("job_ids", &problem));
         }
         let turn = self.watcher(who)?;
@@ -84,8 +85,8 @@ impl Api {
     fn watcher(&self, who: &ApiCaller) -> Result<UserPermit, Refusal> {
         self.user_limits.watches.try_enter(who.user()?).ok_or_else(|| {
             let message = format!(
-                "you have {USER_WATCHES_MAX} watches at this coordinator, and nobody may have \
-                 more; name up to {WATCH_JOBS_MAX} jobs in one, as `yard wait` does"
+                "you have reached the limit of {USER_WATCHES_MAX} watches at this \
+                 coordinator; name up to {WATCH_JOBS_MAX} jobs in one, as `yard wait` does"
             );
             Refusal::unavailable(message)
         })

@@ -34,7 +34,7 @@ impl Api {
         let known = state.member_of(shown.token, &shown.secret_sha256, &key_sha256);
         // Those that founded the cluster have their address in the log alone.
         if known.is_none() && self.raft.peers().values().any(taken) {
-            return Err(Refusal::invalid("address", "another member has it"));
+            return Err(Refusal::invalid("address", "already used by another coordinator"));
         }
         // A request that cannot be signed must not cost the token.
         let names: Vec<String> = crate::data_dir::host_of(&address).into_iter().collect();
@@ -45,8 +45,11 @@ impl Api {
         let join = Command::Access(join);
         let written = self.write(Actor::Bearer, &request.request_id, join).await?;
         let Reply::Member(member) = written.reply else {
-            tracing::error!(reply = ?written.reply, "a join was answered with something else");
-            return Err(Refusal::plain(Code::Internal, "the answer names no member"));
+            tracing::error!(reply = ?written.reply, "unexpected reply to a coordinator join");
+            return Err(Refusal::plain(
+                Code::Internal,
+                "internal error: the reply to the join has no coordinator id",
+            ));
         };
         let (_, state) = self.raft.state();
         // An answer that was remembered may be older than the end of the member, or of the token.
@@ -54,7 +57,7 @@ impl Api {
             return Err(invalid_token());
         }
         let issued = self.issue(&request.csr_der, Principal::Member(member), &names)?;
-        tracing::info!(%member, "a machine joined as a member");
+        tracing::info!(%member, "coordinator joined");
         let keys = self.authority()?.keys_pem();
         let keys = keys.iter().map(|key| Secret::from(key.to_string()));
         Ok(internal::JoinMemberResponse {

@@ -86,7 +86,9 @@ impl MemberService for Api {
     ) -> Result<Response<internal::SweepResponse>, Status> {
         let asked = Sweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
         if ApiCaller::of(&request).member()? != asked.leader.member {
-            return Err(Status::permission_denied("a sweep in the name of another member"));
+            return Err(Status::permission_denied(
+                "cannot sweep leases on behalf of another coordinator",
+            ));
         }
         let (_, state) = self.raft.state();
         let swept = self.leases.sweep(&state, &asked).await;
@@ -99,7 +101,7 @@ impl MemberService for Api {
         request: Request<internal::CallAgentRequest>,
     ) -> Result<Response<internal::CallAgentResponse>, Status> {
         let internal::CallAgentRequest { node_id, call } = request.into_inner();
-        let call = call.ok_or_else(|| Refusal::invalid("call", "it is missing"))?;
+        let call = call.ok_or_else(|| Refusal::invalid("call", "the field is required"))?;
         let not_leader = (!self.leads()).then(|| self.not_leader(self.leader()));
         let told = not_leader.is_none() && self.sessions.call(NodeId(node_id), call);
         Ok(Response::new(internal::CallAgentResponse { told, not_leader }))

@@ -60,7 +60,7 @@ fn agent_or_user(who: &ApiCaller, state: &State, name: &str) -> Result<(Actor, N
         Ok(own) if state.nodes.find(name) == Some(own) => Ok((Actor::Node(own), own)),
         // Whether there is another node of this name is no business of an agent.
         Ok(_) => {
-            let message = "an agent asks for its own node alone";
+            let message = "an agent may query only its own node";
             Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
         }
         Err(_) => Ok((Actor::User(who.user()?), yard_convert::node_id(state, name)?)),
@@ -154,7 +154,7 @@ impl Api {
         let command = match gpu.is_empty() {
             true => NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } },
             false if in_ms > 0 || deadline_ms.is_some() => {
-                return Err(Refusal::not_yet("in_ms and deadline_ms of one GPU"));
+                return Err(Refusal::not_yet("in_ms and deadline_ms for a single GPU"));
             }
             false => NodeCommand::DrainGpu { node, gpu, reason },
         };
@@ -224,7 +224,7 @@ impl Api {
             }
             (false, for_ms) => NodeCommand::Maintenance { node, for_ms },
             (true, 0) => NodeCommand::Back(node),
-            (true, _) => return Err(Refusal::invalid("for_ms", "not with `back`")),
+            (true, _) => return Err(Refusal::invalid("for_ms", "cannot be combined with `back`")),
         };
         let written = self.write(actor, &request.request_id, Command::Node(command)).await?;
         Ok(v1::Changed { applied_index: written.index.0 })

@@ -45,7 +45,8 @@ impl Api {
         request: v1::LatestSamplesRequest,
     ) -> Result<v1::LatestSamplesResponse, Refusal> {
         if request.job_ids.len() > SAMPLE_JOBS_MAX {
-            let problem = format!("{} jobs; at most {SAMPLE_JOBS_MAX}", request.job_ids.len());
+            let problem =
+                format!("{} jobs exceed the limit of {SAMPLE_JOBS_MAX}", request.job_ids.len());
             return Err(Refusal::invalid("job_ids", &problem));
         }
         let view = self.view(who, None).await?;

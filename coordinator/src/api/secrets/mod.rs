@@ -60,7 +60,8 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let bytes_max = SECRET_BYTES_MAX - SEAL_BYTES;
         if value.is_empty() || value.len() > bytes_max {
-            let problem = format!("{} bytes; 1 to {bytes_max}", value.len());
+            let problem =
+                format!("the value has {} bytes; it must have 1 to {bytes_max}", value.len());
             return Err(Refusal::invalid("value", &problem));
         }
         let version = view.state.secrets.get(key).map_or(0, |secret| secret.version) + 1;
@@ -212,8 +213,8 @@ fn missing(state: &State, key: &SecretName) -> Refusal {
     let workspace = state.workspaces.get(key.workspace).map_or("", |workspace| &workspace.name);
     let name = &key.name;
     let message = format!(
-        "secrets: workspace {workspace} has no secret {name}; an admin of it sets it: yard secret \
-         set {name} --workspace {workspace}"
+        "secrets: workspace {workspace} has no secret {name}; a workspace admin can set it: \
+         yard secret set {name} --workspace {workspace}"
     );
     Refusal::new(Code::NotFound, ErrorCode::NotFound, message)
 }
@@ -224,7 +225,7 @@ fn name_of(view: &View, workspace: &str, name: &str) -> Result<SecretName, Refus
 
 impl From<SecretError> for Refusal {
     fn from(error: SecretError) -> Refusal {
-        tracing::warn!(%error, "a secret is not sealed or opened");
+        tracing::warn!(%error, "cannot encrypt or decrypt a secret");
         match error {
             // These two hold on every member, and agents ask no other one.
             SecretError::NoKey => Refusal::plain(Code::NotFound, error.to_string()),

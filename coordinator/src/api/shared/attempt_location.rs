@@ -54,7 +54,7 @@ impl Api {
                 Err(status) => Err(Refusal::unavailable(status.message())),
             }
         };
-        let late = |_| Refusal::unavailable("it does not answer");
+        let late = |_| Refusal::unavailable("the node does not answer");
         timeout(patience, asked).await.map_err(late)?
     }
 
@@ -86,7 +86,7 @@ impl Api {
             }
             None => {
                 let (allocation, kept) = self.attempts.find(id, task, wanted).ok_or_else(|| {
-                    let name = format!("{id}[{task}]#{wanted}, as far as this member remembers");
+                    let name = format!("{id}[{task}]#{wanted} in this coordinator's history");
                     Refusal::no_such("attempt", name)
                 })?;
                 (allocation, kept.shares)
@@ -173,7 +173,7 @@ pub(crate) fn name_of(state: &State, node: NodeId) -> String {
 
 /// An answer of an agent that has nothing to do with the question.
 pub(crate) fn unexpected_reply() -> Refusal {
-    Refusal::plain(tonic::Code::Internal, "the agent answered something else than was asked")
+    Refusal::plain(tonic::Code::Internal, "unexpected response from the agent")
 }
 
 /// A log stream by its number, both for none.

@@ -36,7 +36,10 @@ pub(crate) struct NewToken {
 impl Api {
     pub(crate) fn authority(&self) -> Result<&Authority, Refusal> {
         self.authority.as_ref().ok_or_else(|| {
-            Refusal::unavailable("this member has no keys of the authority; ask another member")
+            Refusal::unavailable(
+                "this coordinator does not have the certificate authority's keys; ask \
+                 another coordinator",
+            )
         })
     }
 

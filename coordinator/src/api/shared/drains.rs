@@ -83,8 +83,10 @@ fn drain(node: &str, drain: &Drain, now_ms: u64) -> String {
     };
     let why = if drain.reason.is_empty() { String::new() } else { format!(" ({})", drain.reason) };
     let rest = match drain.deadline_ms.map(|at_ms| until(at_ms, now_ms)) {
-        None => "what runs there goes on to its end".into(),
-        Some(Some(span)) => format!("what still runs there in {span} is stopped and queued again"),
+        None => "its running jobs may finish".into(),
+        Some(Some(span)) => {
+            format!("jobs that still run there in {span} are stopped and queued again")
+        }
         Some(None) => "its jobs are stopped and queued again".into(),
     };
     format!("{node} {when}{why}; {rest}")
@@ -93,14 +95,14 @@ fn drain(node: &str, drain: &Drain, now_ms: u64) -> String {
 fn notice(node: &str, notice: &Notice, now_ms: u64) -> String {
     let when = until(notice.at_ms, now_ms).map_or("now".into(), |span| format!("in {span}"));
     let stops = match notice.drain_ms.and_then(|at_ms| until(at_ms, now_ms)) {
-        Some(span) => format!("what still runs there in {span} is stopped and queued again"),
+        Some(span) => format!("jobs that still run there in {span} are stopped and queued again"),
         None => "its jobs are stopped and queued again".into(),
     };
     let (what, rest) = match notice.kind {
-        NoticeKind::Gone => (format!("is taken away {when}"), &*stops),
+        NoticeKind::Gone => (format!("is reclaimed {when}"), &*stops),
         NoticeKind::Down => (format!("goes down {when}"), &*stops),
-        NoticeKind::AtRisk => ("may be taken away soon".into(), "nothing new starts there"),
-        NoticeKind::Freeze => (format!("pauses briefly {when}"), "its jobs stay"),
+        NoticeKind::AtRisk => ("may be reclaimed soon".into(), "no new jobs start there"),
+        NoticeKind::Freeze => (format!("pauses briefly {when}"), "its jobs keep running"),
     };
     format!("{node} {what} ({}); {rest}", notice.name)
 }
@@ -122,19 +124,19 @@ mod tests {
         let planned = Drain { at_ms: 7_200_000, deadline_ms: None, reason: "new disk".into() };
         assert_eq!(
             drain("n1", &planned, 40),
-            "n1 is to be drained in 2h (new disk); what runs there goes on to its end"
+            "n1 is to be drained in 2h (new disk); its running jobs may finish"
         );
         let bare = Drain { at_ms: 0, deadline_ms: Some(90_000), reason: "".into() };
         assert_eq!(
             drain("n1", &bare, 40),
-            "n1 is drained; what still runs there in 1m30s is stopped and queued again"
+            "n1 is drained; jobs that still run there in 1m30s are stopped and queued again"
         );
         let (kind, name) = (NoticeKind::Gone, "GCP preemption".into());
         let gone = Notice { kind, name, at_ms: 30_000, drain_ms: Some(0), kept_ms: 60_000 };
         assert_eq!(
             notice("n1", &gone, 2_500),
-            "n1 is taken away in 28s (GCP preemption); its jobs are stopped and queued again"
+            "n1 is reclaimed in 28s (GCP preemption); its jobs are stopped and queued again"
         );
-        assert!(notice("n1", &gone, 30_000).starts_with("n1 is taken away now ("));
+        assert!(notice("n1", &gone, 30_000).starts_with("n1 is reclaimed now ("));
     }
 }

@@ -35,7 +35,10 @@ impl Api {
         if copies.len() > LOG_REPLICA_PIECES_MAX
             || bytes > LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX
         {
-            let problem = format!("{} copies with {bytes} bytes are too many", copies.len());
+            let problem = format!(
+                "{} log replicas with {bytes} bytes exceed the limit of one request",
+                copies.len()
+            );
             return Err(Refusal::invalid("copies", &problem));
         }
         let mut known = BTreeMap::new();
@@ -167,7 +170,7 @@ impl ReplicaReader {
                 match member.peers.log_copy(id, &peer.address, request).await {
                     Ok(answer) => answer.found.then_some((answer.offset, answer.data)),
                     Err(error) => {
-                        tracing::debug!(%id, %error, "a member does not show its copies");
+                        tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
                         self.silent.insert(id);
                         None
                     }

@@ -63,7 +63,9 @@ impl Api {
         match timeout(CATCH_UP, self.applied(index)).await {
             Ok(true) => Ok(self.raft.state().1),
             Ok(false) => Err(ReadIndexError::Stopped.into()),
-            Err(_) => Err(Refusal::unavailable("this member is behind; ask another one")),
+            Err(_) => {
+                Err(Refusal::unavailable("this coordinator has not caught up; ask another one"))
+            }
         }
     }
 }

@@ -158,8 +158,11 @@ impl From<IdentityError> for Refusal {
             | IdentityError::WeakKey
             | IdentityError::BadName(..) => Refusal::invalid("csr_der", &error.to_string()),
             _ => {
-                tracing::error!(?error, "a certificate could not be issued");
-                Refusal::plain(Code::Internal, "the certificate could not be issued; see the log")
+                tracing::error!(?error, "cannot issue a certificate");
+                Refusal::plain(
+                    Code::Internal,
+                    "cannot issue the certificate; see the coordinator's log",
+                )
             }
         }
     }

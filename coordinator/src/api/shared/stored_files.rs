@@ -76,7 +76,7 @@ impl Api {
         mut pieces: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
         let Some(What::Head(head)) = next(&mut pieces).await? else {
-            return Err(Refusal::invalid("head", "it comes first"));
+            return Err(Refusal::invalid("head", "must be the first message"));
         };
         let label = label(node, &head.assignment.unwrap_or_default(), &head.name);
         let of = (label.job, label.task, label.attempt);
@@ -85,7 +85,7 @@ impl Api {
         let owner = owner.filter(|_| !ranks_on(self, node, of).is_empty());
         let owner = owner.ok_or_else(|| Refusal::no_such("attempt on this node", label.job))?;
         if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
-            return Err(Refusal::invalid("name", "it is that of an output"));
+            return Err(Refusal::invalid("name", "not a valid output name"));
         }
         let (list, rest) = read_list(&mut pieces).await?;
         let contents = self.manifest(list.clone()).await?.contents();
@@ -326,7 +326,7 @@ async fn read_list(pieces: &mut Streaming<PutOutputRequest>) -> Result<(Bytes, B
             let bytes = bytes.freeze();
             return Ok((bytes.slice(range.clone()), bytes.slice(range.end..)));
         }
-        let short = || Refusal::invalid("data", "it breaks off within the list of the files");
+        let short = || Refusal::invalid("data", "the stream ends within the file list");
         let data = next_data(pieces).await?.ok_or_else(short)?;
         bytes.extend_from_slice(&data);
     }
@@ -335,14 +335,15 @@ async fn read_list(pieces: &mut Streaming<PutOutputRequest>) -> Result<(Bytes, B
 async fn next_data(pieces: &mut Streaming<PutOutputRequest>) -> Result<Option<Bytes>, Refusal> {
     match next(pieces).await? {
         Some(What::Data(data)) => Ok(Some(data)),
-        Some(What::Head(_)) => Err(Refusal::invalid("head", "it comes once")),
+        Some(What::Head(_)) => Err(Refusal::invalid("head", "must be sent only once")),
         None => Ok(None),
     }
 }
 
 async fn next(pieces: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
     let piece: Option<internal::PutOutputRequest> = crate::api::code::next(pieces).await?;
-    let none = || Refusal::plain(Code::InvalidArgument, "a piece of this version is expected");
+    let none =
+        || Refusal::plain(Code::InvalidArgument, "the stream has a message of an unknown type");
     piece.map(|piece| piece.what.ok_or_else(none)).transpose()
 }
 

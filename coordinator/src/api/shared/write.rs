@@ -186,7 +186,7 @@ impl Api {
                 TryOutcome::Refused(disk_full(&ProposeError::DiskFull))
             }
             Err(error) => {
-                tracing::debug!(%leader, %error, "a command was not forwarded");
+                tracing::debug!(%leader, %error, "cannot forward a command to the leader");
                 TryOutcome::Unknown
             }
         }
@@ -208,7 +208,7 @@ fn too_large(error: &ProposeError) -> Refusal {
 
 /// The disks have no room. It passes by itself once somebody has made some.
 pub(crate) fn disk_full(error: &ProposeError) -> Refusal {
-    let message = format!("{error}; `yard cluster status` says on which coordinator");
+    let message = format!("{error}; `yard cluster status` shows on which coordinator");
     let refused = Refused::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
     refused.retry_after(DISK_FULL_MS).into()
 }
@@ -224,14 +224,14 @@ fn busy(message: String, retry_after_ms: u64) -> Refusal {
 fn stopping() -> Refusal {
     Refusal::plain(
         Code::Unavailable,
-        "this member is stopping; ask another one, as the same request",
+        "this coordinator is stopping; retry on another one with the same request id",
     )
 }
 
 fn unknown() -> Refusal {
     Refusal::unavailable(
-        "no leader answered in time; whether it takes effect is not known: ask again with the \
-         same request id",
+        "no leader answered in time, and the request may or may not take effect: retry with \
+         the same request id",
     )
 }
 

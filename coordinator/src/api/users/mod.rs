@@ -155,8 +155,11 @@ impl Api {
         match written.reply {
             Reply::Login(user) => self.certify_user(user, &request.csr_der),
             other => {
-                tracing::error!(?other, "a login was answered with something else");
-                Err(Refusal::plain(Code::Internal, "the answer names no user"))
+                tracing::error!(?other, "unexpected reply to a login");
+                Err(Refusal::plain(
+                    Code::Internal,
+                    "internal error: the reply to the login has no user id",
+                ))
             }
         }
     }
@@ -205,7 +208,7 @@ impl Api {
             let view = self.view(who, None).await?;
             Access::RevokeUser(yard_convert::user_id(&view.state, &request.user)?)
         } else {
-            return Err(Refusal::invalid("user", "name a user or a serial number, and not both"));
+            return Err(Refusal::invalid("user", "name either a user or a serial number"));
         };
         self.changed(who, &request.request_id, Command::Access(revoke)).await
     }

@@ -61,7 +61,8 @@ impl Api {
         });
         let Some(first) = users.first() else { return Ok(()) };
         let message = format!(
-            "{name} is still mounted for jobs on {} and {} other nodes: wait until they have ended",
+            "{name} is still mounted for jobs on {} and {} other nodes: wait until they have \
+             finished",
             name_of(&view.state, *first),
             users.len() - 1
         );
@@ -163,7 +164,7 @@ impl Served {
                     let found = served.iter().find(|one| one.name == export);
                     // It hears of it in a moment.
                     let soon = || v1::ServedDirectory {
-                        problem: "it begins to serve it".into(),
+                        problem: "the file server is starting".into(),
                         starts: true,
                         ..v1::ServedDirectory::default()
                     };
@@ -174,7 +175,7 @@ impl Served {
                 }
             }),
             None => {
-                let problem = format!("there is no node {node} any more");
+                let problem = format!("node {node} no longer exists");
                 Some(v1::ServedDirectory { problem, ..v1::ServedDirectory::default() })
             }
         };
@@ -211,14 +212,14 @@ fn can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message))
     };
     if node.state != NodeState::Up {
-        return refused(format!("is {:?}: nobody reaches what it serves", node.state));
+        return refused(format!("is {}: its volumes would be unreachable", node.state));
     }
     match node.facts.incapacity(capability::SERVE) {
         None => Ok(()),
         Some(Incapacity::Lacks(why)) => refused(format!("cannot serve files: {why}")),
-        Some(Incapacity::Unknown(version)) => {
-            refused(format!("has an agent of version {version}, which serves no files: upgrade it"))
-        }
+        Some(Incapacity::Unknown(version)) => refused(format!(
+            "has an agent of version {version}, which cannot serve files: upgrade it"
+        )),
     }
 }
 
@@ -258,7 +259,7 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
     let others = (others > 0).then(|| format!("{others} other jobs"));
     let who = seen.into_iter().chain(others).collect::<Vec<String>>().join(", ");
     let message =
-        format!("{name} is still in use by {who}: wait until they have ended, or cancel them");
+        format!("{name} is still in use by {who}: wait until they have finished, or cancel them");
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::InUse, message))
 }
 

@@ -68,7 +68,8 @@ impl Api {
             && node == other
         {
             // Clients know its files by the number of the volume.
-            let problem = "a volume keeps its directory: remove it, and create another one";
+            let problem = "cannot change the directory of a volume: remove the volume, and create \
+                 another one";
             return Err(Refusal::invalid("source", problem));
         }
         let set = Command::Holder(Holder::SetMount(id, volume.to_json()));
@@ -140,8 +141,8 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
     });
     if let Some(node) = gone.next() {
         let problem = format!(
-            "a volume was served by {node}, which is no node any more: join it anew by that name, \
-             or move the volume: yard mount set"
+            "a volume was served by {node}, which is no longer a node: join it again under \
+             that name, or move the volume: yard mount set"
         );
         return Err(Refusal::invalid("mounts", &problem));
     }
@@ -150,11 +151,14 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
         for PersistentPath { field, path, kind, read_only } in
             persistent_paths(state, workspace, spec)
         {
-            let at = format!("{path} lies on a volume");
+            let at = format!("{path} is on a volume");
             let problem = match kind {
-                _ if read_only => format!("{at} that is only read; mount one there to write to"),
+                _ if read_only => format!("{at} that is read-only; mount a writable one there"),
                 Some(VolumeKind::Tmpfs) => {
-                    format!("{at} in memory, which goes with the attempt; mount a share there")
+                    format!(
+                        "{at} in memory, which is deleted with the attempt; mount a share \
+                         there"
+                    )
                 }
                 Some(_) | None => continue,
             };
@@ -221,7 +225,7 @@ pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Ve
     });
     let note = |PersistentPath { field, path, .. }| v1::Warning {
         field,
-        message: format!("{path} lies in a store of objects, where a rename copies the whole file"),
+        message: format!("{path} is in an object store, where a rename copies the whole file"),
         fix: "write each checkpoint under its own name. If several nodes write parts of it, run \
               `yard report --progress --wait` on each of them before one reports it"
             .into(),

@@ -179,7 +179,7 @@ async fn what_breaks_stops_the_member() {
     member.handle.fail(FatalError::Consensus("a test".into()));
     let handle = member.handle.clone();
     let error = member.wait().await.unwrap_err();
-    assert_eq!(error.to_string(), "the consensus stopped: a test");
+    assert_eq!(error.to_string(), "Raft stopped: a test");
     let late = handle.propose(ADMIN, None, &add_user("late")).await;
     assert_eq!(late, Err(ProposeError::Stopped));
     assert!(handle.fatal().is_some());

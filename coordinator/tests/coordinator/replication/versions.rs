@@ -121,8 +121,8 @@ async fn after_the_raise_an_earlier_version_stops_and_loses_nothing() {
         assert_eq!(error.code(), Some(ErrorCode::VersionTooOld));
         let own = Build::CURRENT.version;
         let told = format!(
-            "the cluster is at feature level {NEXT}, and this program understands {CURRENT}; it is \
-             of version {own}: install version 9.0.0 or a later one"
+            "the cluster is at feature level {NEXT}, and this program supports levels up to \
+             {CURRENT}; this is version {own}: install version 9.0.0 or a later one"
         );
         assert_eq!(error.to_string(), told);
     }

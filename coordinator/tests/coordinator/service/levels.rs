@@ -33,7 +33,7 @@ async fn a_level_that_a_member_does_not_understand_is_refused_by_name() {
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert_eq!(Refused::read(&refused).reason, "Y3007");
     let version = Build::CURRENT.version;
-    let text = format!("member 1 (version {version}) understands levels up to {CURRENT}");
+    let text = format!("coordinator 1 (version {version}) supports levels up to {CURRENT}");
     assert!(refused.message().contains(&text), "{refused}");
     // The one that there is is as good as done.
     admin.cluster.raise_feature_level(raise(CURRENT)).await.unwrap();
@@ -45,7 +45,7 @@ async fn a_level_is_raised_once_and_holds_for_who_joins_and_who_comes_back() {
     let cluster = Cluster::start().await.restart_as(next()).await;
     let mut admin = cluster.admin();
     let skipped = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
-    let text = format!("understands levels up to {NEXT}");
+    let text = format!("supports levels up to {NEXT}");
     assert!(skipped.message().contains(&text), "{skipped}");
     let first = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
     let again = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
@@ -64,7 +64,7 @@ async fn a_level_is_raised_once_and_holds_for_who_joins_and_who_comes_back() {
     assert_eq!(joined.member_id, 2);
     // It does not run, so nobody knows what it will understand.
     let early = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
-    assert!(early.message().contains("member 2 "), "{early}");
+    assert!(early.message().contains("coordinator 2 "), "{early}");
 
     let (folder, running) = cluster.come_back_as(Build::CURRENT).await;
     let error = timeout(PATIENCE, running).await.unwrap().unwrap().unwrap_err();

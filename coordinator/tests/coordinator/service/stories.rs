@@ -117,7 +117,7 @@ async fn a_job_that_fits_nowhere_waits_and_says_why() {
     let agent = Agent::new(&cluster, "n1").await;
     let submitted = admin.submit(BIG).await.unwrap();
     let [warning] = &submitted.warnings[..] else { panic!("{:?}", submitted.warnings) };
-    assert!(warning.message.contains("1 of the 1 machines"), "{}", warning.message);
+    assert!(warning.message.contains("only 1 node could"), "{}", warning.message);
     let request = v1::ExplainRequest { job_id: submitted.job_id, task_index: None };
     let explained = admin.jobs.explain(request).await.unwrap().into_inner();
     let explanation = explained.explanation.unwrap();

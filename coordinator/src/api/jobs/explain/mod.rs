@@ -62,11 +62,14 @@ impl Api {
             Ok(explain(&state, now_ms, &policy, id, task))
         };
         let explained = run_blocking(&*self.env, work).await.unwrap_or_else(|error| {
-            tracing::error!(%error, job = %id, task, "a job could not be explained");
+            tracing::error!(%error, job = %id, task, "cannot explain a job");
             None
         });
         let explained = explained.ok_or_else(|| {
-            Refusal::plain(tonic::Code::Internal, "the scheduler could not explain it; see the log")
+            Refusal::plain(
+                tonic::Code::Internal,
+                "cannot explain the job; see the coordinator's log",
+            )
         })?;
         let mut explanation =
             message::explanation(&view.state, &explained, view.now_ms(), &|job| view.sees_job(job));

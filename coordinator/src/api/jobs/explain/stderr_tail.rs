@@ -98,7 +98,7 @@ impl Api {
         };
         // What came until then is better than nothing.
         if timeout(PATIENCE, read).await.is_err() {
-            tracing::debug!(%node, %job, "the last lines did not come in time");
+            tracing::debug!(%node, %job, "timed out reading the end of stderr");
         }
         tail.into()
     }

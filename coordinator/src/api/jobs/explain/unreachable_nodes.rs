@@ -35,28 +35,32 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
         let whole = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
         whole.map_or(String::new(), |span| span.to_string())
     };
-    let mass = || format!("{} of {} nodes are silent", state.unheard().count(), state.nodes.len());
+    let mass =
+        || format!("{} of {} nodes are unreachable", state.unheard().count(), state.nodes.len());
     match *wait {
         LossWait::Lease { lease_ms } => {
-            let text = format!("it goes elsewhere once a lease of {} is over", span(lease_ms));
+            let text = format!(
+                "the job restarts on other nodes after a lease of {} expires",
+                span(lease_ms)
+            );
             (v1::LossWait::Lease, text)
         }
         LossWait::Maintenance { until_ms } => {
             let left = span(until_ms.saturating_sub(now_ms));
-            let text = format!("an agent was restarted there, and has {left} left to be heard");
+            let text = format!("an agent was restarted, and has {left} left to reconnect");
             (v1::LossWait::Maintenance, text)
         }
         LossWait::Confirmation => {
-            let why = "if they are only cut off, their ranks run on, so it goes nowhere else \
-                       until they are back or known to be off";
+            let why = "in a network partition their ranks keep running, so the job is not \
+                 restarted until they reconnect or are confirmed dead";
             (v1::LossWait::Confirmation, format!("{}: {why}", mass()))
         }
         LossWait::EvictionLimit { every_ms } => {
-            let why = "the network is the likelier cause, so one is given up every";
+            let why = "a network failure is the likelier cause, so one node is marked Lost every";
             (v1::LossWait::EvictionLimit, format!("{}: {why} {}", mass(), span(every_ms)))
         }
         LossWait::Tolerance => {
-            let text = format!("it is tolerant, and waits for {} at most", span(TOLERANCE_MS));
+            let text = format!("the job is tolerant, and waits for at most {}", span(TOLERANCE_MS));
             (v1::LossWait::Tolerance, text)
         }
     }

@@ -187,7 +187,9 @@ fn page_of(mut entries: Vec<v1::FileEntry>, after: &str, rows_max: usize) -> Fil
 async fn part_of(answer: &mut Answer, patience: Option<Duration>) -> Result<Option<What>, Status> {
     let Some(patience) = patience else { return answer.next().await };
     let next = timeout(patience, answer.next()).await;
-    next.unwrap_or_else(|_| Err(Status::deadline_exceeded("nothing came for too long")))
+    next.unwrap_or_else(|_| {
+        Err(Status::deadline_exceeded("timed out waiting for data from the node"))
+    })
 }
 
 /// The parts of an answer as clients are told them, until the first that is none of it. Without
@@ -213,5 +215,5 @@ pub(crate) fn response_stream<T: Send + 'static>(
 }
 
 fn stream_error(status: &Status) -> Refusal {
-    Refusal::unavailable(format!("the agent's stream broke: {}", status.message()))
+    Refusal::unavailable(format!("the stream from the agent was interrupted: {}", status.message()))
 }

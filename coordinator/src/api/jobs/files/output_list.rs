@@ -114,7 +114,7 @@ impl Api {
 
     async fn sizes_on(&self, node: NodeId, want: OutputSizesWant) -> Result<OutputSizes, Refusal> {
         if is_away(self, node) {
-            return Err(Refusal::unavailable("the node is gone"));
+            return Err(Refusal::unavailable("the node is unreachable"));
         }
         match self.ask_once(node, member_data::What::OutputSizes(want), PATIENCE).await? {
             What::OutputSizes(sizes) => Ok(sizes),

@@ -53,8 +53,8 @@ impl FileTarget {
             return Ok(());
         };
         let message = format!(
-            "the agent of {} does not say that it can do this: upgrade it (a cluster below \
-             feature level 4 does not hear it: yard cluster raise-level)",
+            "the agent of {} does not report this capability: upgrade it (below feature \
+             level 4, also run `yard cluster raise-level`)",
             node.name
         );
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotInThisVersion, message))
@@ -86,7 +86,10 @@ impl Api {
         place: &v1::FilePlace,
     ) -> Result<FileTarget, Refusal> {
         if place.path.len() > FILE_PATH_BYTES_MAX {
-            let problem = format!("{} bytes; at most {FILE_PATH_BYTES_MAX}", place.path.len());
+            let problem = format!(
+                "the path has {} bytes; the limit is {FILE_PATH_BYTES_MAX}",
+                place.path.len()
+            );
             return Err(Refusal::invalid("place.path", &problem));
         }
         if !place.volume.is_empty() {
@@ -94,7 +97,8 @@ impl Api {
         }
         let (id, job) = view.job(place.job_id)?;
         if !view.owns_or_is(job, Role::Operator) {
-            let message = "this needs the owner of the job, or an operator of its workspace";
+            let message = "only the owner of the job, or an operator of its workspace, may \
+                           access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         let task = position(job, place.task, place.task_index)?;
@@ -115,7 +119,7 @@ impl Api {
         };
         let workspace = view.workspace(workspace)?;
         if !view.has(Role::User, workspace) {
-            let message = "this needs a user of the workspace of the volume";
+            let message = "only a user of the volume's workspace may access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         let spec = volume(state, workspace, &place.volume);
@@ -145,7 +149,7 @@ impl Api {
         target: &FileTarget,
         question: member_data::What,
     ) -> Result<Answer, Refusal> {
-        let mut last = Refusal::unavailable("no node can be asked");
+        let mut last = Refusal::unavailable("no node is available for this request");
         for node in target.nodes.iter().take(TRIES) {
             let nothing = Box::pin(stream::pending());
             match ask_on(self, *node, Some(view.user), question.clone(), nothing).await {
@@ -165,7 +169,8 @@ impl Api {
         more: Answers<MemberData>,
     ) -> Result<Answer, Refusal> {
         let node = target.nodes.first().copied();
-        let node = node.ok_or_else(|| Refusal::unavailable("no node can be asked"))?;
+        let node =
+            node.ok_or_else(|| Refusal::unavailable("no node is available for this request"))?;
         Ok(ask_on(self, node, who.user().ok(), question, more).await?)
     }
 }
@@ -193,11 +198,12 @@ fn hosts_of(
                 format!("{name}, which serves the volume, is not up: yard node show {name}")
             }
             Some(name) => format!(
-                "{name} is not up, or cannot mount {}: yard node show {name} says what it lacks",
+                "{name} is not up, or cannot mount {}: yard node show {name} shows what it \
+                 lacks",
                 spec.kind
             ),
             None => format!(
-                "no node is up and can mount {}: yard node show says what a node lacks",
+                "no node is up and can mount {}: yard node show shows what a node lacks",
                 spec.kind
             ),
         };

@@ -25,7 +25,7 @@ impl Api {
         mut inputs: Streaming<v1::WriteFilesRequest>,
     ) -> Result<Answers<v1::WriteFilesResponse>, Refusal> {
         let Some(Input::Directory(place)) = first_message(&mut inputs).await?.what else {
-            return Err(Refusal::invalid("directory", "it comes first"));
+            return Err(Refusal::invalid("directory", "must be the first message"));
         };
         let view = self.view(who, None).await?;
         let target = self.file_target(&view, &place).await?;

@@ -69,7 +69,10 @@ fn node_requests<'a>(
         (false, false) => ranks.len(),
     };
     if count > LOG_RANKS_MAX {
-        let problem = format!("{count} ranks at once; name at most {LOG_RANKS_MAX} of them");
+        let problem = format!(
+            "cannot read the logs of {count} ranks in one request; name at most \
+             {LOG_RANKS_MAX} of them"
+        );
         return Err(Refusal::invalid("ranks", &problem));
     }
     let offsets: BTreeMap<(u32, i32), u64> = request

@@ -27,10 +27,11 @@ use yard_proto::v1::{self, LogsResponse, logs_response};
 /// Streams of a machine of which a copy is looked for until one is found.
 const COPIES_TRIED_MAX: usize = 16;
 /// Of bytes between those that were copied.
-const NOT_COPIED: &str = "the machine is gone, and the copy has the beginning and the end only";
+const NOT_COPIED: &str =
+    "the node is unreachable, and the replica has only the beginning and the end of the log";
 /// Of whatever follows a copy.
 const MACHINE_GONE: &str =
-    "the machine is gone; this is a copy, which may lack what was written in the last seconds";
+    "the node is unreachable; this is a replica, which may lack the last seconds of the log";
 /// How often it is looked whether a machine that says nothing is gone.
 const LOOK: Duration = Duration::from_secs(1);
 /// Pause before a machine whose output is followed is asked again.
@@ -121,7 +122,8 @@ impl NodeLogs {
                 }
                 Ok(None) => self.over = true,
                 Err(status) => {
-                    let message = format!("the agent's stream broke: {}", status.message());
+                    let message =
+                        format!("the stream from the agent was interrupted: {}", status.message());
                     self.on_node_unreachable(Refusal::unavailable(message)).await?;
                 }
             }
@@ -367,7 +369,7 @@ async fn unless_node_lost<T>(api: &Api, node: NodeId, wait: impl Future<Output =
 }
 
 fn gone() -> Status {
-    Status::unavailable("the machine is gone")
+    Status::unavailable("the node is unreachable")
 }
 
 /// Waits until the first of these machines answers. The others may take their time.
@@ -393,6 +395,8 @@ pub(crate) async fn first_answer(shares: &mut [NodeLogs]) -> Result<(), Refusal>
     let asked = shares.iter_mut().find_map(|share| Pin::new(&mut share.asked).take_output());
     match asked {
         Some(Err(error)) => Err(error.into()),
-        Some(Ok(_)) | None => Err(Refusal::plain(Code::NotFound, "no rank of it has a log")),
+        Some(Ok(_)) | None => {
+            Err(Refusal::plain(Code::NotFound, "no rank of the attempt has a log"))
+        }
     }
 }

@@ -21,7 +21,8 @@ pub(crate) fn with_image_defaults(
     if let Ok(Reference::File(file)) = image.reference.as_str().parse()
         && !file.path.starts_with('/')
     {
-        let problem = format!("{} is relative to nothing; write an absolute path", file.path);
+        let problem =
+            format!("cannot resolve the relative path {}; write an absolute path", file.path);
         return Err(Refusal::invalid("image", &problem));
     }
     image.use_workdir = image.use_workdir.or((!names_workdir).then_some(true));

@@ -84,15 +84,15 @@ impl ParsedJob {
         if let Some(Each::File(path)) = each {
             // Whether the server has such a file is nobody's business.
             let problem = format!(
-                "{path} is a file of whoever submits: the client reads it and sends its rows, as \
-                 `yard submit` does; or write the rows here, as a list of mappings"
+                "{path} is a file on the submitting host: the client reads it and sends its \
+                 rows, as `yard submit` does; or write the rows here, as a list of mappings"
             );
             return Err(Refusal::invalid("array.each", &problem));
         }
         if spec.inherit_env != InheritEnv::NONE {
-            let problem = "it names variables of whoever submits: the client reads them and sends \
-                           them in env, as `yard submit` of this version does; upgrade yard, \
-                           or write them there";
+            let problem = "the field names environment variables of the submitting host: \
+                           the client reads them and sends them in env, as `yard submit` of \
+                           this version does; upgrade yard, or set them in env";
             return Err(Refusal::invalid("inherit_env", problem));
         }
         check_outputs(&spec)?;
@@ -294,8 +294,11 @@ impl Api {
             Ok(ParsedJob::new(&request, &features))
         };
         run_blocking(&*self.env, work).await.map_err(|error| {
-            tracing::error!(%error, "a job file could not be read");
-            Refusal::plain(tonic::Code::Internal, "the job file could not be read; see the log")
+            tracing::error!(%error, "cannot parse a job file");
+            Refusal::plain(
+                tonic::Code::Internal,
+                "cannot parse the job file; see the coordinator's log",
+            )
         })?
     }
 
@@ -324,8 +327,8 @@ impl Api {
             Some(code) => self.hold_code(owner, code).await,
             None if read.spec.code.is_none() => Ok(()),
             None => {
-                let problem = "the files were not named that travel with the job: upgrade yard, \
-                               which uploads them; or leave the field out";
+                let problem = "the job's code was not uploaded: upgrade yard, which uploads it; or \
+                     remove the field";
                 Err(Refusal::invalid("code", problem))
             }
         }
@@ -374,7 +377,7 @@ impl Api {
         };
         let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
             found.check()?;
-            return Err(Refusal::invalid("spec", "it names something that does not exist"));
+            return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
         };
         let of_pool = state.default_image(pool, queue);
         let completed = image_defaults::with_image_defaults(
@@ -438,8 +441,11 @@ impl Api {
         };
         let rehearsed = run_blocking(&*self.env, work).await;
         let rehearsed = rehearsed.map_err(|error| {
-            tracing::error!(%error, "a job could not be rehearsed");
-            Refusal::plain(tonic::Code::Internal, "the job could not be tried; see the log")
+            tracing::error!(%error, "dry run failed");
+            Refusal::plain(
+                tonic::Code::Internal,
+                "cannot complete the dry run; see the coordinator's log",
+            )
         })?;
         if let Some(warning) = rehearsed? {
             // These hold on whatever machine it comes to run.
@@ -455,9 +461,9 @@ fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
     if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
         return Ok(());
     }
-    let problem = "strict ranks end within seconds whenever no coordinator answers, and this \
-                   cluster has only one: add two more, or say how long it may be away, such as \
-                   {class: strict, lease: 1m}";
+    let problem = "strict ranks are killed within seconds when no coordinator is reachable, and \
+                   this cluster has only one: add two more, or set how long it may be \
+                   unreachable, such as {class: strict, lease: 1m}";
     Err(Refusal::invalid("isolation", problem))
 }
 
@@ -479,8 +485,8 @@ fn check_hidden(spec: &JobSpec) -> Result<(), Refusal> {
     };
     let Some(name) = spec.confidential().find(|name| is_hidden(name)) else { return Ok(()) };
     let problem = format!(
-        "{HIDDEN} is what others see in the place of its value: ask the owner of the job that \
-         this file is of to submit it, or write your own value"
+        "{HIDDEN} is the placeholder of a hidden value: ask the owner of the original job to \
+         submit it, or write your own value"
     );
     Err(Refusal::invalid(&format!("env.{name}"), &problem))
 }
@@ -515,8 +521,11 @@ fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
     match reply {
         Reply::Job(job) => Ok(*job),
         other => {
-            tracing::error!(?other, "a submit was answered with something else");
-            Err(Refusal::plain(tonic::Code::Internal, "the answer names no job"))
+            tracing::error!(?other, "unexpected reply to a submission");
+            Err(Refusal::plain(
+                tonic::Code::Internal,
+                "internal error: the reply to the submission has no job id",
+            ))
         }
     }
 }
@@ -528,8 +537,8 @@ const GPUS: &str = "resources.gpus";
 fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let mut warnings: Vec<Warning> = unsatisfiable::warning(state, submit).into_iter().collect();
     if spec.workdir.is_none() && spec.code.is_none() && !submit.plan.has_image() {
-        let message = "no directory is named, so its ranks start in one that is removed with the \
-                       attempt, and all that they write there";
+        let message = "the job has no working directory, so its ranks start in a temporary one, \
+                       which is deleted with its files after the attempt";
         let fix = "set workdir, or send submit_dir";
         let field = "workdir".into();
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
@@ -540,9 +549,9 @@ fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
     if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {
-        let message = "a share of a GPU is accounted, and nothing enforces it: jobs that share a \
-                       GPU see all of it";
-        let fix = "keep to your share, or ask for whole GPUs";
+        let message = "fractional GPUs are accounted, but not enforced: jobs that share a GPU can \
+                       use all of it";
+        let fix = "stay within your share, or request whole GPUs";
         warnings.push(Warning { field: GPUS.into(), message: message.into(), fix: fix.into() });
     }
     warnings
@@ -552,13 +561,14 @@ fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
 fn in_env(spec: &JobSpec) -> Option<Warning> {
     let names: Vec<&str> = spec.confidential().collect();
     let message = format!(
-        "{}: the file of a job lies in logs and backups of the cluster, and is no place for a \
+        "{}: job specs are stored in the cluster's logs and backups, and must not contain a \
          secret",
         names.join(", ")
     );
     let first = names.first()?;
     let fix = format!(
-        "yard secret set NAME; then secrets: {{{first}: {{secret: NAME, as: env}}}} in place of it"
+        "run yard secret set NAME, and replace the variable with secrets: {{{first}: \
+         {{secret: NAME, as: env}}}}"
     );
     Some(Warning { field: "env".into(), message, fix })
 }
