@@ -60,7 +60,7 @@ fn coordinators_that_move_together_find_each_other() {
     let address = |words: &[&str]| {
         cluster.yard(&[&["coordinator", "address", "--config", &file], words].concat())
     };
-    address(&[]).exits(1).says(&["the coordinator runs; stop it first"]);
+    address(&[]).exits(1).says(&["the coordinator is running; stop it first"]);
 
     (1..=3).for_each(|id| cluster.kill(&part(id)));
     let ports = [(); 3].map(|()| Port::reserve());
@@ -69,7 +69,9 @@ fn coordinators_that_move_together_find_each_other() {
         set(cluster, &part(id), "listen", &format!("{at:?}"));
     }
     // One is told, and tells the others. The last word counts.
-    address(&["4=127.0.0.1:1"]).exits(1).says(&["there is no coordinator 4; there are 1 at"]);
+    address(&["4=127.0.0.1:1"])
+        .exits(1)
+        .says(&["there is no coordinator 4; the coordinators are 1 at"]);
     address(&["127.0.0.1"]).exits(1).says(&["write HOST:PORT"]);
     address(&[&new[1], &format!("2={}", new[1])]).exits(1).says(&["cannot both be at"]);
     address(&["127.0.0.1:1"]).ok();

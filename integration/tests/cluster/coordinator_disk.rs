@@ -92,7 +92,7 @@ fn a_second_process_keeps_out() {
     let settings = lone.settings().display().to_string();
     let other = Port::reserve();
     let words = ["coordinator", "run", "--listen", &other.address(), "--config", &settings];
-    lone.home.yard(&words).exits(1).says(&["another process uses this data folder"]);
+    lone.home.yard(&words).exits(1).says(&["another process uses this data directory"]);
     assert_eq!(lone.submit("after"), Ok(0), "the first one serves on");
 }
 

@@ -57,7 +57,7 @@ fn work_on_most_of_a_fleet_stays_there_until_somebody_says_that_it_is_off_as_roo
     });
     assert_eq!(unheard["waits_for"], "Confirmation");
     let why = hosts.yard(&["why", "last"]).ok();
-    shows(&why, &["2 of 3 nodes are silent", "yard node confirm-dead n2 n3"]);
+    shows(&why, &["2 of 3 nodes are unreachable", "yard node confirm-dead n2 n3"]);
     hosts.yard(&["node", "confirm-dead", "--yes", "n2", "n3"]).ok();
     assert_eq!(state(&hosts), "Queued");
 }

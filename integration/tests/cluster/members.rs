@@ -140,7 +140,7 @@ fn a_rolling_restart_fails_no_command() {
         assert_eq!(cluster.wait(job), 0);
     }
     let text = fs::read_to_string(cluster.dev("coordinator.log")).expect("there is a log");
-    assert!(text.contains("hands the lead over"), "the first leader handed over: {text}");
+    assert!(text.contains("before shutdown"), "the first leader handed over: {text}");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn a_node_takes_work_once_something_is_mounted_where_its_pool_needs_it_as_root()
     await_true("the node has looked", || lab.told_of_first().contains(&told));
     let job = cluster.submit(&["--", "true"]);
     let why = cluster.yard(&["why", &job.to_string()]).ok().out;
-    assert!(why.contains("1 not well"), "{why}");
+    assert!(why.contains("1 unhealthy"), "{why}");
     lab.on_first(&["mount", "-t", "tmpfs", "none"]);
     assert_eq!(cluster.wait(job), 0);
     let pool = cluster.json(&["pool", "show", "default"]);

@@ -68,7 +68,7 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
         .ok()
         .says(&[&format!("job {id}: will be stopped")]);
     for words in [&["node", "show", "n1"][..], &["show", id], &["why", id]] {
-        prints(&cluster, words, &["n1 is to be drained in 2h (disk); what still runs"]);
+        prints(&cluster, words, &["n1 is to be drained in 2h (disk); jobs that still"]);
     }
     let limited = |limit| {
         cluster.submit(&["--set", "place.only_nodes=[n1]", "--time-limit", limit, "--", "true"])
@@ -175,5 +175,5 @@ fn a_shutdown_that_comes_with_its_notice_is_known_by_it() {
     await_questions(&server, 1);
     server.put(GCP_PREEMPTED, "TRUE");
     stop(&cluster, "n1");
-    prints(&cluster, &["node", "show", "n1"], &["n1 is taken away in ", "(GCP preemption)"]);
+    prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
 }

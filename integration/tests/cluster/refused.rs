@@ -8,24 +8,24 @@ fn a_job_that_is_too_big_waits_and_says_why() {
     let cluster = Cluster::start(2);
     let ran = cluster.yard(&["submit", "--cpus", "1000", "--", "hostname"]).ok();
     assert_eq!(ran.out, "0\n", "{ran}");
-    ran.says(&["warning: 0 of the 2 machines of the cluster could ever run a share of it"]);
+    ran.says(&["warning: the job will stay queued: it needs 1 node with 1000 CPUs"]);
 
     let why = cluster.yard(&["why", "last"]).ok();
     assert!(!why.out.contains("at most 0 CPUs"), "both machines are idle: {why}");
     for part in [
         "job 0 (hostname) is Queued\n",
-        "it waits: Unsatisfiable\n",
-        "wants 1 node with 1000 CPUs",
-        "0 of 2 nodes could ever give that, 0 can now\n",
-        "the others: 2 with too few CPUs\n",
-        " are free on any one\n",
+        "pending reason: Unsatisfiable\n",
+        "needs 1 node with 1000 CPUs",
+        "0 of 2 nodes could ever run it, 0 can now\n",
+        "other nodes: 2 with too few CPUs\n",
+        " are free on any one node\n",
     ] {
         assert!(why.out.contains(part), "{part:?} is not in {why}");
     }
 
     // More nodes than there are, each of which would do.
     let ran = cluster.yard(&["submit", "--nodes", "3", "--cpus", "0.1", "--", "hostname"]).ok();
-    ran.says(&["warning: 2 of the 2 machines of the cluster could ever run a share of it"]);
+    ran.says(&["it needs 3 nodes with 0.1 CPUs", "only 2 nodes could ever run it"]);
     let why = cluster.json(&["why", "last"]);
     assert_eq!(why["reason"], "Unsatisfiable", "{why}");
 
@@ -61,7 +61,7 @@ fn what_did_not_run_says_why_in_words() {
     let start = "attempt 1 ended: StartFailed(not found), first at rank 0 on n1, ";
     let program = "  the program /nonexistent/program: not found\n";
     let tail = "    | yard: /nonexistent/program did not start: not found\n";
-    why("0", &[start, program, tail, "  next: nothing; it is not tried again\n"]);
+    why("0", &[start, program, tail, "  next: nothing; the task is not retried\n"]);
 
     submit(&["--workdir", "/nonexistent/place"], "true");
     cluster.wait(1);
@@ -71,7 +71,7 @@ fn what_did_not_run_says_why_in_words() {
         &[
             "PrepareFailed(Workdir)",
             tail,
-            "  try: look at all that was written: yard logs 1 --prepare\n",
+            "  try: read the preparation log: yard logs 1 --prepare\n",
         ],
     );
 
@@ -80,13 +80,13 @@ fn what_did_not_run_says_why_in_words() {
     fs::write(&file, text).expect("a file can be written");
     cluster.yard(&["submit", "after.yaml"]).ok();
     cluster.wait(2);
-    let waited = "  it waited for the success of job 0, which is Failed\n";
-    why("2", &["it ended without a start: DependencyFailed\n", waited, "  try: yard why 0\n"]);
+    let waited = "  the job depends on the success of job 0, which is Failed\n";
+    why("2", &["the task never started: DependencyFailed\n", waited, "  try: yard why 0\n"]);
 
     submit(&["--hold"], "true");
     cluster.yard(&["cancel", "3", "--reason", "no more"]).ok();
     cluster.wait(3);
-    why("3", &["it ended without a start: Cancelled\n", "  cancelled by ", ": no more\n"]);
+    why("3", &["the task never started: Cancelled\n", "  cancelled by ", ": no more\n"]);
     let show = cluster.yard(&["show", "3"]).ok();
     assert!(show.out.contains("cancelled  by ") && show.out.contains(": no more\n"), "{show}");
 

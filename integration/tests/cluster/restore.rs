@@ -207,13 +207,13 @@ fn one_disk_of_three_is_enough() {
     let address = cluster.port.address();
     let words = ["coordinator", "restore", &left, "--folder", &folder, "--address", &address];
     let restore = || cluster.yard(&[&words[..], &["--yes"]].concat());
-    restore().exits(1).says(&["the coordinator runs; stop it first"]);
+    restore().exits(1).says(&["the coordinator is running; stop it first"]);
     (1..=3).for_each(|id| cluster.kill(&part(id)));
     restore().exits(1).says(&["is not empty"]);
     fs::remove_dir_all(cluster.dev("coordinator-3")).expect("it was there");
     fs::remove_dir_all(&folder).expect("it was there");
     let nothing = ["coordinator", "restore", "/", "--folder", &folder, "--yes"];
-    cluster.yard(&nothing).exits(1).says(&["/ is not the folder of a coordinator"]);
+    cluster.yard(&nothing).exits(1).says(&["/ is not a coordinator's data directory"]);
     cluster.yard(&words).exits(64).says(&["0 live of 1 known", "will be lost", "add --yes"]);
     restore().ok().says(&["restored in", "next: yard coordinator run"]);
 

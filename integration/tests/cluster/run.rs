@@ -66,7 +66,7 @@ fn a_failing_rank_gives_its_code_and_its_name() {
         "job 0 is Failed (Exited(42))\n",
         "attempt 1 ended: Exited(42), first at rank 2 on n2",
         "whose fault: yours: the code failed, or exceeded a limit\n",
-        "next: nothing; it is not tried again\n",
+        "next: nothing; the task is not retried\n",
     ]);
     assert_eq!(ran.err.matches("last words").count(), 1, "it is shown once: {ran}");
     assert_eq!(cluster.wait(0), 42);

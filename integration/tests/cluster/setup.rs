@@ -63,7 +63,7 @@ fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
     lab.await_stage(1, "Running");
     let waits = cluster.submit(&["--", "true"]);
     let why = cluster.yard(&["why", &waits.to_string()]).ok();
-    assert!(why.out.contains("1 where the setup of the pool is not done"), "{why}");
+    assert!(why.out.contains("1 with unfinished pool setup"), "{why}");
     let shown = cluster.yard(&["node", "show", "n1"]).ok();
     for part in ["reason   Setup\n", "setup    revision 1 running, since ", "Setup since "] {
         assert!(shown.out.contains(part), "{part:?} is not in {shown}");

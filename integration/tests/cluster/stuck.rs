@@ -36,10 +36,10 @@ fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
     let waits = cluster.submit(&["--", "true"]);
     let why = await_some("it is known why the next one waits", || {
         let why = cluster.yard(&["why", &waits.to_string()]).ok();
-        why.out.contains("it waits: Resources\n").then_some(why)
+        why.out.contains("pending reason: Resources\n").then_some(why)
     });
     let holds = format!("held by job {hangs} (1 node)\n");
-    for part in ["1 of 1 node could ever give that, 0 can now\n", &holds] {
+    for part in ["1 of 1 node could ever run it, 0 can now\n", &holds] {
         assert!(why.out.contains(part), "{part:?} is not in {why}");
     }
     // Nor is it forgotten with the agent.

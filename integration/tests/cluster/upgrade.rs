@@ -92,7 +92,7 @@ fn assert_agreed(cluster: &Cluster) {
     for id in 1..=3 {
         let log = fs::read_to_string(cluster.dev(&format!("{}.log", part(id))));
         let log = log.expect("every member has a log");
-        for word in ["members differ", "cannot be compared", "panicked"] {
+        for word in ["coordinators differ", "cannot be compared", "panicked"] {
             assert!(!log.contains(word), "member {id}: {log}");
         }
     }
@@ -112,7 +112,7 @@ fn between(trio: &Trio) {
     let cluster = &trio.cluster;
     let refused = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(1);
     let version = version(&program(), cluster);
-    let named = format!("member 1 (version {version}) understands levels up to {LEVEL}");
+    let named = format!("coordinator 1 (version {version}) supports levels up to {LEVEL}");
     refused.says(&["[Y3007]", &named]);
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains(&format!("until these coordinators support {NEXT}")), "{status}");

@@ -37,7 +37,7 @@ fn the_last_lines_outlive_their_machine() {
     std::fs::rename(folder.join("logs"), cluster.home.path("gone")).expect("it can be renamed");
     gate.starts(0, 2);
     let shown = cluster.yard(&["logs", &job.to_string(), "--attempt", "1"]).ok();
-    shown.says(&["the machine is gone", "bytes of rank 0 is missing"]);
+    shown.says(&["the node is unreachable", "bytes of rank 0 is missing"]);
     assert!(shown.out.starts_with("1\n2\n3\n"), "{}", &shown.out[..100]);
     assert!(shown.out.ends_with("\n899999\n900000\nready\n"));
     let least = (256 << 10) + (4 << 20);
@@ -82,7 +82,7 @@ fn every_member_shows_the_copies_of_a_machine_that_is_cut_off_as_root() {
         let at = format!("{}:{PORT}", Network::address(member));
         let ran = trio.yard(&["logs", &job, "--attempt", "1", "--address", &at]).ok();
         assert_eq!(ran.out, "first\nlast\n", "member {member}: {ran}");
-        ran.says(&["the machine is gone"]);
+        ran.says(&["the node is unreachable"]);
     }
     let ran = following.end();
     assert_eq!((ran.code, ran.out.as_str()), (0, "first\nlast\n"), "{ran}");

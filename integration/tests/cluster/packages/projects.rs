@@ -153,7 +153,7 @@ fn a_job_that_no_node_has_the_installer_for_is_warned_with_that_cause_as_root() 
         let python = format!("python={file}");
         let words = ["submit", "--cpus", "0.1", "--code", ".", "--set", &python, "--", "true"];
         let ran = hosts.yard(&words).ok();
-        assert!(ran.says(&[cause]).err.find("ask for less").is_none(), "{ran}");
+        assert!(ran.says(&[cause]).err.find("request fewer").is_none(), "{ran}");
     }
 }
 

@@ -65,11 +65,11 @@ fn a_program_of_the_node_mounts_what_an_operator_describes() {
     hosts.yard(&["mount", "create", "fast", "tmpfs"]).ok();
     let lost = dry(&job("command: 'true'\noutputs: {model: {path: /data/m}}\n\
                          mounts: [{name: fast, path: /data}]"));
-    lost.says(&["outputs.model", "in memory, which goes with the attempt"]);
+    lost.says(&["outputs.model", "in memory, which is deleted with the attempt"]);
     hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).ok();
     let lost = dry(&job("command: 'true'\ncheckpoint: /data/run\n\
                          mounts: [{name: sets, path: /data}]"));
-    lost.says(&["checkpoint.dir", "that is only read"]);
+    lost.says(&["checkpoint.dir", "that is read-only"]);
     hosts.yard(&["mount", "create", "runs", "s3", "runs"]).ok();
     let noted = dry(&job("command: 'true'\ncheckpoint: /data/run\n\
                           mounts: [{name: runs, path: /data}]"));
