@@ -2,7 +2,7 @@
 
 use super::peer::{self, Peer, PeerError, PrincipalKind, SCHEME};
 use super::token::unhex;
-use super::{IdentityError, Principal};
+use super::IdentityError;
 use crate::tls;
 use data_encoding::HEXLOWER;
 use rustls::RootCertStore;
