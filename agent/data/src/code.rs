@@ -24,7 +24,7 @@ pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: unpack DIRECTORY");
         return ExitCode::from(64);
     };
-    ended("the files of the job cannot be made", unpack_to(Path::new(&directory)))
+    ended("cannot unpack the job's code", unpack_to(Path::new(&directory)))
 }
 
 fn unpack_to(directory: &Path) -> Result<(), Box<dyn Error>> {
@@ -41,7 +41,7 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: pack LOGIN DIRECTORY");
         return ExitCode::from(64);
     };
-    ended("it cannot be read", pack(&login, Path::new(&directory)))
+    ended("the directory cannot be read", pack(&login, Path::new(&directory)))
 }
 
 fn pack(login: &str, directory: &Path) -> Result<(), Box<dyn Error>> {
@@ -56,7 +56,9 @@ fn pack(login: &str, directory: &Path) -> Result<(), Box<dyn Error>> {
         bytes = bytes.saturating_add(path.metadata()?.len());
         if bytes > CODE_BYTES_MAX {
             let most = CODE_BYTES_MAX >> 20;
-            return Err(io::Error::other(format!("more than {most} MiB are not copied")));
+            return Err(io::Error::other(format!(
+                "the directory exceeds the copy limit of {most} MiB"
+            )));
         }
         hash_file(path)
     })?;

@@ -130,14 +130,14 @@ pub(crate) async fn bring(
     let mut filled = fill(source, blob, slot, (&entry, source.is_remote())).await;
     if source.is_remote() && matches!(filled, Ok(Filled::Other)) {
         // What lay on the disk, or what another node gave, may have been damaged.
-        source.go_alone("its bytes are not those of their digest");
+        source.go_alone("a layer does not match its digest");
         filled = fill(source, blob, slot, (&entry, false)).await;
     }
     let blame = if source.is_remote() { Blame::Source } else { Blame::Job };
     let (failure, keeps_blob) = match filled {
         Ok(Filled::Whole) => return Ok(()),
         Ok(Filled::Other) => {
-            let why = format!("its layer {} has other bytes than its digest says", blob.digest);
+            let why = format!("layer {} does not match its digest", blob.digest);
             (Failure { blame, why }, false)
         }
         Err(failure) => {
@@ -234,7 +234,7 @@ async fn download_once(
         held += data.len() as u64;
         if held > size {
             return Err(Failure::of_job(format!(
-                "its layer {} is longer than it says",
+                "layer {} is larger than its declared size",
                 blob.digest
             )));
         }
@@ -245,7 +245,7 @@ async fn download_once(
         blocking(write).await?;
         progress.send_replace(Progress { held, size });
     }
-    let why = || format!("its layer {} ends after {held} of {size} bytes", blob.digest);
+    let why = || format!("layer {} is truncated: got {held} of {size} bytes", blob.digest);
     match () {
         () if size > 0 && held == size => Ok(()),
         () if source.is_remote() => Err(Failure::of_source(why())),

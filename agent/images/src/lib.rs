@@ -180,8 +180,8 @@ impl From<io::Error> for Failure {
     /// Of the node's own disk.
     fn from(error: io::Error) -> Failure {
         Failure::of_node(match is_full(&error) {
-            true => "the disk of the node has no room for it; an operator frees some".to_string(),
-            false => format!("it cannot be kept on the node: {error}"),
+            true => "not enough disk space on the node; ask an operator to free some".to_string(),
+            false => format!("cannot store the image on the node: {error}"),
         })
     }
 }
@@ -191,5 +191,5 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Failure::of_node(format!("the work was cut off: {error}"))))
+    done.unwrap_or_else(|error| Err(Failure::of_node(format!("a background task failed: {error}"))))
 }

@@ -26,12 +26,12 @@ pub fn check_login(bytes: &[u8], host: &str) -> Result<(), String> {
 impl Login {
     /// The login for a registry. See [`check_login`].
     pub fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
-        let text = decode::text(bytes).map_err(|_| "is no text")?;
+        let text = decode::text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();
         if !text.starts_with('{') {
             return Login::of_pair(text).ok_or_else(|| "is not USER:PASSWORD".into());
         }
-        let config: Value = serde_json::from_str(text).map_err(|_| "is no valid JSON")?;
+        let config: Value = serde_json::from_str(text).map_err(|_| "is not valid JSON")?;
         let of_host = |part: &str| {
             let mut all = config[part].as_object()?.iter();
             all.find(|(name, _)| registry_host(name).is_ok_and(|name| name == host))
@@ -41,7 +41,10 @@ impl Login {
         let helper = of_host("credHelpers").unwrap_or(&config["credsStore"]).as_str();
         found.ok_or_else(|| match helper {
             Some(helper) => {
-                format!("leaves {host} to docker-credential-{helper}, which is not run")
+                format!(
+                    "uses docker-credential-{helper} for {host}, but credential helpers are \
+                     not supported"
+                )
             }
             None => format!("has no password for {host}"),
         })

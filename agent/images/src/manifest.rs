@@ -126,7 +126,7 @@ pub(crate) fn architecture() -> &'static str {
 }
 
 fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Failure> {
-    let damaged = |_| Failure::of_job(format!("its {what} is not valid; build it again"));
+    let damaged = |_| Failure::of_job(format!("the image's {what} is invalid; rebuild the image"));
     serde_json::from_slice(bytes).map_err(damaged)
 }
 
@@ -138,8 +138,9 @@ fn shown(text: &str) -> String {
 impl Descriptor {
     fn blob(&self) -> Result<Blob, Failure> {
         let digest = Digest::parse(&self.digest);
-        let digest =
-            digest.ok_or_else(|| Failure::of_job("it has digests that are not SHA-256"))?;
+        let digest = digest.ok_or_else(|| {
+            Failure::of_job("the image uses digests other than SHA-256, which are not supported")
+        })?;
         Ok(Blob { digest, size: Some(self.size), member: None })
     }
 
@@ -148,10 +149,13 @@ impl Descriptor {
         let kind = self.media_type.as_deref().unwrap_or("tar");
         let is_foreign = kind.contains("foreign") || kind.contains("nondistributable");
         if is_foreign || self.urls.as_ref().is_some_and(|urls| !urls.is_empty()) {
-            return Err(Failure::of_job("it has layers that lie elsewhere; push it with all"));
+            return Err(Failure::of_job(
+                "the image has foreign layers, which are stored elsewhere; push it with all \
+                 its layers",
+            ));
         }
         if !kind.contains("tar") || kind.contains("encrypted") || kind.contains("helm") {
-            let why = format!("it is no container image: it has a part of {}", shown(kind));
+            let why = format!("not a container image: unsupported media type {}", shown(kind));
             return Err(Failure::of_job(why));
         }
         self.blob()
@@ -170,7 +174,7 @@ fn misfit<'a>(has: impl Iterator<Item = &'a Platform>, architecture: &str) -> Fa
     let has = has.filter(|one| one.os != "unknown").take(8);
     let has: Vec<_> = has.map(|one| shown(&format!("{}/{}", one.os, one.architecture))).collect();
     Failure::of_job(format!(
-        "it is for {}, and the node is linux/{architecture}; build it with --platform \
+        "the image is for {}, but the node is linux/{architecture}; build it with --platform \
          linux/{architecture}",
         has.join(", ")
     ))
@@ -185,7 +189,9 @@ pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Fai
             let layers = counted(layers.collect::<Result<_, _>>()?)?;
             Ok(Document::Manifest { config: config.blob()?, layers })
         }
-        Listed { .. } => Err(Failure::of_job("its manifest is of schema 1; push it again")),
+        Listed { .. } => Err(Failure::of_job(
+            "manifest schema 1 is not supported; push the image again with a current tool",
+        )),
     }
 }
 
@@ -201,7 +207,9 @@ fn choose(all: &[Descriptor], architecture: &str) -> Result<Blob, Failure> {
 fn counted(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
     match layers.len() {
         1..=IMAGE_LAYERS_MAX => Ok(layers),
-        count => Err(Failure::of_job(format!("it has {count} layers; 1 to {IMAGE_LAYERS_MAX}"))),
+        count => Err(Failure::of_job(format!(
+            "the image has {count} layers; expected 1 to {IMAGE_LAYERS_MAX}"
+        ))),
     }
 }
 
@@ -216,7 +224,10 @@ pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure
     if texts().map(String::len).sum::<usize>() > CONFIG_BYTES_MAX
         || texts().any(|t| t.contains('\0'))
     {
-        let why = format!("its ENV and ENTRYPOINT have a NUL, or over {CONFIG_BYTES_MAX} bytes");
+        let why = format!(
+            "the image's ENV, ENTRYPOINT and WORKDIR contain a NUL byte or exceed \
+             {CONFIG_BYTES_MAX} bytes"
+        );
         return Err(Failure::of_job(why));
     }
     let env = env.iter().flatten().filter_map(|one| one.split_once('='));
@@ -247,8 +258,8 @@ fn named<T>(
     match found.is_empty() {
         false => Ok(found),
         true => Err(Failure::of_job(format!(
-            "name one of its images behind a colon: {}",
-            if known.is_empty() { "it has none with a name".into() } else { known.join(", ") }
+            "select an image by appending :NAME; available names: {}",
+            if known.is_empty() { "none".into() } else { known.join(", ") }
         ))),
     }
 }
@@ -280,7 +291,9 @@ impl Saved {
     /// Its configuration, whose digest is what Docker calls the id of the image.
     pub(crate) fn config(&self) -> Result<Blob, Failure> {
         let digest = digest_in(&self.config);
-        let digest = digest.ok_or_else(|| Failure::of_job("it is older than Docker 1.10"))?;
+        let digest = digest.ok_or_else(|| {
+            Failure::of_job("archives from Docker versions before 1.10 are not supported")
+        })?;
         Ok(Blob { digest, size: None, member: Some(self.config.clone()) })
     }
 
@@ -294,7 +307,9 @@ impl Saved {
             Some(Blob { digest, size: None, member: Some(member.clone()) })
         };
         let layers = self.layers.iter().enumerate().map(layer).collect::<Option<_>>();
-        counted(layers.ok_or_else(|| Failure::of_job("it has more layers than it knows of"))?)
+        counted(layers.ok_or_else(|| {
+            Failure::of_job("the archive has more layers than the image configuration lists")
+        })?)
     }
 }
 
@@ -332,7 +347,7 @@ mod tests {
             assert_eq!(blob.digest, digest(byte));
         }
         let why = document(&index, "riscv64").unwrap_err().why;
-        assert!(why.contains("linux/arm64, and the node is linux/riscv64"), "{why}");
+        assert!(why.contains("linux/arm64, but the node is linux/riscv64"), "{why}");
     }
 
     #[test]

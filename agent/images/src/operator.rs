@@ -146,14 +146,14 @@ pub async fn remove(
         let in_use = cache::in_use(&images.paths)?;
         let refusal = match () {
             () if named.is_empty() => {
-                let why = format!("not on {node}; see yard image ls --node {node}");
+                let why = format!("not cached on {node}; see `yard image ls --node {node}`");
                 return Err(Failure::of_job(why));
             }
             () if named.iter().any(|one| in_use.contains(&one.image.keys()[0])) => {
-                Some(format!("a job on {node} runs in it; wait for its end"))
+                Some(format!("in use by a job on {node}; wait for the job to finish"))
             }
             () if named.iter().any(|one| images.is_preloaded(one)) => {
-                Some(format!("the pool of {node} wants it there; change --preload of the pool"))
+                Some(format!("preloaded by the pool of {node}; change the pool's --preload first"))
             }
             () => None,
         };

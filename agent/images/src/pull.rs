@@ -112,7 +112,7 @@ impl<'a> Pull<'a> {
 
     async fn digest(&self, request: &Request) -> Result<Digest, Failure> {
         let digest = Digest::parse(&self.text(request).await?);
-        digest.ok_or_else(|| Failure::of_job("its digest is not SHA-256"))
+        digest.ok_or_else(|| Failure::of_job("the image digest is not SHA-256"))
     }
 
     /// What the reference names now, for whoever asks.
@@ -161,7 +161,7 @@ impl<'a> Pull<'a> {
             return Ok(None);
         }
         let found = self.allowed_before(remote).await?;
-        self.note = found.map(|_| format!("{}; it runs the node's copy", after.why));
+        self.note = found.map(|_| format!("{}; using the node's copy", after.why));
         Ok(found)
     }
 
@@ -291,7 +291,7 @@ impl<'a> Pull<'a> {
             }
             below.push(next.digest);
         }
-        Err(Failure::of_job(format!("it has more than {INDEXES_MAX} indexes within each other")))
+        Err(Failure::of_job(format!("the image has more than {INDEXES_MAX} nested indexes")))
     }
 
     /// Says that these entries are used. Returns those that are not there.
@@ -346,7 +346,10 @@ impl<'a> Pull<'a> {
         while let Some(data) = self.source.next(&mut stream).await? {
             bytes.extend_from_slice(&data);
             if bytes.len() > IMAGE_DOCUMENT_BYTES_MAX {
-                let why = format!("{} has more than {IMAGE_DOCUMENT_BYTES_MAX} bytes", blob.digest);
+                let why = format!(
+                    "{} exceeds the limit of {IMAGE_DOCUMENT_BYTES_MAX} bytes",
+                    blob.digest
+                );
                 return Err(Failure::of_job(why));
             }
         }
@@ -355,7 +358,7 @@ impl<'a> Pull<'a> {
         if Digest(hash.finish()) == blob.digest {
             return Ok(bytes);
         }
-        let why = format!("{} has other bytes than its digest says", blob.digest);
+        let why = format!("the content of {} does not match its digest", blob.digest);
         self.source.go_alone(&why);
         Err(Failure {
             blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
@@ -442,7 +445,7 @@ impl<'a> Pull<'a> {
         // Else it would be kept under the digest of another one.
         match self.text(&Request::Stamp(file.path.clone())).await? == self.stamp {
             true => Ok(()),
-            false => Err(Failure::of_source("it has changed while it was read")),
+            false => Err(Failure::of_source("the image file changed while it was being read")),
         }
     }
 }

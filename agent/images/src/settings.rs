@@ -37,15 +37,15 @@ impl Default for Settings {
 impl Settings {
     /// Reads the section.
     pub fn read(section: &mut Section<'_>) -> Settings {
-        section.about("Certificates that registries are trusted by, beside those of the machine");
+        section.about("CA certificates for registries, in addition to the system's");
         let ca = section.optional::<AbsPath>("ca", "an absolute path");
-        section.about("The proxy for registries; if not set, HTTPS_PROXY of the agent");
+        section.about("Proxy for registries; defaults to the agent's HTTPS_PROXY");
         let proxy = section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
-        section.about("Hosts that are reached without that proxy");
+        section.about("Hosts that bypass the proxy");
         let no_proxy = section.optional("no_proxy", "hosts such as \".example.org,10.0.0.0/8\"");
-        section.about("Registries that are spoken to without TLS");
+        section.about("Registries to access over plain HTTP, without TLS");
         let plain = section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
-        section.about("Directories with files of the Container Device Interface");
+        section.about("Directories with Container Device Interface (CDI) specs");
         let usual = CDI.iter().filter_map(|at| at.parse().ok()).collect();
         let cdi_dirs = section.list_or::<AbsPath>("cdi_dirs", usual, LIST_MAX, "\"/etc/cdi\"");
         Settings {

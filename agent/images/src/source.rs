@@ -150,8 +150,8 @@ impl<'a> Source<'a> {
                 return Ok(Setup { volume, ..as_user(self.asker.identity.as_ref()) });
             };
             if self.asker.pull == Pull::Never {
-                let why = "the node lacks it, and image.pull is never: yard image pull, or a \
-                           pool's --preload";
+                let why = "the image is not cached on the node, and image.pull is never; run `yard \
+                     image pull`, or add the image to the pool's --preload";
                 return Err(Failure::of_job(why));
             }
             let login = (self.asker.login)().await?;
@@ -218,7 +218,12 @@ impl<'a> Source<'a> {
     /// From now on all comes from the registry.
     pub(crate) fn go_alone(&self, why: &str) {
         if !self.is_alone.swap(true, Ordering::Relaxed) {
-            tracing::info!(target: LOG_TARGET, image = %self.reference, why, "it comes from no other node any more");
+            tracing::info!(
+                target: LOG_TARGET,
+                image = %self.reference,
+                why,
+                "peer download disabled for this image pull"
+            );
         }
     }
 
@@ -228,7 +233,8 @@ impl<'a> Source<'a> {
             Stream::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
             Stream::Node(pieces, size) => {
                 let piece = timeout(NODE_SILENCE, pieces.next()).await;
-                let piece = piece.map_err(|_| "it says nothing".to_string());
+                let piece =
+                    piece.map_err(|_| "timed out waiting for data from the peer node".to_string());
                 let piece = piece.and_then(Option::transpose);
                 let piece = piece.inspect_err(|why| self.go_alone(why));
                 Ok(piece.map_err(Failure::of_source)?.map(|piece| {

@@ -33,7 +33,11 @@ impl PreloadList {
         if self.now() != references {
             let made = self.file.parent().map_or(Ok(()), fs::create_dir_all);
             if let Err(error) = made.and_then(|()| fs::write(&self.file, references.join("\n"))) {
-                tracing::warn!(target: LOG_TARGET, %error, "the next agent may remove images of the pool");
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    %error,
+                    "cannot save the preload list; its images may be evicted after a restart"
+                );
             }
         }
         let references = Some(references);

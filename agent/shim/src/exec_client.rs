@@ -18,13 +18,13 @@ use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 #[derive(Debug, Error)]
 pub enum ExecError {
     /// No shim listens.
-    #[error("its ranks do not run on this node, or were started by an earlier release")]
+    #[error("the job's ranks are not running on this node, or were started by an earlier release")]
     Nobody,
     /// The connection failed.
-    #[error("its shim cannot be reached")]
+    #[error("cannot connect to the job's shim")]
     Io(#[from] io::Error),
     /// What came is no answer.
-    #[error("its shim answered something that is not understood")]
+    #[error("the job's shim sent an invalid reply")]
     Strange,
 }
 

@@ -65,7 +65,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let places = std::fs::read_to_string(path).ok().and_then(|table| read(&table));
     let own = node_rank.parse::<usize>().ok();
     let Some((places, own)) = places.zip(own).filter(|(places, own)| *own < places.len()) else {
-        eprintln!("network check: {path} is no table with a node {node_rank}");
+        eprintln!("network check: {path} is not a valid node table with node rank {node_rank}");
         return ExitCode::FAILURE;
     };
     match listen(places[own].port).map(PeerReports::new) {
@@ -76,18 +76,18 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             let name = &places[own].name;
-            unreached
-                .iter()
-                .take(NAMED_MAX)
-                .for_each(|why| eprintln!("{name} does not reach {why}"));
+            unreached.iter().take(NAMED_MAX).for_each(|why| eprintln!("{name} cannot reach {why}"));
             let more = unreached.len().saturating_sub(NAMED_MAX);
             if more > 0 {
-                eprintln!("{name} does not reach {more} other nodes either");
+                eprintln!("{name} cannot reach {more} other nodes either");
             }
             ExitCode::FAILURE
         }
         Err(error) => {
-            eprintln!("network check: port {} of {}: {error}", places[own].port, places[own].name);
+            eprintln!(
+                "network check: cannot listen on port {} of {}: {error}",
+                places[own].port, places[own].name
+            );
             ExitCode::FAILURE
         }
     }

@@ -239,7 +239,7 @@ impl Machine<'_> {
         self.connections.get_or_insert_with(|| {
             sockets::all().unwrap_or_else(|error| {
                 // A kernel that does not tell; silence is then judged by everything else.
-                tracing::debug!(target: LOG_TARGET, %error, "connections cannot be looked at");
+                tracing::debug!(target: LOG_TARGET, %error, "cannot read socket statistics");
                 BTreeMap::new()
             })
         })

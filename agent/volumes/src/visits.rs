@@ -29,7 +29,12 @@ pub fn volume_for(
     match (kind.is_of_node(), kind.name) {
         (true, _) => {}
         (false, "local") => return Ok(VolumeSource::Local(spec.source.to_string())),
-        (false, _) => return Err("it is memory that each job has for itself".into()),
+        (false, _) => {
+            return Err(
+                "an in-memory volume is private to each job, and cannot be accessed outside it"
+                    .into(),
+            );
+        }
     }
     let owner_alone = kind.is_of_user.then_some(owner);
     let visits_alone = kind.uploads_late(spec.read_only).then(|| "visits".into());

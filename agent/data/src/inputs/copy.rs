@@ -28,7 +28,8 @@ const PIECE_BYTES: u64 = 64 << 20;
 const BRIEF: Duration = Duration::from_secs(2);
 /// What is no bound.
 const LONG: Duration = Duration::from_secs(365 * 24 * 3_600);
-const LATE: &str = "to copy it takes more than half of the job's prepare_timeout; raise that";
+const LATE: &str =
+    "copying takes more than half of the job's prepare_timeout; raise prepare_timeout";
 
 /// Runs it.
 #[must_use]
@@ -54,7 +55,10 @@ pub(super) fn time_limit(order: &Order) -> Instant {
 /// Says why an input is not copied. The job reads its source.
 pub(super) fn say_why(order: &Order, input: &Input, why: &str) {
     let (id, path) = (&input.spec.id, &input.path);
-    eprintln!("inputs.{id}: not copied to node {}, and read from {path}: {why}", order.node);
+    eprintln!(
+        "inputs.{id}: not cached on node {}, reading directly from {path}: {why}",
+        order.node
+    );
 }
 
 /// Why there is no copy.
@@ -111,23 +115,27 @@ pub(super) fn copy(
     let id = &input.spec.id;
     // A job of somebody else may take its time, or be stopped.
     let (until_free, late) = match is_public {
-        true => (until.min(Instant::now() + BRIEF), "a job of another account copies it now"),
+        true => (until.min(Instant::now() + BRIEF), "another user's job is copying the input"),
         false => (until, LATE),
     };
-    let waits = || println!("inputs.{id}: another job copies the same: this one waits for it");
+    let waits = || println!("inputs.{id}: waiting for another job that is copying the same input");
     let entry = Entry::take_until(cache, &key, until_free, waits).map_err(|error| {
         if error.kind() == io::ErrorKind::TimedOut { late.into() } else { Problem::from(error) }
     })?;
     if entry.is_whole() {
         entry.touch()?;
-        println!("inputs.{id}: node {} has a copy already", order.node);
+        println!("inputs.{id}: already cached on node {}", order.node);
         *held = Some(entry);
         return Ok(key);
     }
     let free = disk::free_beyond(cache, CACHE_SPARED_PERCENT);
     let room = order.bytes_max.min(free);
     if bytes > room {
-        let why = format!("it has {} MiB, and {} MiB are free for it", bytes >> 20, room >> 20);
+        let why = format!(
+            "the input needs {} MiB, but only {} MiB of cache space is available",
+            bytes >> 20,
+            room >> 20
+        );
         return Err(why.as_str().into());
     }
     entry.clear()?;
@@ -135,7 +143,11 @@ pub(super) fn copy(
     let progress = Progress::new(id, &target, bytes, until);
     let copied = fill(source, &target, &progress).and_then(|after| {
         // Whoever changes it meanwhile makes another one.
-        if after != hash { Err(io::Error::other("it changes while it is copied")) } else { Ok(()) }
+        if after != hash {
+            Err(io::Error::other("the input changed while it was being copied"))
+        } else {
+            Ok(())
+        }
     });
     if let Err(error) = copied.and_then(|()| entry.finish()) {
         let _ = entry.clear();
@@ -247,7 +259,7 @@ impl Sum {
     fn add(&self, path: &Path, found: &Metadata) -> io::Result<()> {
         let is_file = found.is_file();
         if !is_file && !found.is_dir() {
-            return Err(io::Error::other("it is neither a file nor a directory"));
+            return Err(io::Error::other("not a regular file or directory"));
         }
         let mut hash = Sha256::default();
         // Of a directory only its name counts: what is in it is seen by itself.

@@ -39,8 +39,8 @@ fn find(
         let (id, path) = (&input.spec.id, Path::new(&input.path));
         let Some(lack) = look(path, input, &order.node)? else {
             if let Some(other) = input.other.as_deref().filter(|other| Path::new(other).exists()) {
-                let why = format!("it is both {} and {other}", path.display());
-                let fix = "give the mount another path, or name the file by its absolute one";
+                let why = format!("ambiguous path: both {} and {other} exist", path.display());
+                let fix = "use an absolute path, or mount the volume elsewhere";
                 return Ok(Some(format!("inputs.{id}: {}: {why}; {fix}", input.spec.path)));
             }
             answer(THERE)?;
@@ -80,25 +80,27 @@ fn look(path: &Path, input: &Input, node: &str) -> io::Result<Option<Lack>> {
         Ok(_) => AccessFlags::R_OK,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             let place = match input.lies {
-                Location::OnNode => format!("is not on node {node}"),
-                Location::OnVolume => "is not on its volume".to_string(),
-                Location::InCode => "does not travel with the job".to_string(),
+                Location::OnNode => format!("does not exist on node {node}"),
+                Location::OnVolume => "does not exist on its volume".to_string(),
+                Location::InCode => "is not in the job's uploaded code".to_string(),
                 Location::InTemp => {
-                    let why = "the job has its own /tmp, /var/tmp and /dev/shm, which begin empty";
-                    return closed(format!("{shown} cannot be there: {why}"));
+                    let why = "each job starts with its own empty /tmp, /var/tmp and /dev/shm";
+                    return closed(format!("{shown} is not visible to the job: {why}"));
                 }
             };
             let why = format!("{shown} {place}{}", plain(instead(path)));
             return Ok(Some(Lack { why, is_final: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return closed(format!("{shown} is not open to the account of the job"));
+            return closed(format!("{shown} is not accessible to the job's user"));
         }
-        Err(error) => return Err(io::Error::other(format!("{shown} on node {node}: {error}"))),
+        Err(error) => {
+            return Err(io::Error::other(format!("cannot access {shown} on node {node}: {error}")));
+        }
     };
     match access(path, wanted) {
         Ok(()) => Ok(None),
-        Err(_) => closed(format!("{shown} may not be read by the account of the job")),
+        Err(_) => closed(format!("{shown} is not readable by the job's user")),
     }
 }
 
@@ -128,10 +130,10 @@ fn told(above: &Path, name: &str) -> String {
         [] => format!("; {above} is empty"),
         // Everybody knows what is there.
         _ if above.to_string() == "/" => String::new(),
-        few if few.len() <= TOLD_MAX => format!("; {above} has {}", few.join(", ")),
+        few if few.len() <= TOLD_MAX => format!("; {above} contains {}", few.join(", ")),
         many => {
             let more = many.len() - TOLD_MAX;
-            format!("; {above} has {} and {more} more", many[..TOLD_MAX].join(", "))
+            format!("; {above} contains {} and {more} more", many[..TOLD_MAX].join(", "))
         }
     }
 }
@@ -175,12 +177,18 @@ mod tests {
         }
         let here = place.path().display();
         for (path, why) in [
-            ("imagnet", format!("{here}/imagnet is not on node n1; did you mean {here}/imagenet?")),
+            (
+                "imagnet",
+                format!("{here}/imagnet does not exist on node n1; did you mean {here}/imagenet?"),
+            ),
             (
                 "x/y/z",
-                format!("{here}/x/y/z is not on node n1; {here} has a, b, imagenet and 1 more"),
+                format!(
+                    "{here}/x/y/z does not exist on node n1; {here} contains a, b, imagenet and \
+                     1 more"
+                ),
             ),
-            ("a/sets", format!("{here}/a/sets is not on node n1; {here}/a is empty")),
+            ("a/sets", format!("{here}/a/sets does not exist on node n1; {here}/a is empty")),
         ] {
             let (answers, mistake) = found(vec![
                 input(&at("mnist"), Location::OnNode, false),
@@ -194,7 +202,9 @@ mod tests {
     #[test]
     fn what_is_closed_to_the_job_is_a_mistake_also_if_it_could_do_without() {
         let own = input(Path::new("/tmp/no/such/sets"), Location::InTemp, true);
-        assert!(found(vec![own]).1.unwrap().contains("/tmp/no/such/sets cannot be there: "));
+        assert!(
+            found(vec![own]).1.unwrap().contains("/tmp/no/such/sets is not visible to the job: ")
+        );
         // Root reads everything.
         let place = tempfile::tempdir().unwrap();
         let file = place.path().join("one");
@@ -203,7 +213,7 @@ mod tests {
         let (answers, mistake) = found(vec![input(&file, Location::OnNode, true)]);
         match nix::unistd::geteuid().is_root() {
             true => assert_eq!((answers, mistake), (vec![THERE.to_string()], None)),
-            false => assert!(mistake.unwrap().contains("may not be read by the account")),
+            false => assert!(mistake.unwrap().contains("is not readable by the job's user")),
         }
     }
 
@@ -212,8 +222,8 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let gone = place.path().join("gone");
         for (lies, why) in [
-            (Location::OnVolume, "is not on its volume"),
-            (Location::InCode, "does not travel with the job"),
+            (Location::OnVolume, "does not exist on its volume"),
+            (Location::InCode, "is not in the job's uploaded code"),
         ] {
             let (_, mistake) = found(vec![input(&gone, lies, false)]);
             assert!(mistake.unwrap().contains(why));
@@ -221,6 +231,6 @@ mod tests {
         }
         let other = Some(place.path().display().to_string());
         let both = Input { other, ..input(place.path(), Location::OnVolume, false) };
-        assert!(found(vec![both]).1.unwrap().contains("it is both "));
+        assert!(found(vec![both]).1.unwrap().contains("ambiguous path: both "));
     }
 }

@@ -47,7 +47,7 @@ fn one(order: &Order, input: &Input, until: Instant, answer: &mut Answer) -> io:
     // A thread can have a root and rights of its own, and they go with it.
     let work = || copy_from(place, order, input, until);
     let copied = std::thread::scope(|scope| scope.spawn(work).join());
-    match copied.unwrap_or_else(|_| Err("the program failed".into())) {
+    match copied.unwrap_or_else(|_| Err("the copy thread panicked".into())) {
         // Held until it is written down that it is used.
         Ok((key, _held)) => answer.add(&key),
         Err(Problem { is_closed: true, .. }) => answer.add(PRIVATE),

@@ -90,7 +90,8 @@ fn take(root: &Path, part: Part, visit: &Visit<'_>) -> io::Result<Vec<Part>> {
                 let path = root.join(&name);
                 let metadata = fs::metadata(&path).map_err(|error| with_path(&path, &error))?;
                 if metadata.is_dir() && leads_up(root, &name) {
-                    let why = io::Error::other("it is a link to a directory above it");
+                    let why =
+                        io::Error::other("symlink loop: the link points to a parent directory");
                     return Err(with_path(&path, &why));
                 }
                 visit(&name, &metadata).map_err(|error| with_path(&path, &error))?;
@@ -150,6 +151,9 @@ mod tests {
         assert_eq!(seen(&at("a/b/7")).unwrap().len(), 1, "a file is all that there is");
         symlink("..", at("a/up")).unwrap();
         let error = seen(root.path()).unwrap_err().to_string();
-        assert!(error.contains("a/up: it is a link to a directory above it"), "{error}");
+        assert!(
+            error.contains("a/up: symlink loop: the link points to a parent directory"),
+            "{error}"
+        );
     }
 }

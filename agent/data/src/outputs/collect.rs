@@ -69,7 +69,8 @@ struct ResolvedPath<'a> {
 
 impl Collector {
     fn open(home: &Path) -> io::Result<Collector> {
-        let plan = Plan::read(home).ok_or_else(|| io::Error::other("the plan is unreadable"))?;
+        let plan = Plan::read(home)
+            .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
         let (scratch, image) = (plan.open(home, Base::Scratch), plan.open(home, Base::Image));
         let baseline = Baseline::open(home)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
@@ -102,7 +103,7 @@ impl Collector {
         if let Some(place) = &self.plan.searched
             && let Err(cause) = self.collect_undeclared(place)
         {
-            let note = format!("some files could not be kept: {cause}");
+            let note = format!("cannot collect some files: {cause}");
             notes.insert(self.plan.undeclared_name.clone(), note);
         }
         notes
@@ -123,7 +124,7 @@ impl Collector {
     fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let path = &output.path;
         let found = match &output.source {
-            Source::Volume => return Err(format!("{path} is on a volume, and stays there")),
+            Source::Volume => return Err(format!("{path} is on a volume, so it is not collected")),
             Source::Permanent => fs::canonicalize(&output.job_path).map(|real| Ok((None, real))),
             Source::Temporary(place) => self.enter(place.base).and_then(|base| {
                 let relative = Path::new(".").join(&place.path);
@@ -153,7 +154,7 @@ impl Collector {
         found.base.map(|base| self.enter(base)).transpose().map_err(|error| failed(&error))?;
         let destination = Path::new(&self.plan.destination).join(name);
         if fs::canonicalize(&destination).is_ok_and(|real| real.starts_with(&found.path)) {
-            return Err(failed(&"it contains the agent's own directory"));
+            return Err(failed(&"the path contains the agent's data directory"));
         }
         let is_unchanged = !self.has_new_files(found).unwrap_or(true);
         let to = match Path::new(path).file_name() {

@@ -59,7 +59,12 @@ impl CondaFile {
                     "pip" => found.pip.extend(texts(node)?),
                     "sel(linux)" | "sel(unix)" => found.packages.push(text(node)?),
                     "sel(osx)" | "sel(win)" => {}
-                    other => return Err(wrong(item, &format!("{other}: is unknown; use pip:"))),
+                    other => {
+                        return Err(wrong(
+                            item,
+                            &format!("unknown key {other}; did you mean pip?"),
+                        ));
+                    }
                 }
             }
         }

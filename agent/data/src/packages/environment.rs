@@ -69,7 +69,8 @@ impl Builder<'_> {
         let mut tried = 0;
         loop {
             tried += 1;
-            let waits = || println!("waiting for another job that creates the same environment");
+            let waits =
+                || println!("waiting for another job that is creating the same environment");
             let entry = Entry::take(cache, &name, waits).map_err(Failure::at(cache))?;
             answer.add(&name).map_err(Failure::at(cache))?;
             let path = entry.path().to_path_buf();
@@ -90,7 +91,9 @@ impl Builder<'_> {
                 warnings.dedup();
                 return Ok(Ready { directory: path.join(ENVIRONMENT), warnings });
             }
-            println!("the job's own projects have other dependencies than in the last job");
+            println!(
+                "the dependencies of the job's local projects have changed since the last job"
+            );
             let tree: &[u8] = if tried == KEYS_MAX { &self.order.tree } else { &[] };
             name = key([name.as_bytes(), required.as_bytes(), tree]);
         }
@@ -159,7 +162,7 @@ impl Builder<'_> {
         }
         let versions = self.main.version_variables();
         let name = key([environment.as_os_str().as_encoded_bytes(), &self.order.tree, &versions]);
-        let waits = || println!("waiting for another job that builds the same code");
+        let waits = || println!("waiting for another job that is building the same code");
         let entry = Entry::take(job.cache, &name, waits).map_err(Failure::at(job.cache))?;
         let failed = Failure::at(entry.path());
         if entry.is_whole() {
@@ -186,7 +189,9 @@ impl Record {
         let record = bytes.and_then(|bytes| minicbor::decode(&bytes).map_err(|it| it.to_string()));
         record.map_err(|why| {
             let entry = entry.display();
-            Failure::of_node(format!("the cached environment {entry} is damaged, remove it: {why}"))
+            Failure::of_node(format!(
+                "the cached environment {entry} is corrupt: {why}; delete that directory"
+            ))
         })
     }
 }

@@ -362,7 +362,9 @@ impl<'a> Installer<'a> {
             return Ok(output);
         }
         if let Some(signal) = status.signal() {
-            let failure = Failure::of_node(format!("the installer was killed by signal {signal}"));
+            let name = yard_common::cause::signal_name(signal)
+                .map_or_else(|| format!("signal {signal}"), str::to_string);
+            let failure = Failure::of_node(format!("the installer was killed by {name}"));
             return Err(Failure { is_killed: signal == 9, ..failure });
         }
         let judge = |output: &str| verdict::of(self.wanted, output);
@@ -373,8 +375,8 @@ impl<'a> Installer<'a> {
         }
         let has_index = self.order.settings.index.is_some();
         if self.wanted.form == Form::Lock && has_index && verdict::is_unreachable(&failure) {
-            failure.why += "; uv.lock says where its packages are, whatever packages.index of the \
-                            node is: create it with that index";
+            failure.why += "; the package URLs in uv.lock override the node's packages.index: \
+                 regenerate uv.lock with that index";
         }
         Err(failure)
     }

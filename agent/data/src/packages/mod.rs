@@ -208,17 +208,17 @@ pub fn capabilities(found: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
         lacks: found.as_ref().err().map(|why| why.as_str().into()),
         found: found.unwrap_or_default().into(),
     };
-    let lock = uv.clone().ok_or("there is no uv in job_path of agent.toml: install it".into());
+    let lock = uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
     let any = match (uv, python) {
-        (_, None) => Err("there is no python3 in job_path of agent.toml: install it".into()),
+        (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
         (Some(uv), Some(_)) => Ok(uv),
         (None, Some(python)) => match python::lacks_pip(Path::new(&python)) {
-            true => Err("python3 has no ensurepip: install python3-venv, or uv".into()),
+            true => Err("python3 has no ensurepip module: install python3-venv or uv".into()),
             false => Ok(python),
         },
     };
     let conda = CONDAS.into_iter().find_map(&found);
-    let lacks = "there is no micromamba, mamba or conda in job_path of agent.toml: install one";
+    let lacks = "no micromamba, mamba or conda found in job_path (agent.toml): install one";
     [
         capability(capability::PACKAGES, any),
         capability(capability::PACKAGES_CONDA, conda.ok_or(lacks.into())),

@@ -66,8 +66,8 @@ pub(super) fn run(mut command: Command, directory: &Path, node: &str) -> Result<
         if short.get_or_insert_with(Instant::now).elapsed() >= SHORT_MAX {
             let _ = child.kill();
             return Err(Failure::of_node(format!(
-                "packages need more room: less than {DISK_RESERVE_PERCENT} % of the {shortage} of \
-                 the disk of node {node} are free"
+                "not enough disk space for packages: less than {DISK_RESERVE_PERCENT}% of \
+                 the disk's {shortage} are free on node {node}"
             )));
         }
     }

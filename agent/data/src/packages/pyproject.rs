@@ -55,8 +55,8 @@ impl Pyproject {
         if self.is_package || has_choice || get(&self.all, OF_DEPENDENCIES[1]).is_some() {
             return Ok(());
         }
-        let fix = "write dependencies = [...] there, or a [build-system] if it is a package";
-        Err(Failure::of_job(format!("{}: [project] names no dependencies; {fix}", self.file)))
+        let fix = "add dependencies = [...], or a [build-system] table if the project is a package";
+        Err(Failure::of_job(format!("{}: [project] lists no dependencies; {fix}", self.file)))
     }
 
     /// Its dependencies and those of these extras, as far as the file lists them.

@@ -62,10 +62,10 @@ pub(super) fn find(
     node: &str,
 ) -> Result<(Python, Option<String>), Failure> {
     let pinned = request.pinned.as_ref().and_then(|(pin, _)| of_version(pin, path, uv));
-    let lacks = || format!("node {node} has no python3 in {path}; set env.PATH, or install it");
+    let lacks = || format!("node {node} has no python3 in {path}; install Python, or set env.PATH");
     let chosen = pinned.clone().or_else(|| program("python3", path));
     let mut python = ask(chosen.ok_or_else(|| Failure::of_job(lacks()))?)
-        .map_err(|why| Failure::of_node(format!("Python does not run on node {node}: {why}")))?;
+        .map_err(|why| Failure::of_node(format!("cannot run Python on node {node}: {why}")))?;
     let range = request.range.as_deref().unwrap_or_default();
     if pinned.is_none() && !allows(range, python.number()) {
         let named = MINORS.rev().filter_map(|minor| program(&format!("python3.{minor}"), path));

@@ -231,10 +231,10 @@ fn not_uploaded(path: &str) -> String {
 fn not_on_node(requirement: &str, path: &str) -> String {
     match requirement.split_once('@').map(|(name, _)| name.trim()).filter(|it| !it.is_empty()) {
         Some(name) => format!(
-            "{name} is a file of the machine where this was written; write {name}==VERSION, as \
-             `pip list --format=freeze` does"
+            "{name} refers to a local file on the machine that generated this list; write \
+             {name}==VERSION, as `pip list --format=freeze` does"
         ),
-        None => format!("{path} is not on this node"),
+        None => format!("{path} does not exist on this node"),
     }
 }
 
@@ -374,12 +374,12 @@ mod tests {
     fn a_missing_path_is_reported_with_its_line() {
         let home = "file:///home/ann/feedstock/numpy";
         for (line, why) in [
-            (&*format!("numpy @ {home}"), "numpy is a file of the machine where this was written"),
+            (&*format!("numpy @ {home}"), "numpy refers to a local file on the machine"),
             ("./libs/a", "./libs/a is not in the job's code"),
             ("-e ../a", "../a is not in the job's code"),
             ("-e mylib", "mylib is not in the job's code"),
             (".\\libs", "this is a Windows path; write ./libs"),
-            ("/nowhere/a-1.whl", "/nowhere/a-1.whl is not on this node"),
+            ("/nowhere/a-1.whl", "/nowhere/a-1.whl does not exist on this node"),
             ("-r more.txt", "more.txt is not in the job's code"),
             ("-r ../../more.txt", "../../more.txt is not in the job's code"),
         ] {

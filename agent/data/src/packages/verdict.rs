@@ -34,12 +34,12 @@ const SILENT: [&str; 19] = [
 const FULL: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
 /// What a failure says if an index is unreachable.
-const UNREACHABLE: &str = "does not answer";
+const UNREACHABLE: &str = "is unavailable";
 
 /// What people write, or a tool wrote for them, and what to write instead.
 const FIXES: [(&str, &str); 2] = [
-    ("pkg-resources==0.0.0", "delete that line: pip freeze of Debian writes it by mistake"),
-    ("pkg_resources==0.0.0", "delete that line: pip freeze of Debian writes it by mistake"),
+    ("pkg-resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
+    ("pkg_resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
 ];
 
 /// Build plugins that take the version from git: what their error contains, in lower case, and the
@@ -59,7 +59,10 @@ pub(super) fn of(wanted: &Wanted, said: &str) -> Failure {
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let is_full = |line: &&&str| FULL.iter().any(|mark| line.to_lowercase().contains(mark));
     if let Some(line) = lines.iter().rev().find(is_full) {
-        return Failure::of_node(shown(&format!("packages need more room: {}", reason(line))));
+        return Failure::of_node(shown(&format!(
+            "not enough disk space for packages: {}",
+            reason(line)
+        )));
     }
     let is_silent = |line: &&&str| {
         let line = line.to_lowercase();
@@ -74,7 +77,7 @@ pub(super) fn of(wanted: &Wanted, said: &str) -> Failure {
             .rev()
             .find_map(|line| heads.iter().find_map(|head| Some(line.split_once(head)?.1.trim())));
         let index = index.map_or(String::new(), |index| format!(" at {index}"));
-        let why = format!("the index of packages{index} {UNREACHABLE}: {}", reason(line));
+        let why = format!("the package index{index} {UNREACHABLE}: {}", reason(line));
         return Failure::of_node(shown(&why));
     }
     let why = shown(&cause(&lines));
@@ -107,15 +110,15 @@ fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
         let found = FROM_GIT.iter().find(|(part, _)| needs_git && build.contains(part));
         if let Some((_, name)) = found {
             return Some(format!(
-                "it takes its version from git, and .git is not uploaded: add --env \
+                "the package takes its version from git, but .git is not uploaded: add --env \
                  {name}=$(git describe --tags --abbrev=0)"
             ));
         }
         if build.contains("not a git repository") {
-            return Some("its build runs git, and .git is not uploaded".into());
+            return Some("the build runs git, but .git is not uploaded".into());
         }
         return why.contains("No module named").then(|| {
-            "if its build imports another package, list that one in python.preinstall".into()
+            "if the build imports another package, list that one in python.preinstall".into()
         });
     }
     let untrusted = lines.iter().find_map(|line| {
@@ -125,7 +128,7 @@ fn fix(wanted: &Wanted, why: &str, lines: &[&str]) -> Option<String> {
         return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
     }
     if !wanted.names_index && ["+cu", "+cpu", "+rocm"].iter().any(|local| why.contains(local)) {
-        let fix = "versions with + are on an index of their own: name it with --extra-index-url";
+        let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
         return Some(fix.into());
     }
     FIXES.iter().find(|(part, _)| why.contains(part)).map(|(_, fix)| (*fix).into())
@@ -344,7 +347,8 @@ mod tests {
         let scm = "   LookupError: setuptools-scm was unable to detect version for /c.\n\n   \
                    Alternatively, set the version in the environment\n";
         let no_git = "cannot be built: LookupError: setuptools-scm was unable to detect version \
-                      for /c.; it takes its version from git, and .git is not uploaded: add --env \
+                      for /c.; the package takes its version from \
+             git, but .git is not uploaded: add --env \
                       SETUPTOOLS_SCM_PRETEND_VERSION=";
         for (said, why) in [
             (
@@ -390,22 +394,22 @@ mod tests {
                  after connection broken by 'NewConnectionError('<HTTPConnection object at 0x7ff>: \
                  Failed to establish a new connection: [Errno 111] Connection refused')': \
                  /simple/six/\nERROR: No matching distribution found for six\n",
-                "at http://own/simple does not answer: Failed to establish a new connection: \
+                "at http://own/simple is unavailable: Failed to establish a new connection: \
                  [Errno 111] Connection refused",
             ),
             (
                 "error: Failed to fetch: http://own/simple/six/\n  cause: tcp connect error\n  \
                  cause: Connection refused (os error 111)\n",
-                "at http://own/simple/six/ does not answer: Connection refused (os error 111)",
+                "at http://own/simple/six/ is unavailable: Connection refused (os error 111)",
             ),
             (
                 "error: Failed to fetch: http://own/\n  cause: HTTP status server error (503 \
                  Service Unavailable)\n",
-                "at http://own/ does not answer: HTTP status server error (503",
+                "at http://own/ is unavailable: HTTP status server error (503",
             ),
         ] {
             let failure = of("r.txt", said);
-            let begin = format!("the index of packages {why}");
+            let begin = format!("the package index {why}");
             assert!(!failure.is_of_job && failure.why.starts_with(&begin), "{failure:?}");
         }
     }
@@ -420,29 +424,29 @@ mod tests {
                  increasing UV_HTTP_TIMEOUT (current value:\n  │   2s).\n  ╰─▶ Failed to download \
                  distribution due to network timeout. Try increasing\n      UV_HTTP_TIMEOUT \
                  (current value: 2s).\n",
-                "does not answer: Failed to download distribution due to network timeout. Try \
+                "is unavailable: Failed to download distribution due to network timeout. Try \
                  increasing UV_HTTP_TIMEOUT (current value: 2s).",
             ),
             (
                 "  ├─▶ request or response body error\n  ╰─▶ end of file before message length \
                  reached\n",
-                "does not answer: request or response body error",
+                "is unavailable: request or response body error",
             ),
             (
                 "error: Failed to fetch: http://own/many/\n  cause: HTTP status client error (429 \
                  Too Many Requests) for url (http://own/many/)\n",
-                "does not answer: HTTP status client error (429 Too Many Requests)",
+                "is unavailable: HTTP status client error (429 Too Many Requests)",
             ),
             (
                 "pip._vendor.urllib3.exceptions.ProtocolError: (\"Connection broken: \
                  IncompleteRead(1 bytes read, 2 more expected)\")\n",
-                "does not answer: pip._vendor.urllib3.exceptions.ProtocolError",
+                "is unavailable: pip._vendor.urllib3.exceptions.ProtocolError",
             ),
             (
                 "ERROR: Could not install packages due to an OSError: [Errno 28] No space left on \
                  device\n",
-                "packages need more room: ERROR: Could not install packages due to an OSError: \
-                 [Errno 28] No space left on device",
+                "not enough disk space for packages: ERROR: Could not install packages due to \
+                 an OSError: [Errno 28] No space left on device",
             ),
         ] {
             let failure = of("r.txt", said);

@@ -131,7 +131,7 @@ impl Wanted {
             let text = text_of(&self.code, &self.file)?;
             let lock = Lock::parse(&self.file, &text)?;
             if let Some(lacks) = lock.lacks(&listed) {
-                let why = format!("{} is older than {name}: it has no {lacks}", self.file);
+                let why = format!("{} is out of date with {name}: it has no {lacks}", self.file);
                 return Err(Failure::of_job(format!("{why}; run: uv lock")));
             }
             (self.form, self.only_uv) = (Form::Lock, Some("uv.lock"));
@@ -170,7 +170,7 @@ impl Wanted {
     fn precede(&mut self, second: &Wanted, lines: &[String]) -> Result<(), Failure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
             let line = project.requirement(&self.code);
-            let why = format!("{PREINSTALL} cannot have the editable install {line}");
+            let why = format!("{PREINSTALL} cannot contain the editable install {line}");
             return Err(Failure::of_job(format!("{why}; move it to {}", second.file)));
         }
         let replaces = |line: &String| requirements::replaces_index(line);
@@ -195,7 +195,7 @@ pub(super) fn with_extras(extras: &[String]) -> String {
 pub(super) fn text_of(code: &Path, file: &str) -> Result<String, Failure> {
     let path = code.join(file);
     if let Some(size) = path.metadata().ok().filter(|it| it.len() > PACKAGE_FILE_BYTES_MAX) {
-        let why = format!("{file} is too large for a list of packages: {} bytes", size.len());
+        let why = format!("{file} is too large for a package list: {} bytes", size.len());
         return Err(Failure::of_job(why));
     }
     let bytes = fs::read(&path).map_err(|error| {

@@ -35,7 +35,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
             written.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
         }
         Err(error) => {
-            eprintln!("{path} is not looked for: {error}");
+            eprintln!("cannot check {path}: {error}");
             ExitCode::FAILURE
         }
     }
@@ -116,7 +116,7 @@ fn plain(text: &str) -> String {
 fn program_lack(directories: &str, name: &str) -> Option<Lack> {
     let mut places = directories.split(':').map(|at| PathBuf::from(at).join(name));
     let is_there = places.any(|place| place.metadata().is_ok_and(|found| found.is_file()));
-    (!is_there).then(|| lack_at(name, "is in no directory of programs"))
+    (!is_there).then(|| lack_at(name, "is not in PATH"))
 }
 
 fn cannot_be_read(error: &io::Error) -> String {

@@ -90,7 +90,7 @@ pub(super) fn answer(request: &Request, out: &mut Out) -> Result<(), Failure> {
         }
         Request::Unsquash(path) => unsquash(path, out),
         Request::Digest(..) | Request::Manifest(..) | Request::Blob(..) | Request::Has(..) => {
-            Err(Failure::of_node("a file is no registry"))
+            Err(Failure::of_node("internal error: registry request sent to a file reader"))
         }
     }
 }
@@ -100,12 +100,14 @@ fn unread(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let path = path.display();
         match error.raw_os_error() {
-            Some(libc::ENOENT | libc::ENOTDIR) => {
-                Failure::of_job(format!("there is no {path}; put it where all nodes see it"))
+            Some(libc::ENOENT | libc::ENOTDIR) => Failure::of_job(format!(
+                "{path} does not exist; put it on storage that all nodes share"
+            )),
+            Some(libc::EACCES) => {
+                Failure::of_job(format!("{path} is not readable by the job's user"))
             }
-            Some(libc::EACCES) => Failure::of_job(format!("the job's user may not read {path}")),
-            Some(_) => Failure::of_source(format!("{path} cannot be read: {error}")),
-            None => Failure::of_job(format!("{path} is damaged, or no archive of an image")),
+            Some(_) => Failure::of_source(format!("cannot read {path}: {error}")),
+            None => Failure::of_job(format!("{path} is corrupt or not an image archive")),
         }
     }
 }
@@ -116,7 +118,7 @@ fn open(path: &Path) -> Result<File, Failure> {
     let file = opened.map_err(unread(path))?;
     match file.metadata().map_err(unread(path))?.is_file() {
         true => Ok(file),
-        false => Err(Failure::of_job(format!("{} is no file", path.display()))),
+        false => Err(Failure::of_job(format!("{} is not a regular file", path.display()))),
     }
 }
 
@@ -196,13 +198,16 @@ fn find<R: Read>(
         return each_piece(entry, path, |piece| out.data(piece)).map(|()| None);
     }
     Err(Failure::of_job(format!(
-        "{} has no {name:?}; write docker-archive: for a file of `docker save`, oci: for a layout",
+        "{} does not contain {name:?}; use docker-archive: for a `docker save` file, and \
+         oci: for an OCI layout",
         path.display()
     )))
 }
 
 fn unsquash(path: &str, out: &mut Out) -> Result<(), Failure> {
-    let program = unsquashfs().ok_or_else(|| Failure::of_node("the node has no unsquashfs"))?;
+    let program = unsquashfs().ok_or_else(|| {
+        Failure::of_node("unsquashfs is not installed on the node; install squashfs-tools")
+    })?;
     let mut command = Command::new(program);
     command.args(["-f", "-no-progress", "-no-xattrs", "-d", ".", path]);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
@@ -225,7 +230,7 @@ fn unsquash(path: &str, out: &mut Out) -> Result<(), Failure> {
         _ if last.contains("No space left") => {
             Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
         }
-        Some(_) => Err(Failure::of_job(format!("unsquashfs does not unpack it: {last}"))),
+        Some(_) => Err(Failure::of_job(format!("unsquashfs cannot unpack the image: {last}"))),
         None => Err(Failure::of_node("unsquashfs was killed")),
     }
 }

@@ -186,7 +186,7 @@ pub(crate) struct Answer {
 }
 
 fn broken(error: io::Error) -> Failure {
-    Failure::of_source(format!("the process that reads it has ended: {error}"))
+    Failure::of_source(format!("lost the connection to the image reader process: {error}"))
 }
 
 impl Readers {
@@ -219,7 +219,8 @@ impl Readers {
         request: &Request,
     ) -> Result<Answer, Failure> {
         let started = self.start(directory, setup);
-        let mut reader = started.map_err(|e| Failure::of_node(format!("no reader starts: {e}")))?;
+        let mut reader = started
+            .map_err(|e| Failure::of_node(format!("cannot start the image reader process: {e}")))?;
         let both = [frame(setup), frame(request)].concat();
         reader.socket.write_all(&both).await.map_err(broken)?;
         Ok(Answer { reader: Some(reader), keeper: None, size: None })
@@ -260,7 +261,8 @@ impl Answer {
     /// The next bytes, which may be none at all; none: that was all.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         while let Some(reader) = &mut self.reader {
-            let silent = |_| Failure::of_source(format!("nothing has come for {SILENCE:?}"));
+            let seconds = SILENCE.as_secs();
+            let silent = |_| Failure::of_source(format!("no data received for {seconds} s"));
             match timeout(SILENCE, reader.reply()).await.map_err(silent)?.map_err(broken)? {
                 Reply::Size(size) => self.size = Some(size),
                 Reply::Data(data) => return Ok(Some(data.into())),
@@ -281,7 +283,9 @@ impl Answer {
         while let Some(data) = self.next().await? {
             all.extend(data);
             if all.len() > bytes_max {
-                return Err(Failure::of_job(format!("a document has over {bytes_max} bytes")));
+                return Err(Failure::of_job(format!(
+                    "the image metadata exceeds {bytes_max} bytes"
+                )));
             }
         }
         Ok(all)

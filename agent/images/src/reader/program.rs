@@ -21,7 +21,9 @@ pub(super) struct Out(UnixStream);
 impl Out {
     fn send(&mut self, reply: &Reply) -> Result<(), Failure> {
         // Nobody hears this one.
-        self.0.write_all(&wire::frame(reply)).map_err(|_| Failure::of_node("the agent is gone"))
+        self.0
+            .write_all(&wire::frame(reply))
+            .map_err(|_| Failure::of_node("lost the connection to the agent"))
     }
 
     /// Another way to the same place.

@@ -43,7 +43,7 @@ pub(super) struct Registry {
 }
 
 fn client(access: &Access) -> Result<Client, Failure> {
-    let of_node = |why| Failure::of_node(format!("[images] of agent.toml does not work: {why}"));
+    let of_node = |why| Failure::of_node(format!("invalid [images] settings in agent.toml: {why}"));
     let texts = access.authorities.iter();
     let authorities = texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
     let authorities = authorities.map(|der| {
@@ -79,7 +79,7 @@ impl Registry {
         | Request::Has(repository, name, _)
         | Request::Blob(repository, name, _)) = request
         else {
-            return Err(Failure::of_node("a registry has no files"));
+            return Err(Failure::of_node("internal error: file request sent to a registry reader"));
         };
         let (host, path) = (self.access.host.clone(), repository.clone());
         let image = match name.contains(':') {
@@ -178,7 +178,9 @@ impl Registry {
                 Err(error) => {
                     out.data(&gathered)?;
                     let (host, why) = (&self.access.host, cause(&error));
-                    return Err(Failure::of_source(format!("{host} has broken off: {why}")));
+                    return Err(Failure::of_source(format!(
+                        "the download from {host} was interrupted: {why}"
+                    )));
                 }
             };
             let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(piece.len());
@@ -224,20 +226,26 @@ fn failure(access: &Access, error: &Error) -> Failure {
     let host = &access.host;
     let refused = || {
         Failure::of_job(match access.login {
-            Some(_) => format!("{host} refuses the login for it, or has no such image"),
-            None => format!("{host} has no such image, or wants a login: set image.login"),
+            Some(_) => format!("{host} rejected the credentials, or has no such image"),
+            None => format!("{host} has no such image, or requires credentials: set image.login"),
         })
     };
     let missing = || Failure::of_job(format!("{host} has no such image; check its name and tag"));
-    let limited = || Failure::of_source(format!("{host} limits how often it is asked; log in"));
+    let limited = || {
+        Failure::of_source(format!(
+            "{host} is rate-limiting requests; authenticate with image.login, or retry later"
+        ))
+    };
     match error {
         Error::UnauthorizedError { .. } | Error::ServerError { code: 401 | 403, .. } => refused(),
         Error::ServerError { code: 404, .. } => missing(),
         Error::ServerError { code: 429, .. } => limited(),
-        Error::ServerError { code, .. } => Failure::of_source(format!("{host} answers {code}")),
+        Error::ServerError { code, .. } => {
+            Failure::of_source(format!("{host} returned HTTP status {code}"))
+        }
         Error::AuthenticationFailure(text) if is_refusal(text) => refused(),
         Error::AuthenticationFailure(_) => {
-            Failure::of_source(format!("{host} gives no token just now"))
+            Failure::of_source(format!("cannot get an access token for {host}; retry later"))
         }
         Error::RegistryError { envelope, .. } => {
             match envelope.errors.first().map(|error| &error.code) {
@@ -248,15 +256,16 @@ fn failure(access: &Access, error: &Error) -> Failure {
         }
         Error::RequestError(_) => match cause(error) {
             why if why.contains(NO_TLS) => Failure::of_node(format!(
-                "{host} has no TLS; an operator allows that by images.plain_http of agent.toml"
+                "{host} does not use TLS; an operator can allow plain HTTP with \
+                 images.plain_http in agent.toml"
             )),
             why if why.contains("certificate") => Failure::of_node(format!(
-                "{host} is not trusted ({why}); an operator names its authority in images.ca of \
-                 agent.toml"
+                "the certificate of {host} is not trusted ({why}); an operator can add its \
+                 CA with images.ca in agent.toml"
             )),
-            why => Failure::of_source(format!("{host} does not answer: {why}")),
+            why => Failure::of_source(format!("{host} does not respond: {why}")),
         },
-        _ => Failure::of_source(format!("{host} does not answer as a registry does")),
+        _ => Failure::of_source(format!("{host} does not respond like an OCI registry")),
     }
 }
 

@@ -183,8 +183,10 @@ impl Edits {
     /// Its files, ready to be mounted.
     pub(super) fn binds(&self) -> Result<Vec<Bind>, Failure> {
         let bind = |(source, target, is_read_only): &(PathBuf, PathBuf, bool)| {
-            let what =
-                format!("open {} (after a new driver: nvidia-ctk cdi generate)", source.display());
+            let what = format!(
+                "open {} (after a driver upgrade, run `nvidia-ctk cdi generate`)",
+                source.display()
+            );
             Bind::of(source, target, *is_read_only).map_err(step(&what))
         };
         self.files.iter().map(bind).collect()
@@ -196,7 +198,7 @@ impl Hook {
     /// others, and starts outside of the image: `LD_PRELOAD` of an image would run as root
     /// (CVE-2025-23266).
     pub(super) fn run(&self, bundle: &Path, root: &Path) -> Result<(), Failure> {
-        let what = format!("run {}, a hook of its GPUs", self.path);
+        let what = format!("run the CDI hook {}", self.path);
         let version = "1.0.2";
         let config =
             json!({"ociVersion": version, "root": {"path": root}, "process": {"cwd": "/"}});

@@ -75,30 +75,35 @@ impl Gpus {
         match (newer, consumer) {
             (Some(at), None) => made.libraries = Some((*at).into()),
             (Some(_), Some(gpu)) => made.notes.push(format!(
-                "image: its CUDA is newer than the driver of the node, and a {} cannot use the \
-                 image's own; if CUDA fails, take an older image",
+                "image: the image's CUDA is newer than the node's driver, and a {} does not \
+                 support CUDA forward compatibility; if CUDA fails, use an older image",
                 gpu.model
             )),
             (None, _) => {}
         }
-        let mut why = "the node has no CDI file".to_string();
+        let mut why = "the node has no CDI spec".to_string();
         for (path, spec) in cdi::read(&self.cdi_dirs) {
             why = match spec.map(|spec| spec.edits(&gpus)) {
                 Ok(Some(edits)) => return Ok(edits),
-                Ok(None) => format!("{} does not know its GPUs", path.display()),
-                Err(error) => format!("{} cannot be read: {error}", path.display()),
+                Ok(None) => format!("the CDI spec {} does not list the job's GPUs", path.display()),
+                Err(error) => format!("cannot read the CDI spec {}: {error}", path.display()),
             };
         }
         if found.is_empty() {
-            made.notes.push(format!("image: {why}, and no driver: no device of a GPU is in it"));
+            made.notes.push(format!(
+                "image: {why}, and no GPU driver was found, so the container has no GPU \
+                 devices"
+            ));
             return Ok(Edits::default());
         }
         let minors = gpus.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
-        let lacks =
-            || Failure::of_node(format!("{why}, which MIG needs; an operator runs {GENERATE}"));
+        let lacks = || {
+            Failure::of_node(format!(
+                "{why}; MIG requires a valid CDI spec: ask an operator to run `{GENERATE}`"
+            ))
+        };
         let edits = by_names(&minors.ok_or_else(lacks)?, tree);
-        made.notes
-            .push(format!("image: {why}, so the driver's libraries were found by their names"));
+        made.notes.push(format!("image: {why}, so the driver libraries were located by name"));
         Ok(edits)
     }
 }

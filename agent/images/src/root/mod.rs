@@ -200,8 +200,9 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     // The job's own holds for what its ranks make.
     umask(Mode::from_bits_truncate(0o022));
     let order = std::fs::read(path).and_then(|it| minicbor::decode(&it).map_err(io::Error::other));
-    let made = order.map_err(step("read its order")).and_then(|order| make(&order));
-    match made.and_then(|root| root.send().map_err(step("reach the shim"))) {
+    let made =
+        order.map_err(step("read the container configuration")).and_then(|order| make(&order));
+    match made.and_then(|root| root.send().map_err(step("send the container root to the shim"))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { blame, why }) => {
             eprintln!("image: {why}");
@@ -219,18 +220,18 @@ fn make(order: &Order) -> Result<Root, Failure> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
         let groups: Vec<Gid> = order.user.groups.iter().copied().map(Gid::from_raw).collect();
-        setgroups(&groups).map_err(step("take the groups of the user"))?;
+        setgroups(&groups).map_err(step("set the user's supplementary groups"))?;
     }
     let of_job = order.has_job_mounts.then(JobMounts::take).transpose();
-    let of_job = of_job.map_err(step("open the mounts of the job"))?;
+    let of_job = of_job.map_err(step("open the job's mount namespace"))?;
     let (mounts, users) = namespaces::enter(order)?;
     let is_swapped = users.is_some() && !is_rootless && !order.is_squashed;
     let owners = is_swapped.then(|| namespaces::swapped(order.user.ids)).transpose();
-    let owners = owners.map_err(step("make a user namespace"))?;
+    let owners = owners.map_err(step("create a user namespace"))?;
     // Before anything is mounted: it would be within what is shown.
     let (of_job, has_workdir) = match of_job {
         Some(of_job) => {
-            of_job.within(|| shown(order)).map_err(step("enter the job's mounts"))??
+            of_job.within(|| shown(order)).map_err(step("enter the job's mount namespace"))??
         }
         None => shown(order)?,
     };
@@ -274,12 +275,17 @@ fn is_shared(path: &Path) -> bool {
 fn shown(order: &Order) -> Result<(Vec<Bind>, bool), Failure> {
     let mut binds = Vec::new();
     for path in order.shown.iter().map(Path::new) {
-        let refused = |why| Failure::of_job(format!("{} of the node {why}", path.display()));
+        let refused = |why| Failure::of_job(format!("the host path {} {why}", path.display()));
         if is_shared(path) {
-            return Err(refused("would hide that of the image; name something below it".into()));
+            return Err(refused(
+                "would hide the same directory in the image; mount a subdirectory instead".into(),
+            ));
         }
         let opened = Bind::as_user(path, order.user.ids);
-        binds.extend(opened.map_err(|error| refused(format!("cannot be shown in it: {error}")))?);
+        binds
+            .extend(opened.map_err(|error| {
+                refused(format!("cannot be mounted in the container: {error}"))
+            })?);
     }
     let workdir = Path::new(&order.workdir);
     // A home is shown by choice, or as the place where ranks start.
@@ -309,7 +315,8 @@ fn directory(
             tree.make_directory(Path::new(own))?;
             if has_workdir && !order.shown.contains(workdir) {
                 notes.push(format!(
-                    "image: ranks start in {own}, its WORKDIR; to start in {workdir}: --workdir ."
+                    "image: ranks start in {own}, the image's WORKDIR; to start in \
+                     {workdir}, pass `--workdir .`"
                 ));
             }
             Ok(own.clone())
@@ -317,8 +324,8 @@ fn directory(
         _ if has_workdir => {
             let home = accounts::home(order);
             if Path::new(home).starts_with(workdir) && order.shown.iter().all(|it| it != home) {
-                let note = "image: ranks start in your home, so they see it: packages in ~/.local \
-                            come before those of the image";
+                let note = "image: ranks start in your home directory, so it is mounted: packages \
+                     in ~/.local override those in the image";
                 notes.push(note.into());
             }
             Ok(workdir.clone())
@@ -326,14 +333,16 @@ fn directory(
         Some(Unnamed(None)) => {
             if workdir != "/" {
                 notes.push(format!(
-                    "image: ranks start in /, as {workdir} of the node is not shown"
+                    "image: ranks start in /, because the host path {workdir} is not mounted \
+                     in the container"
                 ));
             }
             Ok("/".into())
         }
         None if tree.has(workdir) => Ok(workdir.clone()),
         None => Err(Failure::of_job(format!(
-            "the working directory {workdir} is neither on the node nor in the image; set workdir"
+            "the working directory {workdir} does not exist on the node or in the image; set \
+             workdir"
         ))),
     }
 }

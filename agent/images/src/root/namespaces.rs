@@ -21,8 +21,8 @@ pub(super) fn enter(order: &Order) -> Result<(OwnedFd, Option<OwnedFd>), Failure
             .and_then(|()| map("self", (one(inside.0, uid), one(inside.1, gid))))
             .map(Some),
     };
-    let users = users.map_err(step("make a user namespace (run the agent as root)"))?;
-    let failed = step("make a mount namespace (run the agent outside of containers)");
+    let users = users.map_err(step("create a user namespace (run the agent as root)"))?;
+    let failed = step("create a mount namespace (run the agent outside a container)");
     unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| failed(io::Error::from(errno)))?;
     // What is mounted on the machine later shows here too; what is mounted here, nowhere else.
     let downstream = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;

@@ -25,7 +25,7 @@ const AGAIN: Duration = Duration::from_secs(60);
 /// Who it is tried for where the agent is root.
 const NOBODY: (u32, u32) = (65_534, 65_534);
 const NO_HELPER: &str =
-    "this yard was built without a static C library; install it, and build again";
+    "this yard binary was built without a static C library; install one and rebuild";
 
 /// What a machine lacks for images, and for being root in one.
 type Lacks = [Option<String>; 2];
@@ -53,7 +53,7 @@ pub fn capabilities(root: &Path, program: &Path) -> [Capability; 3] {
         lacks: lacks.map(|why| why[..why.floor_char_boundary(LABEL_BYTES_MAX)].into()),
     };
     let program = unsquashfs();
-    let lacks = program.is_none().then(|| "there is no unsquashfs: install squashfs-tools".into());
+    let lacks = program.is_none().then(|| "unsquashfs not found: install squashfs-tools".into());
     [
         one(capability::IMAGE, None, image),
         one(capability::IMAGE_ROOT, None, as_root),
@@ -87,10 +87,10 @@ fn try_it(root: &Path, program: &Path, as_root: bool) -> io::Result<Option<Strin
     drop((ours, command));
     let _ = remove(&at, &mut || true);
     let said = String::from_utf8_lossy(&ran.stderr);
-    let why = said.trim().trim_start_matches("image: ").trim_start_matches("the node ");
+    let why = said.trim().trim_start_matches("image: ");
     Ok((!ran.status.success()).then(|| match why {
         _ if why.contains("os error 38") => "images need Linux 5.12 or later".into(),
-        "" => format!("image-root has ended with {}", ran.status),
-        why => format!("it {why}"),
+        "" => format!("the container setup check failed ({})", ran.status),
+        why => why.to_string(),
     }))
 }

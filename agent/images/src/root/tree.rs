@@ -104,18 +104,21 @@ pub(super) fn attach(placed: Vec<(Bind, OwnedFd)>) -> Result<(), Failure> {
 fn misfit(path: &Path) -> impl Fn(Errno) -> Failure {
     move |errno| match errno {
         Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::EXIST | Errno::INVAL => {
-            Failure::of_job(format!("it has something else in the way of {}", path.display()))
+            Failure::of_job(format!(
+                "cannot create {} in the container: a conflicting file exists in the image",
+                path.display()
+            ))
         }
-        errno => step(&format!("make {} in it", path.display()))(errno),
+        errno => step(&format!("create {} in the container", path.display()))(errno),
     }
 }
 
 /// The layers, the highest first. `users`: those as whom root's files are to appear.
 fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, Failure> {
     let mut store =
-        open(&order.store, DIRECTORY, Mode::empty()).map_err(step("open its layers"))?;
+        open(&order.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
     if let Some(users) = users {
-        let failed = step("show root's files as the user's (that takes Linux 5.19)");
+        let failed = step("create an ID-mapped mount of the image (requires Linux 5.19)");
         store = clone(&store).map_err(&failed)?;
         sys::map_ids(store.as_fd(), users.as_fd()).map_err(&failed)?;
         // overlayfs takes what is mounted somewhere.
@@ -124,7 +127,13 @@ fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, F
         moved.map_err(|errno| failed(errno.into()))?;
     }
     let open = |layer: &String| openat(&store, layer, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-    order.layers.iter().rev().map(open).collect::<Result<_, _>>().map_err(step("open its layers"))
+    order
+        .layers
+        .iter()
+        .rev()
+        .map(open)
+        .collect::<Result<_, _>>()
+        .map_err(step("open the image layers"))
 }
 
 impl Tree {
@@ -143,16 +152,17 @@ impl Tree {
                 .iter()
                 .try_for_each(|it| fs::create_dir(top.join(it)))
         });
-        made.map_err(step("make a place for what ranks write"))?;
+        made.map_err(step("create the writable layer"))?;
         let owner = Some(order.user.ids).filter(|_| !is_rootless);
         if order.as_root || order.is_squashed {
             let (uid, gid) = owner.unzip();
-            std::os::unix::fs::chown(top.join("upper"), uid, gid).map_err(step("give it away"))?;
+            std::os::unix::fs::chown(top.join("upper"), uid, gid)
+                .map_err(step("change the owner of the writable layer"))?;
         }
         let layers = open_layers(order, users)?;
         let open = |name: &str| open(top.join(name), DIRECTORY, Mode::empty());
         let own = open("upper").and_then(|upper| Ok([upper, open("work")?]));
-        let own = own.map_err(step("open the place for what ranks write"))?;
+        let own = own.map_err(step("open the writable layer"))?;
         // The options have one page, and no way to quote: so directories are named by numbers.
         std::env::set_current_dir("/proc/self/fd").map_err(step("enter /proc"))?;
         let lower: Vec<String> = layers.iter().map(|it| it.as_raw_fd().to_string()).collect();
@@ -201,7 +211,7 @@ impl Tree {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = openat(&above, name, flags, Mode::from_raw_mode(0o644)).map_err(misfit(path))?;
         self.give(&above, name).map_err(misfit(path))?;
-        File::from(file).write_all(bytes).map_err(step("write into it"))
+        File::from(file).write_all(bytes).map_err(step("write a file in the container"))
     }
 
     fn give(&self, above: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
@@ -258,7 +268,8 @@ impl Tree {
     /// Makes a place for each, and opens it.
     pub(super) fn places(&self, binds: Vec<Bind>) -> Result<Vec<(Bind, OwnedFd)>, Failure> {
         let place = |bind: Bind| {
-            let (path, found) = (&*bind.target, fstat(&bind.mount).map_err(step("look"))?);
+            let (path, found) =
+                (&*bind.target, fstat(&bind.mount).map_err(step("stat a mount source"))?);
             let place = if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
                 self.make_directory(path)?
             } else {
@@ -286,9 +297,9 @@ impl Tree {
         }
         let dev = self.make_directory(Path::new("/dev"))?;
         let link = |(name, to): &(&str, &str)| symlinkat(*to, &dev, *name);
-        LINKS.iter().try_for_each(link).map_err(step("link"))?;
+        LINKS.iter().try_for_each(link).map_err(step("create symlinks in /dev"))?;
         let terminals = self.terminals(&dev)?;
-        let failed = step("show its devices and its kernel");
+        let failed = step("mount devices and kernel file systems in the container");
         // The directory above it is the user's, who could have replaced it with a symlink.
         let tmp = open(&order.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
         let tmp = tmp.map_err(step("open the job's /tmp"))?;
@@ -306,7 +317,7 @@ impl Tree {
     /// Lets programs open terminals. Returns the directory of the node's, if those are to be shown:
     /// that of `yard exec` has its name there.
     fn terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, Failure> {
-        let (mode, failed) = (Mode::from_raw_mode(0o666), step("give it terminals"));
+        let (mode, failed) = (Mode::from_raw_mode(0o666), step("set up /dev/ptmx"));
         if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(5, 2)).is_ok() {
             return chmodat(dev, "ptmx", mode, AtFlags::empty())
                 .map(|()| Some(PTS))
@@ -317,7 +328,7 @@ impl Tree {
         let at = self.make_directory(Path::new(PTS))?;
         let (kind, options) = (Some("devpts"), Some("newinstance,ptmxmode=0666,mode=0620"));
         let mounted = mount(kind, &*path_of(&at), kind, MsFlags::MS_NOSUID, options);
-        mounted.map(|()| None).map_err(step("give it terminals"))
+        mounted.map(|()| None).map_err(step("mount /dev/pts"))
     }
 
     /// Makes it the root of the namespace, in which nothing else is left. Returns it.
@@ -325,13 +336,14 @@ impl Tree {
         for path in SETTINGS.map(Path::new) {
             let Ok(place) = open_in(&self.root, path, PLACE) else { continue };
             let mount = clone(&place).and_then(|it| sys::make_read_only(it.as_fd()).map(|()| it));
-            let mount = mount.map_err(step("keep the settings of its kernel from ranks"))?;
+            let mount =
+                mount.map_err(step("make the kernel settings read-only in the container"))?;
             attach(vec![(Bind { mount, target: path.into() }, place)])?;
         }
         let changed = fchdir(&self.root)
             .and_then(|()| pivot_root(".", "."))
             .and_then(|()| umount2(".", MntFlags::MNT_DETACH));
-        changed.map_err(step("change the root (the machine must not run from its initramfs)"))?;
+        changed.map_err(step("pivot_root (the node must not run from its initramfs)"))?;
         Ok(self.root)
     }
 }

@@ -77,14 +77,15 @@ impl<R: Read> Read for Bounded<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.0.read(into)?;
         let left = self.1.get().checked_sub(count as u64);
-        self.1.set(left.ok_or_else(|| io::Error::other("the header of a file is too long"))?);
+        self.1.set(left.ok_or_else(|| io::Error::other("a tar header is too long"))?);
         Ok(count)
     }
 }
 
 /// Unpacks an archive into a directory that is empty.
 pub(crate) fn unpack(archive: impl Read, into: &Path) -> Result<(), Failure> {
-    let damaged = |error| Failure::of_job(format!("a layer is damaged ({error}); build it again"));
+    let damaged =
+        |error| Failure::of_job(format!("a layer is corrupt ({error}); rebuild the image"));
     let mut layer = Layer {
         path: into,
         root: open(into, DIRECTORY, Mode::empty()).map_err(io::Error::from)?,
@@ -121,7 +122,7 @@ fn failure(path: &Path, error: io::Error) -> Failure {
         return error.into();
     }
     let path: String = path.to_string_lossy().chars().take(200).collect();
-    Failure::of_job(format!("{path:?} of a layer cannot be made: {error}; build it again"))
+    Failure::of_job(format!("cannot extract {path:?} from a layer: {error}; rebuild the image"))
 }
 
 /// A name of an archive, below its root.

@@ -166,11 +166,11 @@ pub(super) fn examine(
         }
         CheckpointFormat::Lightning => {}
     }
-    for file in files(path).map_err(|error| format!("it cannot be listed: {error}"))? {
+    for file in files(path).map_err(|error| format!("cannot list the directory: {error}"))? {
         match integrity::is_complete(&file) {
             Ok(true) => {}
             Ok(false) => return Err(format!("{} is truncated", name(&file))),
-            Err(error) => return Err(format!("{} cannot be read: {error}", name(&file))),
+            Err(error) => return Err(format!("cannot read {}: {error}", name(&file))),
         }
     }
     let step = candidate.step.map_or_else(|| lightning_step(path), |step| Ok(Some(step)))?;
@@ -192,9 +192,10 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
         let stored = stored.and_then(|pickle| pickle.integer("global_step"));
         return Ok(Some(stored.or_else(in_name).unwrap_or(0)));
     }
-    let pickle = Pickle::read(path).map_err(|error| format!("it cannot be read: {error}"))?;
+    let pickle =
+        Pickle::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
     let step = pickle.integer("global_step").or_else(in_name);
-    let step = step.ok_or("it has no global_step")?;
+    let step = step.ok_or("global_step is missing")?;
     Ok((!pickle.lacks("optimizer_states")).then_some(step))
 }
 
@@ -204,7 +205,8 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
 /// background keeps no order at all.
 fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     require(checkpoint, "trainer_state.json")?;
-    let entries = fs::read_dir(checkpoint).map_err(|error| format!("it cannot be listed: {error}"));
+    let entries =
+        fs::read_dir(checkpoint).map_err(|error| format!("cannot list the directory: {error}"));
     let names: Vec<String> =
         entries?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let has = |part: &str| names.iter().any(|name| name.contains(part));

@@ -100,7 +100,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         (Some("watch"), Ok((order, _))) => return watch::run(&order),
         (Some("resume"), Ok((order, mut answer))) => {
             let answered = resume::prepare(&order).and_then(|resume| {
-                let line = serde_json::to_string(&resume).expect("texts and numbers are JSON");
+                let line =
+                    serde_json::to_string(&resume).expect("strings and numbers serialize to JSON");
                 answer
                     .add(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())

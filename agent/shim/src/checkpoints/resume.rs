@@ -111,7 +111,7 @@ fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Fa
     if let Some(last) = order.last.as_ref().filter(|_| scan.complete.is_empty()) {
         let defect = scan.incomplete.iter().find(|(path, _)| path == Path::new(&*last.0));
         let state =
-            defect.map_or("does not exist".into(), |(_, why)| format!("is damaged ({why})"));
+            defect.map_or("does not exist".into(), |(_, why)| format!("is corrupt ({why})"));
         let (last, node) = (describe(order, last), order.node());
         let problem = format!("{last} {state} on node {node}, and no other one is complete");
         return Err(cannot_resume(order, &problem));
@@ -142,13 +142,15 @@ fn start_note(order: &Order, format: &CheckpointFormat, from: Option<&Location>)
         return (*attempt > 1).then(|| {
             format!(
                 "attempt {attempt} starts from the beginning: {directory} has no complete \
-                 checkpoint of the format {format}. Check that the program saves there"
+                 checkpoint in {format} format. Check that the program saves there"
             )
         });
     };
     let remark = match &order.last {
         _ if *attempt == 1 => {
-            "; it is from an earlier job, so use another checkpoint.dir to start afresh".into()
+            "; an earlier job saved it, so use another checkpoint.dir to start from the \
+             beginning"
+                .into()
         }
         Some(last) if last.1 > *step => format!("; {} is not usable", describe(order, last)),
         Some(_) | None => String::new(),

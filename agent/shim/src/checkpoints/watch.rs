@@ -47,7 +47,7 @@ pub(super) fn run(order: &Order) -> ExitCode {
             }
         }
         Some(Problem::OtherStep(others)) => {
-            warn(&format!("{others} found another last checkpoint in {root} than node {node}"));
+            warn(&format!("{others} and node {node} disagree on the latest checkpoint in {root}"));
             return NODES_DISAGREE.into();
         }
         None => {}
@@ -73,7 +73,7 @@ pub(super) fn run(order: &Order) -> ExitCode {
     }
     if is_last && watcher.step.is_none() {
         let (directory, format) = (&order.directory, &watcher.format);
-        note(&format!("{directory} has no complete checkpoint of the format {format}"));
+        note(&format!("{directory} has no complete checkpoint in {format} format"));
     }
     ExitCode::SUCCESS
 }

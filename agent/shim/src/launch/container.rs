@@ -60,7 +60,8 @@ impl Sandbox {
         let is_bash = process.words.first().is_some_and(|it| it.as_bytes().ends_with(b"bash"));
         match self.container.is_some() && errno == nix::libc::ENOENT {
             true if is_bash => {
-                "; the image has no bash: set shell: [/bin/sh, -c], or make the command a list"
+                "; the image has no bash: set shell: [/bin/sh, -c], or write the command as \
+                 a list"
             }
             true => " in the image",
             false => "",

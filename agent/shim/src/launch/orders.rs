@@ -144,7 +144,7 @@ impl Orders {
             .split_first_chunk::<4>()
             .ok_or_else(|| PrepareError::Details("the file is empty".into()))?;
         if u32::from_le_bytes(*head) != crc32fast::hash(body) {
-            return Err(PrepareError::Details("the file is damaged".into()));
+            return Err(PrepareError::Details("the file is corrupt (checksum mismatch)".into()));
         }
         minicbor::decode(body).map_err(|error| PrepareError::Details(error.to_string()))
     }

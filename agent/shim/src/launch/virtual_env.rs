@@ -52,9 +52,9 @@ pub(super) fn remark(
     };
     let (name, directory, what) = named(env).find_map(lacks)?;
     Some(format!(
-        "yard: the virtual environment {directory} was active where the job was submitted, and \
-         {what} node {node}: the machine's own programs run instead. Put it where every node sees \
-         it, make it there with prepare, or name another one with --env {name}=/path\n"
+        "yard: the virtual environment {directory} was active at submission, but {what} node \
+         {node}: the node's own programs run instead. Put it on shared storage, create it \
+         with prepare, or select another one with --env {name}=/path\n"
     ))
 }
 

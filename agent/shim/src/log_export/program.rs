@@ -28,7 +28,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         [] => write(),
         [dir, folder, node] => look(dir, folder, node),
         _ => {
-            eprintln!("usage: deliver [DIR FOLDER NODE]");
+            eprintln!("usage: deliver [DIR SUBDIR NODE]");
             ExitCode::from(64)
         }
     }
@@ -36,19 +36,19 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Makes the folder, and says what is wrong. What may pass is no reason to start nothing: the
 /// output is on the node meanwhile.
-fn look(dir: &str, folder: &str, node: &str) -> ExitCode {
+fn look(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
     let made = ExportDirectory::open(Path::new(dir))
-        .and_then(|directory| directory.folder(folder).map(drop));
+        .and_then(|directory| directory.folder(subdirectory).map(drop));
     let Err(error) = made else { return ExitCode::SUCCESS };
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
     let passes = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
-    eprintln!("logs.dir: {dir}/{folder} cannot be made on node {node}: {}", errno.desc());
+    eprintln!("logs.dir: cannot create {dir}/{subdirectory} on node {node}: {}", errno.desc());
     if passes {
-        eprintln!("the output stays on the node, and is delivered when that can be done");
+        eprintln!("the logs stay on the node, and are exported once the directory is writable");
         return ExitCode::SUCCESS;
     }
     let uid = nix::unistd::geteuid();
-    eprintln!("make {dir} on every node, writable for user {uid}, or name another directory");
+    eprintln!("create {dir} on every node, writable by user {uid}, or choose another directory");
     ExitCode::FAILURE
 }
 
@@ -57,7 +57,7 @@ fn write() -> ExitCode {
     match serve() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("output is not delivered: {error}");
+            eprintln!("cannot export logs: {error}");
             ExitCode::FAILURE
         }
     }

@@ -101,7 +101,10 @@ impl Server {
         let ends = matches!(Command::read(line), Some(Command::Finalize | Command::Abort { .. }));
         if let Some(early) = state.early.as_mut().filter(|_| !ends) {
             if early.len() == EARLY_MAX {
-                return vec![Act::HangUp(rank, "it does not wait for answers".into())];
+                return vec![Act::HangUp(
+                    rank,
+                    "the rank sent too many PMI requests without waiting for replies".into(),
+                )];
             }
             early.push(line.into());
             return Vec::new();
@@ -113,7 +116,7 @@ impl Server {
         }
         let Some(command) = Command::read(line) else {
             let start: String = line.chars().take(80).collect();
-            return vec![Act::HangUp(rank, format!("{start:?} is no command of PMI-1"))];
+            return vec![Act::HangUp(rank, format!("{start:?} is not a PMI-1 command"))];
         };
         let answer = match command {
             // Also to who offers 1.2, which has barriers of some ranks alone.
@@ -123,8 +126,8 @@ impl Server {
             }
             Command::Init { version } => {
                 let why = format!(
-                    "its MPI speaks PMI-{version}, and only PMI-1 is served: use one that was \
-                    built without PMI-{version}"
+                    "the rank's MPI library uses PMI-{version}, but only PMI-1 is supported: \
+                     use an MPI built without PMI-{version}"
                 );
                 return vec![Act::HangUp(rank, why)];
             }

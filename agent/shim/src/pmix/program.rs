@@ -47,7 +47,7 @@ fn run(library: &Path) -> io::Result<()> {
     let mut stream = UnixStream::from(sys::take_stdin()?);
     let shim = Arc::new(Shim::new(stream.try_clone()?));
     let ToServer::Begin(space) = wire::read(&mut stream, PMI_BYTES_MAX)? else {
-        return Err(io::Error::other("the shim does not say who there is"));
+        return Err(io::Error::other("the shim's first message did not describe the job's ranks"));
     };
     for directory in [space.server_directory(), space.ranks_directory()] {
         std::fs::create_dir_all(directory)?;

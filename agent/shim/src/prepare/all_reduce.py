@@ -38,7 +38,7 @@ def measure(rank: int, size: int, store: str) -> str:
 
 def give_up() -> None:
     """Others may not have come. The job is not held up for it."""
-    print(f"no all-reduce within {PATIENCE_S} s", flush=True)
+    print(f"all-reduce timed out after {PATIENCE_S} s", flush=True)
     os._exit(0)
 
 
@@ -48,7 +48,7 @@ def main() -> None:
     try:
         told = measure(rank, size, f"tcp://{sys.argv[3]}:{sys.argv[4]}")
     except (ImportError, AttributeError, RuntimeError, ValueError, OSError) as error:
-        told = f"no all-reduce: {error}"
+        told = f"all-reduce failed: {error}"
         rank = 0
     if rank == 0:
         print(told, flush=True)

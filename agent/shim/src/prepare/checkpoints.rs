@@ -8,7 +8,7 @@ use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_common::cause::PrepareStep;
 use yard_core::launch::Checkpoint;
 
-const FIX: &str = "yard: checkpoint.dir must be a place where the user of the job may write";
+const FIX: &str = "yard: checkpoint.dir must be writable by the user who runs the job";
 
 pub(super) struct Checkpoints;
 
@@ -46,9 +46,9 @@ impl Step for Checkpoints {
         let words = ["/bin/sh", "-c", &line, &path.to_string_lossy()];
         Ok(Some(StepProgram {
             process: sandbox.tool(&words)?,
-            name: "making the attempt's directory below checkpoint.dir",
+            name: "mkdir for the attempt's checkpoint directory",
             timeout_ms: CHECKPOINT_DIR_MS,
-            late: format!("checkpoint.dir does not answer within {} s", CHECKPOINT_DIR_MS / 1_000),
+            late: format!("checkpoint.dir did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
             step: PrepareStep::Mount,
             explains: true,
         }))
@@ -68,9 +68,9 @@ impl Step for ChooseResume {
         let timeout_ms = sandbox.launch.prepare_ms.unwrap_or(0).max(CHECKPOINT_DIR_MS);
         Ok(sandbox.resume_chooser()?.map(|process| StepProgram {
             process,
-            name: "the program that chooses the checkpoint",
+            name: "checkpoint selection",
             timeout_ms,
-            late: format!("checkpoint.dir was not checked within {} s", timeout_ms / 1_000),
+            late: format!("scanning checkpoint.dir timed out after {} s", timeout_ms / 1_000),
             step: PrepareStep::Mount,
             explains: true,
         }))

@@ -36,9 +36,9 @@ impl Step for Code {
         let stream = File::open(sandbox.home.join(STREAM)).map_err(PrepareError::Code)?;
         Ok(Some(StepProgram {
             process: sandbox.unpacker(&directory, stream)?,
-            name: "the program that makes the files of the job",
+            name: "the code unpacker",
             timeout_ms: TIMEOUT_MS,
-            late: format!("the files of the job were not made within {} s", TIMEOUT_MS / 1_000),
+            late: format!("unpacking the job's code timed out after {} s", TIMEOUT_MS / 1_000),
             step: PrepareStep::Code,
             explains: true,
         }))

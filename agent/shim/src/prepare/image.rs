@@ -54,9 +54,9 @@ impl Step for Mount {
         process.words.push(text(&sandbox.home.join(ORDER).to_string_lossy())?);
         Ok(Some(StepProgram {
             process,
-            name: "the program that mounts the image",
+            name: "container setup",
             timeout_ms: TIMEOUT_MS,
-            late: format!("image: it was not mounted within {} s", TIMEOUT_MS / 1_000),
+            late: format!("image: mounting the image timed out after {} s", TIMEOUT_MS / 1_000),
             step: PrepareStep::Image,
             explains: true,
         }))
@@ -82,7 +82,7 @@ impl Step for Mounted {
         let user = image.config.user.split(':').next().unwrap_or_default();
         if !["", "0", "root", &sandbox.account.name].contains(&user) {
             let name = &sandbox.account.name;
-            sandbox.notes.push(format!("image: its USER {user} is ignored; ranks run as {name}"));
+            sandbox.notes.push(format!("image: USER {user} is ignored; ranks run as {name}"));
         }
         sandbox.notes.extend(root.made.notes.clone());
         let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);

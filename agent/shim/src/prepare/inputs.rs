@@ -49,9 +49,9 @@ impl Step for Find {
         let order = order(sandbox, Kind::Inputs, inputs(sandbox))?;
         Ok(Some(StepProgram {
             process: own_program(sandbox, "find-inputs", order)?,
-            name: "the program that looks for inputs",
+            name: "the input check",
             timeout_ms: TIMEOUT_MS,
-            late: format!("inputs: no answer within {} s", TIMEOUT_MS / 1_000),
+            late: format!("inputs: checking the paths timed out after {} s", TIMEOUT_MS / 1_000),
             step: PrepareStep::Mount,
             explains: true,
         }))
@@ -63,7 +63,7 @@ pub(super) struct CopyPublic;
 
 impl Step for CopyPublic {
     fn name(&self) -> &'static str {
-        "copies of inputs"
+        "shared input cache"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
@@ -86,7 +86,7 @@ impl Step for CopyPublic {
         }
         let order = order(sandbox, Kind::Public, inputs(sandbox))?;
         let process = sandbox.tool_of_root("copy-public-inputs", order)?;
-        Ok(Some(copying(process, "the program that copies inputs for all accounts")))
+        Ok(Some(copying(process, "the copy to the shared input cache")))
     }
 }
 
@@ -95,7 +95,7 @@ pub(super) struct Copy;
 
 impl Step for Copy {
     fn name(&self) -> &'static str {
-        "copies of inputs"
+        "input cache"
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
@@ -109,7 +109,7 @@ impl Step for Copy {
         }
         let order = order(sandbox, Kind::Inputs, inputs)?;
         let process = own_program(sandbox, "copy-inputs", order)?;
-        Ok(Some(copying(process, "the program that copies inputs")))
+        Ok(Some(copying(process, "the copy to the input cache")))
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) struct Copied;
 
 impl Step for Copied {
     fn name(&self) -> &'static str {
-        "copies of inputs"
+        "cached input paths"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {

@@ -78,11 +78,11 @@ fn of(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
         };
         if let Bound::At(asked) = wanted {
             let (got, why) = match allowed(kind, value) {
-                Some(got) => (got, "the agent may not raise its own limit (CAP_SYS_RESOURCE)"),
-                None => (value, "the kernel has no more (fs.nr_open)"),
+                Some(got) => (got, "the agent lacks CAP_SYS_RESOURCE to raise its own limit"),
+                None => (value, "this is the kernel's maximum (fs.nr_open)"),
             };
             if got < asked {
-                let told = format!("limits.{name}: {asked} is asked for, and this node allows");
+                let told = format!("limits.{name}: {asked} was requested, but this node allows");
                 notes.push(format!("{told} {got}: {why}"));
             }
         }
@@ -134,7 +134,7 @@ mod tests {
     fn more_files_than_the_kernel_has_is_a_shortfall() {
         let (_, notes) = limits(Bound::At(4_000_000_000));
         assert_eq!(notes.len(), 1, "{notes:?}");
-        assert!(notes[0].starts_with("limits.nofile: 4000000000 is asked for"), "{notes:?}");
+        assert!(notes[0].starts_with("limits.nofile: 4000000000 was requested"), "{notes:?}");
     }
 
     #[test]

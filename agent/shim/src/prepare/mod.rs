@@ -144,7 +144,10 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     let paths = Paths::new(&sandbox.orders.settings.root);
     let noted = key.map_or(Ok(()), |key| cache::note(&paths, key, entry));
     if let Err(error) = noted {
-        log(format_args!("shim: the leader will not know of {}: {error}", entry.display()));
+        log(format_args!(
+            "shim: cannot record cache entry {} for locality scheduling: {error}",
+            entry.display()
+        ));
     }
 }
 

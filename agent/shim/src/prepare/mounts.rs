@@ -37,9 +37,9 @@ impl Step for Mounts {
         let binds = File::open(&path).map_err(|source| PrepareError::Scratch { path, source })?;
         Ok(Some(StepProgram {
             process: sandbox.tool_of_root("bind-volumes", binds)?,
-            name: "the program that mounts volumes for the job",
+            name: "the volume mount helper",
             timeout_ms: TIMEOUT_MS,
-            late: format!("mounts: no answer within {} s", TIMEOUT_MS / 1_000),
+            late: format!("mounts: mounting the volumes timed out after {} s", TIMEOUT_MS / 1_000),
             step: PrepareStep::Mount,
             explains: true,
         }))

@@ -51,7 +51,7 @@ impl Step for Namespaces {
         // System V memory outlives its processes, up to the limit of the machine. The ranks of a
         // node have one shim, and so one such memory.
         if is_apart && let Err(errno) = leave_memory() {
-            log(format_args!("shim: no shared memory of the job's own: {errno}"));
+            log(format_args!("shim: cannot create a private IPC namespace for the job: {errno}"));
         }
         let own = (is_apart && !needs_shared(sandbox)).then(|| scratch::tmp(&sandbox.scratch));
         let mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
@@ -85,7 +85,7 @@ fn make_places(sandbox: &mut Sandbox, own: Option<PathBuf>) {
             }
             sandbox.mounts = mounts;
         }
-        Err(errno) => log(format_args!("shim: no /tmp of the job's own: {errno}")),
+        Err(errno) => log(format_args!("shim: cannot create a private /tmp for the job: {errno}")),
     }
 }
 

@@ -18,9 +18,9 @@ impl Step for OutputDirectory {
         let Some(process) = sandbox.directory_maker()? else { return Ok(None) };
         Ok(Some(StepProgram {
             process,
-            name: "the program that makes the directory of logs.dir",
+            name: "the creation of logs.dir",
             timeout_ms: LOG_EXPORT_DIR_MS,
-            late: format!("logs.dir does not answer within {} s", LOG_EXPORT_DIR_MS / 1_000),
+            late: format!("logs.dir did not respond within {} s", LOG_EXPORT_DIR_MS / 1_000),
             step: PrepareStep::LogDir,
             explains: true,
         }))

@@ -49,9 +49,12 @@ impl Step for Outputs {
         let words = ["/bin/mkdir", "-p", "--"].into_iter().chain(paths.iter().map(String::as_str));
         Ok(Some(StepProgram {
             process: sandbox.tool(&words.collect::<Vec<_>>())?,
-            name: "mkdir for the directories of outputs",
+            name: "mkdir for the output directories",
             timeout_ms: TIMEOUT_MS,
-            late: format!("the directories of outputs took more than {} s", TIMEOUT_MS / 1_000),
+            late: format!(
+                "creating the output directories timed out after {} s",
+                TIMEOUT_MS / 1_000
+            ),
             step: PrepareStep::Mount,
             explains: true,
         }))

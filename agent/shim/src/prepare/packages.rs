@@ -36,7 +36,7 @@ impl Step for Packages {
         let limit_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
         Ok(Some(StepProgram {
             process: sandbox.helper_of_job("python-packages", order, text(&code)?)?,
-            name: "the program that installs Python packages",
+            name: "the Python package installer",
             timeout_ms: sandbox.left_to_prepare_ms(),
             late: format!(
                 "python: the packages were not installed within the job's prepare_timeout of \

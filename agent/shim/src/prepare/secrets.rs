@@ -41,7 +41,10 @@ impl Step for Secrets {
             // An error of whoever starts the process would show the value.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
                 let name = &secret.name;
-                failed(io::Error::other(format!("{name} is no text: name it with as: file")))
+                failed(io::Error::other(format!(
+                    "{name} is binary, so it cannot be an environment variable: use `as: \
+                     file`"
+                )))
             })?;
             sandbox.set(&secret.variable, text);
         }
@@ -65,9 +68,9 @@ impl Step for Secrets {
             (Some(place.open().map_err(failed)?), Some(c"/".into()));
         Ok(Some(StepProgram {
             process,
-            name: "the program that writes secrets",
+            name: "the secret file writer",
             timeout_ms: TIMEOUT_MS,
-            late: "secrets were not written within a minute".into(),
+            late: "writing the secret files timed out after one minute".into(),
             step: PrepareStep::Secret,
             explains: true,
         }))

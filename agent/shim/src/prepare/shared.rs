@@ -23,7 +23,7 @@ const NOTE: &str = "shared";
 const MAKE: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \
-    echo \"shared_dir: $1 cannot be made: let every user make directories there\" >&2; exit 1";
+    echo \"shared_dir: cannot create $1: make shared_dir writable by all users\" >&2; exit 1";
 /// Takes the mark away. The node whose mark is the last removes the directory. It may take long,
 /// and nobody waits for it.
 const REMOVE: &str = "{ rm -f \"$1/.nodes/$2\"; \
@@ -49,9 +49,9 @@ impl Step for Shared {
         let node_rank = sandbox.orders.assignment.node_rank.to_string();
         Ok(Some(StepProgram {
             process: sandbox.tool(&["/bin/sh", "-c", MAKE, "sh", directory, &node_rank])?,
-            name: "the program that makes YARD_SHARED_TEMP",
+            name: "the creation of YARD_SHARED_TEMP",
             timeout_ms: LOG_EXPORT_DIR_MS,
-            late: format!("shared_dir does not answer within {} s", LOG_EXPORT_DIR_MS / 1_000),
+            late: format!("shared_dir did not respond within {} s", LOG_EXPORT_DIR_MS / 1_000),
             step: PrepareStep::Mount,
             explains: true,
         }))
@@ -71,7 +71,12 @@ impl Step for Shared {
             command.uid(uid).gid(gid);
         }
         if let Err(error) = command.status() {
-            tracing::warn!(target: LOG_TARGET, directory, %error, "a shared directory is not removed");
+            tracing::warn!(
+                target: LOG_TARGET,
+                directory,
+                %error,
+                "cannot remove the job's shared directory"
+            );
         }
     }
 }

@@ -56,9 +56,9 @@ impl BackgroundProcesses {
         let more = if names.len() > NAMED_MAX { " and others" } else { "" };
         names.truncate(NAMED_MAX);
         Some(format!(
-            "yard: still running when the command ended, and ended with it: {}{more}. A job lasts \
-             as long as its command: start what it is for without `&`, or end the script with \
-             `wait`\n",
+            "yard: background processes were terminated when the command exited: {}{more}. A \
+             job lasts only as long as its command: run the main program without `&`, or end \
+             the script with `wait`\n",
             names.join(", ")
         ))
     }
@@ -83,6 +83,6 @@ mod tests {
         assert_eq!(background.due_ms(), 7 + ALONE_MS + ASKED_MS);
         assert!(background.go_on(&left, 7 + ALONE_MS + ASKED_MS));
         let remark = background.remark().unwrap();
-        assert!(remark.contains("ended with it: sleep. A job"), "{remark}");
+        assert!(remark.contains("the command exited: sleep. A job"), "{remark}");
     }
 }

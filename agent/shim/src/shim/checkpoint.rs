@@ -110,7 +110,7 @@ impl Shim {
     /// Asks where nobody waits for an answer.
     fn ask_unprompted(&mut self, why: &str) {
         if let Err(problem) = self.ask_for_checkpoint(None, why) {
-            log(format_args!("no checkpoint was asked for: {problem}"));
+            log(format_args!("cannot request a checkpoint: {problem}"));
         }
     }
 
@@ -127,13 +127,15 @@ impl Shim {
         if !tasks.is_none_or(is_meant) {
             return Ok(0);
         }
-        let request = sandbox.checkpoint().ok_or(
-            "the job has no checkpoints: say where they are, with checkpoint: { dir: /path }",
-        )?;
+        let request = sandbox
+            .checkpoint()
+            .ok_or("the job has no checkpoints configured: add checkpoint: { dir: /path }")?;
         if self.journal.is_stopping() || self.is_killing {
             return Err("the attempt is being stopped on this node".into());
         }
-        request.write(why).map_err(|error| format!("the file of the request: {error}"))?;
+        request
+            .write(why)
+            .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
         let (count, has_signal) = (running.mains.len() as u32, request.signal.is_some());
         let roots = match running.plan.part {
             Part::Ranks | Part::Launcher => running.live_mains(),

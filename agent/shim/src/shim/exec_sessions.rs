@@ -7,7 +7,7 @@
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
-use super::task::start_on;
+use super::task::{start_on, step_name};
 use crate::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -209,16 +209,19 @@ impl Shim {
 
     fn run_beside(&mut self, program: &ExecProgram, files: Vec<OwnedFd>) -> Result<i32, String> {
         let files = <[OwnedFd; 3]>::try_from(files)
-            .map_err(|files| format!("{} files came instead of three", files.len()))?;
+            .map_err(|files| format!("expected 3 file descriptors, received {}", files.len()))?;
         if program.words.len() > EXEC_WORDS_MAX {
-            return Err(format!("{} words; at most {EXEC_WORDS_MAX}", program.words.len()));
+            return Err(format!(
+                "the command has {} arguments; at most {EXEC_WORDS_MAX} are allowed",
+                program.words.len()
+            ));
         }
         let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else {
-            return Err("its ranks do not run at present".into());
+            return Err("the job's ranks are not running".into());
         };
         let now = sandbox.orders.chain.tasks().nth(running.position as usize);
         if now != Some((program.task, program.attempt)) {
-            return Err("this attempt of the task does not run at present".into());
+            return Err("this attempt of the task is not running".into());
         }
         if self.journal.is_stopping() || self.is_killing {
             return Err("the attempt is being stopped on this node".into());
@@ -237,7 +240,8 @@ impl Shim {
         let name = process.words.first().map(|word| word.to_string_lossy().into_owned());
         let pid = started.map_err(|error| {
             let why = io::Error::from_raw_os_error(error.errno);
-            format!("{} did not start ({:?}): {why}", name.unwrap_or_default(), error.step)
+            let step = step_name(error.step);
+            format!("{} did not start ({step}): {why}", name.unwrap_or_default())
         })?;
         let living: BTreeSet<i32> =
             self.living().into_iter().filter_map(|pid| Some(process::stat(pid)?.session)).collect();

@@ -86,7 +86,7 @@ pub fn main(groups: impl Iterator<Item = OsString>) -> ExitCode {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShimError {
     /// A step of its start failed.
-    #[error("{step}: {source}")]
+    #[error("cannot {step}: {source}")]
     Setup {
         /// Which.
         step: &'static str,
@@ -94,10 +94,10 @@ pub(crate) enum ShimError {
         source: std::io::Error,
     },
     /// Its record cannot be written.
-    #[error("the record cannot be written: {0}")]
+    #[error("cannot write the shim's record: {0}")]
     Record(std::io::Error),
     /// It cannot ask about its children.
-    #[error("children cannot be waited for: {0}")]
+    #[error("cannot wait for child processes: {0}")]
     Wait(std::io::Error),
     /// It cannot wait for events.
     #[error("poll: {0}")]

@@ -347,7 +347,7 @@ fn news_for(sandbox: &Sandbox) -> Option<OwnedFd> {
         seteuid(Uid::from_raw(sandbox.owner().0)).ok()?;
     }
     let news = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
-    seteuid(own).expect("a process may take back the user that it was started as");
+    seteuid(own).expect("a process can always restore its original user id");
     news
 }
 

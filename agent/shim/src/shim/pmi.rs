@@ -132,7 +132,8 @@ impl PmiRanks {
                 }
                 Err(LinkEnd::Closed) => self.links[rank] = None,
                 Err(LinkEnd::TooLong) => {
-                    let why = format!("it said a line of more than {PMI_LINE_BYTES_MAX} bytes");
+                    let why =
+                        format!("the rank sent a PMI line longer than {PMI_LINE_BYTES_MAX} bytes");
                     self.perform(vec![Act::HangUp(number, why)]);
                 }
             }

@@ -134,7 +134,7 @@ impl PmixServer {
     /// Gives it up, and says why.
     fn hang_up(&mut self, why: &str) {
         if self.wire.take().is_some() {
-            self.due.push_back(Due::Tell(0, format!("the server of MPI is given up: {why}")));
+            self.due.push_back(Due::Tell(0, format!("disconnected from the PMIx server: {why}")));
         }
     }
 
@@ -151,7 +151,7 @@ impl PmixServer {
             FromServer::Fence(bytes) => {
                 let (open, told) = self.ranks.open_fences();
                 if open >= FENCES_MAX.0 || told + bytes.len() > FENCES_MAX.1 {
-                    return self.hang_up("ranks begin one barrier after the other");
+                    return self.hang_up("the ranks exceeded the limit on pending barriers");
                 }
                 self.ranks.fence(bytes.into())
             }
@@ -174,7 +174,7 @@ impl PmixServer {
     fn find_elsewhere(&mut self, number: u64, rank: u32) {
         match self.space.node_of(rank) {
             Some(_) if self.asking >= ASKING_MAX => {
-                self.hang_up("ranks ask other nodes without end");
+                self.hang_up("the ranks have too many pending requests to other nodes");
             }
             Some(node) if node != self.space.here => {
                 self.asking += 1;
@@ -333,13 +333,19 @@ impl Shim {
         let asked = std::mem::take(&mut server.asked).into_values();
         server.due.extend(asked.map(|asker| answer(asker, None)));
         let why = match status {
-            WaitStatus::Exited(code) => format!("its process ended with exit code {code}"),
-            WaitStatus::Signaled(signal) => format!("its process ended by signal {signal}"),
+            WaitStatus::Exited(code) => format!("the process exited with code {code}"),
+            WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
+                Some(name) => format!("the process was killed by {name}"),
+                None => format!("the process was killed by signal {signal}"),
+            },
         };
         match server.state {
             State::Starts | State::Ready(_) => server.state = State::Failed(why),
             State::Serves if !server.is_dismissed && !self.is_killing => {
-                server.due.push_back(Due::Tell(0, format!("the server of MPI is gone: {why}")));
+                server.due.push_back(Due::Tell(
+                    0,
+                    format!("the PMIx server stopped unexpectedly: {why}"),
+                ));
             }
             State::Serves | State::Failed(_) => {}
         }

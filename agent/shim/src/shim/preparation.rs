@@ -256,13 +256,13 @@ impl Shim {
         match lack {
             _ if over.is_late => over.note(&over.program.late),
             Some(Lack::Machine) => {
-                over.note(&format!("{name} was killed: the machine had no memory left"));
+                over.note(&format!("{name} was killed: the node ran out of memory"));
             }
             Some(Lack::Limit) => {
                 over.note(&format!("{name} ran out of memory: raise resources.memory"));
             }
             None if over.program.explains => {}
-            None => over.note(&format!("{name} ended with {cause}")),
+            None => over.note(&format!("{name} failed: {cause:#}")),
         }
         let of_node = self.sandbox.as_ref().zip(lack).map(|(sandbox, lack)| sandbox.cause_of(lack));
         let of_node = of_node.filter(|cause| *cause == ExitCause::NodeOutOfMemory && !over.is_late);

@@ -24,7 +24,9 @@ impl RankEnds {
         let pipes = plan.end_pipes.iter().filter_map(|(rank, name)| {
             let pipe = make_pipe(name, sandbox);
             // Without it, the launcher's own code is all that is known.
-            let failed = |error| log(format_args!("no pipe {}: {error}", name.display()));
+            let failed = |error| {
+                log(format_args!("cannot create the exit status pipe {}: {error}", name.display()))
+            };
             Some((*rank, pipe.map_err(failed).ok()?))
         });
         RankEnds(pipes.collect())

@@ -205,7 +205,10 @@ impl Shim {
 
     /// What ranks of all nodes say to each other is too much. They would wait for it for ever.
     pub(super) fn on_shared_too_much(&mut self, bytes: usize) {
-        let why = format!("the ranks tell each other {bytes} bytes at once; at most {SHARED_MAX}");
+        let why = format!(
+            "the ranks tried to exchange {bytes} bytes in one MPI barrier; the limit is \
+             {SHARED_MAX}"
+        );
         self.tell_rank(0, &why);
         self.rank_failed(ExitCause::Exited(1), None);
     }
@@ -237,7 +240,10 @@ impl Shim {
             }
             // Its own code may be that of a success, which this is not.
             running.blame = Some((ExitCause::Exited(1), Some(rank)));
-            self.tell_rank(rank, "it ended without MPI_Finalize, and others waited for it");
+            self.tell_rank(
+                rank,
+                "the rank exited without MPI_Finalize while other ranks were waiting for it",
+            );
         }
         true
     }
@@ -252,7 +258,10 @@ impl Shim {
         let errors = open_output(&process.streams[1], sandbox.owner());
         let told = errors.and_then(|mut file| writeln!(file, "yard: {why}"));
         if let Err(error) = told {
-            log(format_args!("rank {rank} of this node: {why}; {error}"));
+            log(format_args!(
+                "cannot write to the log of local rank {rank}: {error}; the message was: \
+                 {why}"
+            ));
         }
     }
 }

@@ -246,7 +246,7 @@ impl Shim {
     fn tell_stuck(&mut self, mut left: Vec<i32>) {
         left.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.group.members()));
         let text = process::describe(&left);
-        log(format_args!("killed, and does not end: {text}"));
+        log(format_args!("processes have not exited after SIGKILL: {text}"));
         self.journal.report(FromShim::Stuck(text));
     }
 

@@ -150,13 +150,13 @@ pub enum KillReason {
 #[derive(Debug, Error)]
 pub enum RecordError {
     /// The system's answer.
-    #[error("the shim's record cannot be read")]
+    #[error("cannot read the shim's record")]
     Io(#[from] io::Error),
     /// It is damaged.
-    #[error("the shim's record is damaged")]
+    #[error("the shim's record is corrupt")]
     Frame(#[from] frames::FrameError),
     /// It is longer than any shim writes.
-    #[error("the shim's record has {0} bytes")]
+    #[error("the shim's record is too large: {0} bytes")]
     TooLong(u64),
 }
 

@@ -8,7 +8,7 @@
 
 use super::ShimError;
 use super::run::Shim;
-use super::task::start_one;
+use super::task::{start_one, step_name};
 use crate::launch::Part;
 use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_IN_HAND_MAX, HELPERS_MAX};
 use nix::poll::{PollFd, PollFlags};
@@ -197,7 +197,9 @@ impl Client {
                 !says_more
             }
             Err(WireError::TooLong(len)) => {
-                self.refuse(format!("a request of {len} bytes; at most {HELPER_BYTES_MAX}"));
+                self.refuse(format!(
+                    "the request has {len} bytes; at most {HELPER_BYTES_MAX} are allowed"
+                ));
                 false
             }
             Err(_) => false,
@@ -239,17 +241,20 @@ impl Shim {
     pub(super) fn on_asked(&mut self, node: u32, number: u64, body: &[u8]) {
         let refused = match minicbor::decode(body) {
             Ok(_) if self.remote_exec.clients.len() >= HELPERS_MAX => {
-                format!("more than {HELPERS_MAX} programs were asked for here")
+                format!("too many remote commands on this node; the limit is {HELPERS_MAX}")
             }
             // It is in the memory of the machine already.
             Ok(_) if self.remote_exec.in_hand() >= NODE_REQUESTS_MAX => {
-                format!("more than {NODE_REQUESTS_MAX} programs wait here for the task to start")
+                format!(
+                    "too many remote commands are waiting for the task to start on this \
+                     node; the limit is {NODE_REQUESTS_MAX}"
+                )
             }
             Ok(request) => {
                 let asker = Asker::Node { node, number, reply: None };
                 return self.remote_exec.add(asker, ClientState::Waits(request));
             }
-            Err(error) => format!("the request cannot be read: {error}"),
+            Err(error) => format!("cannot decode the request: {error}"),
         };
         let reply = Some(RshReply { code: NOT_RUN, problem: Some(refused) });
         self.remote_exec.add(Asker::Node { node, number, reply }, ClientState::Done);
@@ -274,7 +279,11 @@ impl Shim {
             let ClientState::Waits(request) = &client.state else { continue };
             let request = request.clone();
             if request.words.is_empty() || request.words.len() > HELPER_WORDS_MAX {
-                client.refuse(format!("{} words; at most {HELPER_WORDS_MAX}", request.words.len()));
+                client.refuse(format!(
+                    "the command has {} arguments; expected at least 1 and at most \
+                     {HELPER_WORDS_MAX}",
+                    request.words.len()
+                ));
                 continue;
             }
             let own = self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
@@ -283,7 +292,7 @@ impl Shim {
                 _ => own,
             };
             match target {
-                None => client.refuse("the host is no node of the gang".to_string()),
+                None => client.refuse("the host is not a node of this gang".to_string()),
                 Some(node) if Some(node) == own => self.run_helper(at, &request)?,
                 Some(node) => self.ask_node(at, node, request),
             }
@@ -336,7 +345,11 @@ impl Shim {
                 running.has_helped |= running.plan.part == Part::Helpers;
                 client.state = ClientState::Runs(pid);
             }
-            Err(error) => client.refuse(format!("the program did not start: {error:?}")),
+            Err(error) => {
+                let (step, why) =
+                    (step_name(error.step), std::io::Error::from_raw_os_error(error.errno));
+                client.refuse(format!("the program did not start ({step}): {why}"));
+            }
         }
         Ok(())
     }

@@ -111,17 +111,17 @@ fn write_checkpoint(home: &Path, report: &CheckpointReport) -> std::io::Result<(
 fn check_uri(uri: &str, own: Option<&Path>) -> Result<(), String> {
     if uri.is_empty() || uri.len() > CHECKPOINT_URI_BYTES_MAX {
         let (len, max) = (uri.len(), CHECKPOINT_URI_BYTES_MAX);
-        return Err(format!("--checkpoint has {len} bytes; give 1 to {max}"));
+        return Err(format!("--checkpoint is {len} bytes long; expected 1 to {max}"));
     }
     if uri.contains(char::is_control) {
-        return Err(format!("--checkpoint {uri:?} has a control character; name it without"));
+        return Err(format!("--checkpoint {uri:?} contains a control character; remove it"));
     }
     let path = Path::new(uri);
     let climbs = path.components().any(|part| part == Component::ParentDir);
     match own.filter(|own| path.is_absolute() && (climbs || !path.starts_with(own))) {
         Some(own) => Err(format!(
-            "--checkpoint {uri} is not in the directory of this attempt, so another attempt could \
-             write over it; write it below $YARD_CHECKPOINT_DIR, {}",
+            "--checkpoint {uri} is not in the directory of this attempt, so another attempt \
+             could overwrite it; save it under $YARD_CHECKPOINT_DIR ({})",
             own.display()
         )),
         None => Ok(()),
@@ -137,7 +137,7 @@ fn answer(mut wire: Wire, problem: Option<String>) {
 fn refuse(wire: Option<Wire>, problem: String) {
     match wire {
         Some(wire) => answer(wire, Some(problem)),
-        None => log(format_args!("a checkpoint report was refused: {problem}")),
+        None => log(format_args!("checkpoint report rejected: {problem}")),
     }
 }
 
@@ -160,7 +160,7 @@ impl Shim {
             let max = CHECKPOINT_WAITERS_MAX;
             return refuse(
                 Some(wire),
-                format!("{max} reports wait for uploads; report less often"),
+                format!("{max} reports are already waiting for uploads; report less often"),
             );
         }
         let wire = match &uploads.still_open {
@@ -199,7 +199,8 @@ impl Shim {
                 self.accept_report(one.wire, &one.report);
             } else if now_ms >= one.until_ms {
                 let minutes = CHECKPOINT_WAIT_MS_MAX / 60_000;
-                let problem = format!("the volume has not uploaded the files in {minutes} minutes");
+                let problem =
+                    format!("uploading the files to the volume timed out after {minutes} minutes");
                 refuse(one.wire, problem);
             } else {
                 // A stop waits for the upload as it does for the save.
@@ -213,20 +214,26 @@ impl Shim {
     fn take_report(&mut self, report: &JobReport) -> Result<Option<CheckpointReport>, String> {
         let is_over = self.journal.history.killing.is_some();
         let Some((sandbox, running)) = self.sandbox.as_ref().zip(self.running.as_ref()) else {
-            return Err("no rank of the job runs on this node; report from its command".into());
+            return Err("no rank of the job is running on this node; run `yard report` from the \
+                 job's command"
+                .into());
         };
         let Some(checkpoint) = sandbox.launch.checkpoint.as_ref() else {
-            return Err("the job has no checkpoints: add checkpoint: { dir: /path }".into());
+            return Err(
+                "the job has no checkpoints configured: add checkpoint: { dir: /path }".into()
+            );
         };
         if !checkpoint.reports {
             return Err(
-                "the job was submitted to a cluster below feature level 8, which takes no \
-                        reports; after `yard cluster raise-level`, submit it again"
+                "the job was submitted while the cluster was below feature level 8, which \
+                 reports require; run `yard cluster raise-level`, then submit the job again"
                     .into(),
             );
         }
         if is_over {
-            return Err("this attempt has ended; the task may have gone on elsewhere".into());
+            return Err(
+                "this attempt has been stopped; the task may have restarted on another node".into(),
+            );
         }
         self.reports.has_progress |= report.progress;
         let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
@@ -239,18 +246,24 @@ impl Shim {
         let last = self.journal.checkpoint.as_ref();
         if let Some(last) = last.filter(|last| last.step > step) {
             return Err(format!(
-                "--step {step} is below {}, which this attempt has reported; count upwards",
+                "--step {step} is below {}, which this attempt already reported; steps must \
+                 not decrease",
                 last.step
             ));
         }
         if self.reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
-            return Err(format!("{max} reports wait for an answer here; let one rank report"));
+            return Err(format!(
+                "{max} reports are already pending on this node; report from one rank only"
+            ));
         }
         let number = last.map_or(0, |last| last.number) + 1;
         let new = CheckpointReport { number, uri, step, answers_stop: self.signal_by_ms.is_some() };
         if let Err(error) = write_checkpoint(&sandbox.home, &new) {
-            log(format_args!("the checkpoint of step {step} is in memory alone: {error}"));
+            log(format_args!(
+                "cannot save the checkpoint report for step {step}, keeping it in memory: \
+                 {error}"
+            ));
         }
         sandbox.checkpoint().iter().for_each(|request| request.clear());
         self.running.iter_mut().for_each(|running| running.checkpoint_signal.cancel());

@@ -59,10 +59,11 @@ impl Standby {
         }
         self.stream.read_exact(&mut head[count..])?;
         let len = u32::from_le_bytes(head) as usize;
-        let [lock, log] = <[OwnedFd; 2]>::try_from(files)
-            .map_err(|files| io::Error::other(format!("{} files came", files.len())))?;
+        let [lock, log] = <[OwnedFd; 2]>::try_from(files).map_err(|files| {
+            io::Error::other(format!("expected 2 file descriptors, received {}", files.len()))
+        })?;
         if len > SHIM_PATH_BYTES_MAX {
-            return Err(io::Error::other(format!("a path of {len} bytes")));
+            return Err(io::Error::other(format!("assignment path too long: {len} bytes")));
         }
         let mut path = vec![0; len];
         self.stream.read_exact(&mut path)?;
@@ -75,7 +76,7 @@ impl Standby {
 pub fn assign_standby(to: BorrowedFd<'_>, at: &Path, lock: &File, log: &File) -> io::Result<()> {
     let path = at.as_os_str().as_bytes();
     if path.len() > SHIM_PATH_BYTES_MAX {
-        return Err(io::Error::other(format!("a path of {} bytes", path.len())));
+        return Err(io::Error::other(format!("assignment path too long: {} bytes", path.len())));
     }
     let head = (path.len() as u32).to_le_bytes();
     let files = [lock.as_raw_fd(), log.as_raw_fd()];
@@ -85,7 +86,7 @@ pub fn assign_standby(to: BorrowedFd<'_>, at: &Path, lock: &File, log: &File) ->
     // It is the first message, and much shorter than what a socket holds.
     match sent == head.len() + path.len() {
         true => Ok(()),
-        false => Err(io::Error::other("the order did not go out whole")),
+        false => Err(io::Error::other("short write while sending the assignment to the shim")),
     }
 }
 

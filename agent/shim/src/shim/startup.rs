@@ -48,8 +48,8 @@ fn os(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
 pub(super) fn stand_by(groups: Vec<PathBuf>) -> Result<Option<Startup>, ShimError> {
     // It fails for the leader of a group only, which nobody makes us.
     let _ = nix::unistd::setsid();
-    let stream = sys::take_stdin().map_err(step("take the connection"))?;
-    nix::sys::prctl::set_child_subreaper(true).map_err(os("become subreaper"))?;
+    let stream = sys::take_stdin().map_err(step("take over the agent connection"))?;
+    nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
     let signals = signals().map_err(os("set up signals"))?;
     // The last to be killed for memory. Those that may not say so live with it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
@@ -78,12 +78,12 @@ fn set_up(startup: Startup) -> Result<Shim, ShimError> {
     let Handover { directory, lock, log, stand_by } = handover;
     let directory = directory.as_path();
     nix::unistd::dup2_stderr(log).map_err(os("open the log"))?;
-    std::env::set_current_dir(directory).map_err(step("enter the directory"))?;
-    let home = File::open(directory).map_err(step("open the directory"))?;
+    std::env::set_current_dir(directory).map_err(step("enter the shim directory"))?;
+    let home = File::open(directory).map_err(step("open the shim directory"))?;
     let orders = read_orders(directory);
     let mut record = Writer::create(&directory.join(RECORD)).map_err(ShimError::Record)?;
     let mut history = History::default();
-    let listener = listen(&home, directory, SOCKET).map_err(step("listen"))?;
+    let listener = listen(&home, directory, SOCKET).map_err(step("listen on the shim socket"))?;
     let made = orders.as_ref().map(|orders| Entry::Made {
         id: orders.id,
         job: orders.assignment.job,
@@ -104,7 +104,7 @@ fn set_up(startup: Startup) -> Result<Shim, ShimError> {
     // Without it nothing could ever start, and nobody would hear why.
     let lease = orders.as_ref().ok().map(open).transpose().map_err(step("open the lease file"))?;
     let assigned = orders.and_then(|orders| assign(orders, directory, &home, stand_by.entered));
-    let agent = Wire::new(stand_by.stream).map_err(step("use the connection"))?;
+    let agent = Wire::new(stand_by.stream).map_err(step("set up the agent connection"))?;
     let journal = Journal::new(record, history, agent);
     let mut shim = Shim::new(lock, signals, listener, journal, lease);
     shim.entered = stand_by.groups;

@@ -381,7 +381,7 @@ fn start_all(
     for output_pipe in &running.plan.output_pipes {
         // What has none writes where its launcher does.
         if let Err(error) = pipes.open_named(output_pipe, sandbox) {
-            log(format_args!("no pipe {}: {error}", output_pipe.name.display()));
+            log(format_args!("cannot create the log pipe {}: {error}", output_pipe.name.display()));
         }
     }
     for process in &running.plan.processes {
@@ -418,12 +418,13 @@ fn say_why(sandbox: &Sandbox, process: &Process, error: StartError) {
                 libc::ENOENT | libc::ENOTDIR => {
                     sandbox.lacks_directory(Path::new(&*directory)).to_string()
                 }
-                _ => format!("the working directory {directory} cannot be entered: {}", system()),
+                _ => format!("cannot enter the working directory {directory}: {}", system()),
             };
             (errors.with_file_name("prepare.err"), text)
         }
         StartStep::Identity | StartStep::Cgroup | StartStep::Mounts => {
-            let text = format!("the process cannot be set up ({:?}): {}", error.step, system());
+            let text =
+                format!("cannot set up the process ({}): {}", step_name(error.step), system());
             (errors.with_file_name("prepare.err"), text)
         }
         StartStep::Fork | StartStep::Setup | StartStep::Exec => {
@@ -536,4 +537,18 @@ pub(super) fn cause_of_start(error: StartError) -> ExitCause {
 /// Says for people why a task could not be prepared.
 fn note(sandbox: &Sandbox, task: u32, attempt: AttemptNumber, error: &PrepareError) {
     explain(&sandbox.log_directory(task, attempt), &error.to_string());
+}
+
+/// Describes the step at which a process failed to start, for messages.
+pub(super) fn step_name(step: StartStep) -> &'static str {
+    match step {
+        StartStep::Fork => "fork",
+        StartStep::Setup => "process setup",
+        StartStep::Cgroup => "joining the cgroup",
+        StartStep::Mounts => "entering the mount namespace",
+        StartStep::Identity => "switching to the job's user",
+        StartStep::Directory => "entering the working directory",
+        StartStep::Deadline => "start deadline passed",
+        StartStep::Exec => "exec",
+    }
 }

@@ -120,7 +120,7 @@ fn read() -> Result<Binds, String> {
 impl Binds {
     fn show_in_job(&self) -> Result<(), Failure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
-        setgroups(&groups).map_err(|errno| format!("no groups of the user: {errno}"))?;
+        setgroups(&groups).map_err(|errno| format!("cannot set the user's groups: {errno}"))?;
         let shown = JobMounts::take().and_then(|mounts| mounts.within(|| self.show()));
         shown.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
     }
@@ -163,7 +163,11 @@ impl Binds {
                 let (found, own) = (table::find(&at), table::mount_of(&opened));
                 match found.map_err(told)? {
                     Some(found) if own.map_err(told)? == Some(found.id) => opened,
-                    _ => return Err("it was taken away meanwhile".to_string().into()),
+                    _ => {
+                        return Err("the volume was unmounted while the job was starting"
+                            .to_string()
+                            .into());
+                    }
                 }
             }
             Source::Local(path) => {
@@ -231,29 +235,31 @@ impl Place {
                 Component::Normal(part) => parts.push(part.to_string_lossy().into_owned()),
                 Component::RootDir | Component::CurDir => {}
                 Component::ParentDir | Component::Prefix(_) => {
-                    return Err(of_job("the path leaves its directory".into()));
+                    return Err(of_job("the mount path must not contain `..`".into()));
                 }
             }
         }
-        let name = parts.pop().ok_or_else(|| of_job("the path names no directory".into()))?;
+        let name =
+            parts.pop().ok_or_else(|| of_job("the mount path must name a directory".into()))?;
         let below = |above: &OwnedFd, part: &str| {
             let opened = openat(above, part, DIRECTORY, Mode::empty());
             if matches!(opened, Err(Errno::ENOENT)) && may_make {
                 match mkdirat(above, part, Mode::from_bits_truncate(0o755)) {
                     Ok(()) | Err(Errno::EEXIST) => {}
                     Err(errno) => {
-                        return Err(format!("{part} cannot be made: {}", errno.desc()).into());
+                        return Err(format!("cannot create {part}: {}", errno.desc()).into());
                     }
                 }
             }
             openat(above, part, DIRECTORY, Mode::empty()).map_err(|errno| match errno {
                 Errno::ENOENT => of_job(format!(
-                    "this node has no such directory; have it made, or mount below {}",
+                    "this node has no such directory; ask an operator to create it, or mount \
+                     under {}",
                     PLACES.join(" or ")
                 )),
-                Errno::ENOTDIR | Errno::ELOOP => {
-                    of_job(format!("{part} is no directory, or a link: name the directory itself"))
-                }
+                Errno::ENOTDIR | Errno::ELOOP => of_job(format!(
+                    "{part} is a symlink or not a directory; use the real directory path"
+                )),
                 errno => errno.desc().to_string().into(),
             })
         };

@@ -44,7 +44,7 @@ pub(super) fn detach(at: &Path, found: &Mounted, is_used: bool) -> Result<(), St
     let end = Instant::now() + DETACH_MAX;
     while table::find(at).map_err(io_message("read", at))?.as_ref() == Some(found) {
         if Instant::now() > end {
-            return Err(format!("{} does not go", at.display()));
+            return Err(format!("timed out unmounting {}", at.display()));
         }
         std::thread::sleep(LOOK);
     }
@@ -92,5 +92,5 @@ fn apart(what: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<(
         mount(NONE, "/", NONE, MsFlags::MS_PRIVATE | MsFlags::MS_REC, NONE)?;
         what()
     });
-    done.join().unwrap_or_else(|_| Err(io::Error::other("its thread has ended")))
+    done.join().unwrap_or_else(|_| Err(io::Error::other("the mount namespace thread panicked")))
 }

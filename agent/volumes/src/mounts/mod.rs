@@ -83,10 +83,13 @@ pub async fn mount(program: &Path, order: &Order) -> Option<Result<(), Failure>>
 pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
     let order = |task| Order { directory: directory.into(), user: String::new(), task };
     let looked = touch(program, &order(Task::Look), PROBE_TIMEOUT).await;
-    let looked = looked.unwrap_or_else(|| Err("its server does not answer".to_string().into()));
+    let looked =
+        looked.unwrap_or_else(|| Err("the volume's server does not respond".to_string().into()));
     looked.map_err(|failure| failure.why)?;
     let flushed = touch(program, &order(Task::Flush), FLUSH_MAX).await;
-    let flushed = flushed.unwrap_or_else(|| Err("its server has not taken all".to_string().into()));
+    let flushed = flushed.unwrap_or_else(|| {
+        Err("timed out flushing writes to the volume's server".to_string().into())
+    });
     flushed.map(drop).map_err(|failure| failure.why)
 }
 
@@ -116,9 +119,9 @@ pub async fn let_go(program: &Path, directory: &str, user: &str, is_silent: bool
     match outcome {
         Some(Ok(_)) => {}
         Some(Err(Failure { why, .. })) => {
-            tracing::warn!(target: LOG_TARGET, directory, why, "a volume is not unmounted");
+            tracing::warn!(target: LOG_TARGET, directory, why, "cannot unmount a volume");
         }
-        None => tracing::warn!(target: LOG_TARGET, directory, "a volume hangs, and stays mounted"),
+        None => tracing::warn!(target: LOG_TARGET, directory, "volume unmount timed out"),
     }
 }
 
@@ -156,7 +159,12 @@ pub fn end_all(paths: &Paths) {
     for (directory, user) in uses(paths) {
         let order = Order { directory, user, task: Task::LetGo { is_forced: true } };
         if let Err(Failure { why, .. }) = order.carry_out() {
-            tracing::warn!(target: LOG_TARGET, volume = order.directory, why, "a volume is not unmounted");
+            tracing::warn!(
+                target: LOG_TARGET,
+                volume = order.directory,
+                why,
+                "cannot unmount a volume"
+            );
         }
     }
 }
@@ -182,7 +190,7 @@ pub async fn touch_until(
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Ok(child) => child,
-        Err(error) => return Some(Err(format!("no process for it: {error}").into())),
+        Err(error) => return Some(Err(format!("cannot start the mount helper: {error}").into())),
     };
     let group = child.id().and_then(|id| i32::try_from(id).ok());
     let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");

@@ -143,7 +143,7 @@ fn a_share_is_mounted_once_and_gone_with_its_last_user_as_root() {
     // What fails says why, and leaves nothing.
     let wrong = sshd.read("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
     let error = mount("b", "59-0", share.path(), &wrong).unwrap_err();
-    assert!(error.contains("host_key must be what ssh-keyscan prints"), "{error}");
+    assert!(error.contains("host_key must be the server's key"), "{error}");
     let error = mount("c", "59-0", &share.path().join("none"), &key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
     assert!(!node.base().join("b").exists() && !node.base().join("c").exists());

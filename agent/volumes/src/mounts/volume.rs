@@ -231,10 +231,16 @@ impl<'a> Volume<'a> {
         let call = kind::call(wanted, self)?;
         self.run(&call)?;
         let found = table::find(&self.at()).map_err(io_message("read", &self.at()))?;
-        let options = found.ok_or_else(|| "its client has mounted nothing".to_string())?.options;
+        let options = found
+            .ok_or_else(|| "the mount client reported success, but nothing is mounted".to_string())?
+            .options;
         match ["nosuid", "nodev"].iter().find(|name| !options.iter().any(|one| one == *name)) {
             None => Ok(()),
-            Some(name) => Err(format!("{} has mounted it without {name}", call.program()).into()),
+            Some(name) => Err(format!(
+                "{} mounted the volume without the required option {name}",
+                call.program()
+            )
+            .into()),
         }
     }
 
@@ -290,7 +296,7 @@ impl<'a> Volume<'a> {
         self.unmount(is_forced)?;
         if !is_forced {
             // It may take a while, and nobody else mounts this one meanwhile.
-            kind::remove_cache(self).map_err(io_message("remove files of", self.directory))?;
+            kind::remove_cache(self).map_err(io_message("remove the cache of", self.directory))?;
         }
         let _all = self.lock_all()?;
         // Somebody may have come meanwhile, and waits for the lock.
@@ -313,7 +319,7 @@ impl<'a> Volume<'a> {
     fn probe(self) -> Result<(), String> {
         self.shorten_said();
         let found = nix::sys::statvfs::statvfs(&self.at());
-        found.map(drop).map_err(|errno| format!("its server is gone: {}", errno.desc()))
+        found.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
     }
 
     /// Asks its server for something. None: it is not mounted.
@@ -354,7 +360,9 @@ impl<'a> Volume<'a> {
 
     fn flush(self) -> Result<(), String> {
         if !self.is_mounted()? {
-            return Err("it was taken away before, as its server did not answer".into());
+            return Err(
+                "the volume was already unmounted because its server did not respond".into()
+            );
         }
         let opened = File::open(self.at()).map_err(io_message("open", &self.at()))?;
         let synced = nix::unistd::syncfs(&opened);
@@ -410,7 +418,7 @@ impl<'a> Volume<'a> {
             };
             done.map_err(|errno| io_message("unmount", &at)(errno.into()))?;
         }
-        Err(format!("{} is mounted again and again", at.display()))
+        Err(format!("cannot unmount {}: too many stacked mounts", at.display()))
     }
 
     /// The place of all volumes.
@@ -465,7 +473,7 @@ fn is_answer(error: &io::Error, mounted: &Mounted) -> bool {
 fn away(error: io::Error, mounted: &Mounted) -> String {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOTCONN | Errno::ECONNABORTED) => "has lost its client".into(),
-        Some(Errno::ESTALE) => "is not what it was when it was mounted: stale file handle".into(),
+        Some(Errno::ESTALE) => "has a stale file handle".into(),
         Some(Errno::EACCES | Errno::EPERM) if mounted.is_of_user() => {
             "refuses its credentials".into()
         }
@@ -524,7 +532,7 @@ pub(super) fn last_words(said: &str) -> String {
     let lines: Vec<&str> = said.lines().map(|line| untimed(line.trim())).filter(tells).collect();
     let last = without_queries(&lines[lines.len().saturating_sub(2)..].join("; "));
     let shown: String = last.chars().filter(|c| !c.is_control()).take(SAID_MAX).collect();
-    if shown.is_empty() { "it failed without a word".into() } else { shown }
+    if shown.is_empty() { "failed without any output".into() } else { shown }
 }
 
 /// A text without what stands behind `?` in addresses: it may be a token.

@@ -74,7 +74,7 @@ fn the_first_step_gets_the_versions_and_indexes_of_the_second() {
     assert_eq!(torch.lines, ["-i https://a", "torch"]);
     assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
     assert_eq!(first("-i https://b").unwrap().lines, ["-i https://b"]);
-    assert!(first("-e .").unwrap_err().why.contains("cannot have the editable install -e ."));
+    assert!(first("-e .").unwrap_err().why.contains("cannot contain the editable install -e ."));
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
     };
     let wanted = read("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
     assert_eq!(wanted.pins, ["ruamel-yaml==1"]);
-    let why = "uv.lock is older than pyproject.toml: it has no six; run: uv lock";
+    let why = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
     assert_eq!(read("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::of_job(why));
 }
 
@@ -131,7 +131,7 @@ fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
 fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
     for (file, text, why) in [
         ("pyproject.toml", "[project]\nname = a\n", "pyproject.toml line 2: "),
-        ("pyproject.toml", "[project]\n", "pyproject.toml: [project] names no dependencies; "),
+        ("pyproject.toml", "[project]\n", "pyproject.toml: [project] lists no dependencies; "),
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
         let failure = read(&[(file, text)]).unwrap_err();

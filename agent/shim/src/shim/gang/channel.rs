@@ -48,16 +48,16 @@ pub enum Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum ChannelError {
     /// It speaks of bytes that it was never sent, or that were confirmed.
-    #[error("the other side is at {found}, which is not between {first} and {end}")]
+    #[error("the peer's stream offset {found} is outside the range {first} to {end}")]
     Position { found: u64, first: u64, end: u64 },
     /// Bytes are missing.
-    #[error("bytes from {found} on came after those before {expected}")]
+    #[error("gap in the stream: expected offset {expected}, received {found}")]
     Gap { found: u64, expected: u64 },
     /// It says what only an agent may say, and only first.
-    #[error("a message that is not for here")]
+    #[error("unexpected message type")]
     Misplaced,
     /// A frame is too long.
-    #[error("a frame of {0} bytes")]
+    #[error("frame too large: {0} bytes")]
     TooLong(usize),
 }
 

@@ -236,7 +236,9 @@ impl Gang {
                     let since_ms = self.unreached.take().map_or(sys::boot_ms(), |before| before.0);
                     self.unreached = why.map(|why| (since_ms, why));
                 }
-                Some(_) => log(format_args!("gang: a connection did not say whose it is")),
+                Some(_) => {
+                    log(format_args!("gang: an incoming connection did not identify its node"))
+                }
             }
         }
     }
@@ -244,7 +246,11 @@ impl Gang {
     /// Goes on with a neighbour over a new connection.
     fn connect(&mut self, node: u32, mut wire: Wire) {
         let Some(first) = self.protocol.begin(node) else {
-            log(format_args!("gang: node {node} is no neighbour of {}", self.own));
+            log(format_args!(
+                "gang: rejected a connection from node rank {node}: not a neighbor of node \
+                 rank {}",
+                self.own
+            ));
             return;
         };
         if parent(self.own) == Some(node) {
@@ -258,7 +264,7 @@ impl Gang {
     fn hear_neighbour(&mut self, node: u32, messages: Vec<Message>) {
         for message in messages {
             if let Err(error) = self.protocol.on_message(node, message) {
-                log(format_args!("gang: node {node}: {error}"));
+                log(format_args!("gang: closing the connection to node rank {node}: {error}"));
                 self.wires.remove(&node);
                 return;
             }

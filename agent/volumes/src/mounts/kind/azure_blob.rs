@@ -19,10 +19,14 @@ pub(super) static KIND: Kind = Kind {
             start: by_blobfuse,
             fixes: &[
                 ("AuthenticationFailed", OfVolume, "the key or token in the secret is wrong"),
-                ("AuthorizationFailure", OfVolume, "the token in the secret may not do that"),
+                (
+                    "AuthorizationFailure",
+                    OfVolume,
+                    "the token in the secret lacks the required permissions",
+                ),
                 ("ContainerNotFound", OfVolume, "the account has no such container"),
-                ("no such host", Node, "this node finds no such account"),
-                ("connection refused", Node, "no server listens there"),
+                ("no such host", Node, "this node cannot resolve the storage account's host name"),
+                ("connection refused", Node, "no server is listening at that address"),
             ],
         },
         rclone::client(by_rclone),

@@ -17,9 +17,13 @@ pub(super) static KIND: Kind = Kind {
         stays: false,
         start,
         fixes: &[
-            ("unknown filesystem", Node, "the kernel of this node has no BeeGFS"),
-            ("Can not open config", Node, "this node lacks that configuration of the client"),
-            ("Can not resolve", Node, "this node finds no server of that name"),
+            ("unknown filesystem", Node, "this node's kernel has no BeeGFS module"),
+            (
+                "Can not open config",
+                Node,
+                "the BeeGFS client configuration file is missing on this node",
+            ),
+            ("Can not resolve", Node, "this node cannot resolve the server name"),
         ],
     }],
 };

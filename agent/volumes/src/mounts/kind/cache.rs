@@ -35,9 +35,9 @@ pub(super) fn make(wanted: &MountRequest, volume: Volume<'_>) -> Result<String, 
         false => wanted.cache.clone(),
     };
     let at = format!("{base}.{}", since.as_nanos());
-    let failed = |error: io::Error| format!("cannot make {at}: {error}");
+    let failed = |error: io::Error| format!("cannot create {at}: {error}");
     if at.contains(',') {
-        return Err(format!("the agent's directory has a comma: {at}").into());
+        return Err(format!("the volume cache path must not contain a comma: {at}").into());
     }
     remove(volume).map_err(failed)?;
     // First, so that whoever takes away what nobody has sees whose it is.
@@ -73,7 +73,12 @@ pub(in crate::mounts) fn sweep(paths: &Paths) {
             continue;
         }
         if let Err(error) = fs::remove_dir_all(entry.path()) {
-            tracing::warn!(target: LOG_TARGET, path = %entry.path().display(), %error, "files of a volume stay");
+            tracing::warn!(
+                target: LOG_TARGET,
+                path = %entry.path().display(),
+                %error,
+                "cannot remove a volume cache"
+            );
         }
     }
 }

@@ -17,10 +17,10 @@ pub(super) static KIND: Kind = Kind {
         stays: false,
         start,
         fixes: &[
-            ("error 13", OfVolume, "the file system does not take the user and key of the volume"),
-            ("error 1 ", OfVolume, "the file system does not take the user and key of the volume"),
+            ("error 13", OfVolume, "the file system rejected the volume's user and key"),
+            ("error 1 ", OfVolume, "the file system rejected the volume's user and key"),
             ("error 2 ", OfVolume, "the file system has no such directory"),
-            ("error 110", Node, "no monitor answers there"),
+            ("error 110", Node, "no Ceph monitor responds at that address"),
         ],
     }],
 };

@@ -21,10 +21,14 @@ pub(super) static KIND: Kind = Kind {
             fixes: &[
                 ("bucket doesn't exist", OfVolume, "there is no such bucket"),
                 ("invalid_grant", OfVolume, "the service account in the secret is not valid"),
-                ("Error 403", OfVolume, "the service account in the secret may not do that"),
-                ("Error 401", OfVolume, "the bucket is not public: name a secret"),
-                ("unknown flag", Node, "upgrade gcsfuse of this node: it needs 2.12"),
-                ("connection refused", Node, "no server listens there"),
+                (
+                    "Error 403",
+                    OfVolume,
+                    "the service account in the secret lacks the required permissions",
+                ),
+                ("Error 401", OfVolume, "the bucket is not public: give the volume a secret"),
+                ("unknown flag", Node, "gcsfuse on this node is too old: upgrade to 2.12 or later"),
+                ("connection refused", Node, "no server is listening at that address"),
             ],
         },
         rclone::client(by_rclone),
@@ -42,7 +46,7 @@ const ACCOUNT: [&str; 6] =
 fn account(secret: &str) -> Result<String, Failure> {
     let whole: Value = serde_json::from_str(secret).unwrap_or_default();
     if whole["type"] != "service_account" {
-        return Err(mistake("the secret of the volume must be the JSON file of a service account"));
+        return Err(mistake("the volume's secret must be a service account JSON file"));
     }
     let known = ACCOUNT.iter().filter(|name| whole[**name].is_string());
     let mut own: Map<String, Value> =

@@ -20,7 +20,7 @@ pub(super) static KIND: Kind = Kind {
             ("failed to get the 'volume file'", OfVolume, "the server has no such volume"),
             ("subdirectory for mount", OfVolume, "the volume has no such directory"),
             // It says no more of a server that is down.
-            ("Mounting glusterfs on", Node, "no Gluster server answers there"),
+            ("Mounting glusterfs on", Node, "no Gluster server responds at that address"),
         ],
     }],
 };

@@ -19,9 +19,13 @@ pub(super) static KIND: Kind = Kind {
         fixes: &[
             ("No such file or directory", OfVolume, "the servers have no such file system"),
             ("Is the MGS specification correct", OfVolume, "the servers have no such file system"),
-            ("No such device", Node, "the kernel of this node has no Lustre: modprobe lustre"),
-            ("Input/output error", Node, "no Lustre server answers there"),
-            ("Connection timed out", Node, "no Lustre server answers there"),
+            (
+                "No such device",
+                Node,
+                "this node's kernel has no Lustre module loaded: run `modprobe lustre`",
+            ),
+            ("Input/output error", Node, "no Lustre server responds at that address"),
+            ("Connection timed out", Node, "no Lustre server responds at that address"),
         ],
     }],
 };

@@ -126,7 +126,10 @@ impl Kind {
         let able = || self.clients.iter().filter(|client| client.writes);
         able().find_map(Client::path).ok_or_else(|| {
             let packages: Vec<&str> = able().map(|client| client.package).collect();
-            format!("no program of this node mounts it: install {}", packages.join(" or "))
+            format!(
+                "this node has no client for this volume type: install {}",
+                packages.join(" or ")
+            )
         })
     }
 
@@ -161,7 +164,7 @@ impl Client {
 pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
     let plain = name.split_once('.').map_or(name, |(kind, _)| kind);
     let kind = KINDS.iter().copied().find(|kind| kind.name == plain);
-    kind.ok_or_else(|| format!("this agent mounts no {name}; upgrade it"))
+    kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))
 }
 
 /// Gets ready to mount a volume.
@@ -170,7 +173,7 @@ pub(super) fn call(wanted: &MountRequest, volume: Volume<'_>) -> Result<Call, Fa
     let Some(client) = kind.client(wanted.spec.read_only) else {
         let why = kind.find().err();
         return Err(why
-            .unwrap_or_else(|| format!("nobody mounts {} for a node", kind.name))
+            .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
     };
     let call = Call { client, start: (client.start)(wanted, volume)? };
@@ -233,7 +236,7 @@ fn mistake(why: impl Into<String>) -> Failure {
 fn one_line(credentials: &str) -> Result<&str, Failure> {
     let line = credentials.trim();
     match line.is_empty() || line.contains(char::is_control) {
-        true => Err(mistake("the secret of the volume must hold one line of text")),
+        true => Err(mistake("the volume's secret must hold one line of text")),
         false => Ok(line),
     }
 }
@@ -241,7 +244,7 @@ fn one_line(credentials: &str) -> Result<&str, Failure> {
 /// Two parts of credentials.
 fn pair<'a>(credentials: &'a str, form: &str) -> Result<(&'a str, &'a str), Failure> {
     let parts = one_line(credentials)?.split_once(':');
-    parts.ok_or_else(|| mistake(format!("the secret of the volume must be {form}")))
+    parts.ok_or_else(|| mistake(format!("the volume's secret must be {form}")))
 }
 
 fn option<'a>(wanted: &'a MountRequest, name: &str) -> Option<&'a str> {

@@ -18,14 +18,18 @@ pub(super) static KIND: Kind = Kind {
         start,
         // A server that starts says some of it as well, until it serves all.
         fixes: &[
-            ("access denied", Node, "have the server export it to this node"),
-            ("No such file", Node, "the server exports no such path to this node"),
-            ("No such device", Node, "the kernel of this node has no NFS"),
-            ("Connection refused", Node, "no NFS server listens there"),
-            ("No route to host", Node, "the server is not reached from this node"),
-            ("rpc.statd", Node, "version 3 needs rpcbind and rpc.statd on this node"),
-            ("not supported", Node, "the server does not speak this version of NFS, or not yet"),
-            ("resolve server", Node, "this node finds no server of that name"),
+            ("access denied", Node, "access denied: export the path to this node on the server"),
+            ("No such file", Node, "the server does not export that path to this node"),
+            ("No such device", Node, "this node's kernel has no NFS support"),
+            ("Connection refused", Node, "no NFS server is listening at that address"),
+            ("No route to host", Node, "the server is unreachable from this node"),
+            ("rpc.statd", Node, "NFSv3 needs rpcbind and rpc.statd on this node"),
+            (
+                "not supported",
+                Node,
+                "the server does not support this NFS version, or is still starting",
+            ),
+            ("resolve server", Node, "this node cannot resolve the server name"),
         ],
     }],
 };

@@ -19,20 +19,28 @@ const NOTHING: &str = ".yard-looks";
 pub(super) const FIXES: &[Fix] = &[
     ("directory not found", Whose::Volume, "there is no such bucket or container"),
     ("NoSuchBucket", Whose::Volume, "there is no such bucket"),
-    ("connection refused", Whose::Node, "no server listens there"),
-    (".https", Whose::Node, "rclone 1.60 needs a SAS token where there is an endpoint: upgrade it"),
-    ("no such host", Whose::Node, "this node finds no server of that name"),
-    ("i/o timeout", Whose::Node, "the server is not reached from this node"),
-    ("InvalidAccessKeyId", Whose::Volume, "the server does not know the key in the secret"),
+    ("connection refused", Whose::Node, "no server is listening at that address"),
+    (".https", Whose::Node, "rclone 1.60 needs a SAS token with a custom endpoint: upgrade rclone"),
+    ("no such host", Whose::Node, "this node cannot resolve the server name"),
+    ("i/o timeout", Whose::Node, "the server is unreachable from this node"),
+    ("InvalidAccessKeyId", Whose::Volume, "the server does not recognize the key in the secret"),
     ("SignatureDoesNotMatch", Whose::Volume, "the key in the secret is wrong"),
-    ("AccessDenied", Whose::Volume, "the key in the secret may not list the bucket"),
+    ("AccessDenied", Whose::Volume, "the key in the secret lacks permission to list the bucket"),
     ("AuthenticationFailed", Whose::Volume, "the key or token in the secret is wrong"),
-    ("AuthorizationFailure", Whose::Volume, "the key or token in the secret may not do that"),
+    (
+        "AuthorizationFailure",
+        Whose::Volume,
+        "the key or token in the secret lacks the required permissions",
+    ),
     ("invalid_grant", Whose::Volume, "the service account in the secret is not valid"),
-    ("403 Forbidden", Whose::Volume, "the credentials in the secret may not do that"),
-    ("Error 403", Whose::Volume, "the credentials in the secret may not do that"),
-    ("status code: 403", Whose::Volume, "the credentials in the secret may not do that"),
-    ("Error 401", Whose::Volume, "the credentials in the secret are not taken"),
+    ("403 Forbidden", Whose::Volume, "the credentials in the secret lack the required permissions"),
+    ("Error 403", Whose::Volume, "the credentials in the secret lack the required permissions"),
+    (
+        "status code: 403",
+        Whose::Volume,
+        "the credentials in the secret lack the required permissions",
+    ),
+    ("Error 401", Whose::Volume, "the server rejected the credentials in the secret"),
 ];
 
 pub(super) const fn client(
@@ -61,7 +69,7 @@ pub(super) fn start(
         // It would read quotes and references as such.
         if value.starts_with(['"', '`']) || value.contains("%(") || value.contains(char::is_control)
         {
-            return Err(mistake(format!("the secret of the volume is no {name}")));
+            return Err(mistake(format!("the volume's secret is not a valid {name}")));
         }
         text.push_str(&format!("{name} = {value}\n"));
     }

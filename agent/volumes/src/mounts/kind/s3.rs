@@ -21,8 +21,8 @@ pub(super) static KIND: Kind = Kind {
             start: by_mountpoint,
             fixes: &[
                 ("does not exist", OfVolume, "there is no such bucket"),
-                ("orbidden", OfVolume, "the key in the secret is wrong, or may not list it"),
-                ("onnection refused", Node, "no S3 server listens there"),
+                ("orbidden", OfVolume, "the key in the secret is wrong, or cannot list the bucket"),
+                ("onnection refused", Node, "no S3 server is listening at that address"),
             ],
         },
         Client {
@@ -34,9 +34,9 @@ pub(super) static KIND: Kind = Kind {
             stays: true,
             start: by_s3fs,
             fixes: &[
-                ("nvalid credentials", OfVolume, "the server does not take the key in the secret"),
+                ("nvalid credentials", OfVolume, "the server rejected the key in the secret"),
                 ("ucket or key not found", OfVolume, "there is no such bucket"),
-                ("nable to connect", Node, "no S3 server answers there"),
+                ("nable to connect", Node, "no S3 server responds at that address"),
             ],
         },
         rclone::client(by_rclone),

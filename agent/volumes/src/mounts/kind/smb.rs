@@ -22,13 +22,13 @@ pub(super) static KIND: Kind = Kind {
 
 /// What the kernel's client says. It knows of no server by another name than its number.
 pub(super) const FIXES: &[Fix] = &[
-    ("error(13)", OfVolume, "the server does not take the user and password of the secret"),
+    ("error(13)", OfVolume, "the server rejected the user and password in the secret"),
     ("error(2)", OfVolume, "the server has no such share"),
-    ("error(19)", Node, "the kernel of this node has no SMB"),
-    ("error(111)", Node, "no SMB server listens there"),
-    ("error(113)", Node, "the server is not reached from this node"),
-    ("error(95)", OfVolume, "the server does not speak this version of SMB"),
-    ("could not resolve", Node, "this node finds no server of that name"),
+    ("error(19)", Node, "this node's kernel has no SMB support"),
+    ("error(111)", Node, "no SMB server is listening at that address"),
+    ("error(113)", Node, "the server is unreachable from this node"),
+    ("error(95)", OfVolume, "the server does not support this SMB version"),
+    ("could not resolve", Node, "this node cannot resolve the server name"),
 ];
 
 /// The secret is `USER:PASSWORD`, which no command line shows.
@@ -56,7 +56,7 @@ pub(super) fn options(
     options.push(match login {
         // The kernel would read it as the end of an option.
         Some((user, _)) if user.contains(',') => {
-            return Err(mistake("the user in the secret of the volume has a comma"));
+            return Err(mistake("the user name in the volume's secret must not contain a comma"));
         }
         Some((user, password)) => {
             let text = format!("username={user}\npassword={password}\n");

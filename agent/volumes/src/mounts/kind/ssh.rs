@@ -20,24 +20,25 @@ pub(super) static KIND: Kind = Kind {
             (
                 "Permission denied",
                 OfVolume,
-                "the secret of the volume must hold a key of that account",
+                "the volume's secret must hold a private key authorized for that account",
             ),
             (
                 "Host key verification",
                 OfVolume,
-                "host_key must be what ssh-keyscan prints of the server",
+                "host_key must be the server's key, as printed by ssh-keyscan",
             ),
             ("No such file", OfVolume, "the server has no such directory"),
-            ("Connection refused", Node, "no SSH server listens there"),
+            ("Connection refused", Node, "no SSH server is listening at that address"),
         ],
     }],
 };
 
 fn start(wanted: &MountRequest, volume: Volume<'_>) -> Result<Start, Failure> {
     let host_key = option(wanted, "host_key")
-        .ok_or_else(|| mistake("the volume has no host_key; it is what ssh-keyscan prints"))?;
+        .ok_or_else(|| mistake("the volume has no host_key; get it with ssh-keyscan"))?;
     let key = wanted.credentials.as_deref();
-    let key = key.ok_or_else(|| mistake("the volume has no secret; it must hold a private key"))?;
+    let key =
+        key.ok_or_else(|| mistake("the volume has no secret; set one that holds a private key"))?;
     let hosts = volume.write("known_hosts", &format!("* {host_key}\n"))?;
     let identity = volume.write("credentials", &format!("{}\n", key.trim_end()))?;
     let mut options = of_owner(wanted);

@@ -194,7 +194,7 @@ fn what_clients_say_is_told_without_tokens() {
     let said = "2026/12/24 16:01:46 ERROR : : Get \"https://a/b?sv=1&sig=AAAA\": i/o timeout";
     let failure = explain("rclone", rclone::FIXES, said);
     assert!(!failure.is_of_job && !failure.why.contains("AAAA"), "{}", failure.why);
-    assert!(failure.why.starts_with("the server is not reached from this node (rclone: ERROR"));
+    assert!(failure.why.starts_with("the server is unreachable from this node (rclone: ERROR"));
     let passing = explain("rclone", rclone::FIXES, "http://a:4030/ 503 id 24037f");
     assert!(!passing.is_of_job, "{}", passing.why);
 }
