@@ -122,7 +122,7 @@ async fn what_is_ended_with_its_task_is_told() {
     assert_eq!(node.end_of(1, yaml).await, ExitCause::Exited(0));
     let told = node.output(0, Writer::Rank(0), Kind::Err);
     let told = told.lines().last().unwrap_or_default();
-    assert!(told.contains("and ended with it: sleep, tail. A job lasts"), "{told}");
+    assert!(told.contains("the command exited: sleep, tail. A job lasts"), "{told}");
     assert!(told.ends_with("or end the script with `wait`"), "{told}");
 }
 

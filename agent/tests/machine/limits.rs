@@ -188,7 +188,7 @@ async fn a_limit_that_the_node_does_not_allow_is_told() {
     let yaml = "command: ulimit -n\nlimits: { nofile: 4000000000 }";
     assert_eq!(node.end_of(1, yaml).await, ExitCause::Exited(0));
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.starts_with("limits.nofile: 4000000000 is asked for, and this node"), "{text}");
+    assert!(text.starts_with("limits.nofile: 4000000000 was requested, but this node"), "{text}");
     let got: u64 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
     assert!(text.contains(&format!("allows {got}")), "{text}, and it got {got}");
 }

@@ -67,7 +67,7 @@ async fn what_it_says_and_how_it_ended_is_there_when_it_failed() {
     assert_eq!(node.end_of(1, yaml).await, FAILED);
     assert_eq!(node.heard.started(id(1)), 0);
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert_eq!(text, "no such package\nthe prepare command ended with Exited(3)\n");
+    assert_eq!(text, "no such package\nthe prepare command failed: Exited(3)\n");
 }
 
 #[tokio::test]
@@ -148,9 +148,9 @@ async fn a_directory_of_output_that_cannot_be_made_is_named_with_its_node() {
     assert_eq!(node.end_of(1, &yaml).await, failed);
     assert_eq!(node.heard.started(id(1)), 0);
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    let why = format!("logs.dir: {dir}/812/attempt-1 cannot be made on node n1: Not a directory\n");
+    let why = format!("logs.dir: cannot create {dir}/812/attempt-1 on node n1: Not a directory\n");
     assert!(text.starts_with(&why), "{text}");
-    assert!(text.contains(&format!("make {dir} on every node")), "{text}");
+    assert!(text.contains(&format!("create {dir} on every node")), "{text}");
 }
 
 #[tokio::test]

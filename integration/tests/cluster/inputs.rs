@@ -32,7 +32,8 @@ fn inputs_are_there_or_told_before_anything_runs() {
     );
     assert_eq!((found.code, &*found.out), (0, "1\n<>\n"), "{found}");
     let missed = run(&cluster, &format!("inputs: {{digits: {at}/minst}}\ncommand: echo ran\n"));
-    let why = format!("inputs.digits: {at}/minst is not on node n1; did you mean {at}/mnist?");
+    let why =
+        format!("inputs.digits: {at}/minst does not exist on node n1; did you mean {at}/mnist?");
     assert_ne!(missed.code, 0);
     missed.says(&[&why, "InputMissing"]);
     assert_eq!(missed.out, "");

@@ -187,7 +187,7 @@ fn a_command_that_leaves_its_work_behind_hears_of_it() {
     let cluster = Cluster::start(1);
     cluster.yard(&["submit", "--wait", "--", "bash", "-c", "nohup sleep 1000 &"]).ok();
     let why = cluster.yard(&["why", "last"]).ok();
-    for part in ["job 0 (nohup) is Succeeded\n", "ended with it: sleep. ", "with `wait`\n"] {
+    for part in ["job 0 (nohup) is Succeeded\n", "command exited: sleep. ", "with `wait`\n"] {
         assert!(why.out.contains(part), "{part:?} is not in {why}");
     }
 }

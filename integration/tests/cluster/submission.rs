@@ -59,7 +59,7 @@ fn an_active_virtual_environment_is_taken_along() {
 
     let words = [&["run"][..], &SMALL, &["--", "python3", "-c", "import nothing"]].concat();
     let ran = cluster.yard(&words).env("VIRTUAL_ENV", &venv.join("other")).exits(1);
-    ran.says(&["is not on node n1: the machine's own programs run instead"]);
+    ran.says(&["is not on node n1: the node's own programs run instead"]);
     let why = cluster.yard(&["why", "1"]).ok();
     assert!(why.out.contains("is not on node n1"), "{why}");
 }

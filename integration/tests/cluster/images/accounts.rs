@@ -86,7 +86,7 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
         assert_eq!(jobs.output(&field, "id -un"), "ann\n");
         // Also though the node has it by now.
         set_mode(&path, 0o700);
-        jobs.fails(&jobs.submit(&field, "true"), REFUSED, "may not read");
+        jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
     }
 
     let reference = registry.put("app:1", &Image::named("ours"));
@@ -97,7 +97,7 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     fs::create_dir(home.join(".docker")).expect("a folder can be made");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
-    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "may not read");
+    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
     chown(&config, Some(ANN), Some(ANN)).expect("the tests run as root");
     assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
 }
@@ -138,7 +138,11 @@ fn the_file_of_an_image_may_lie_on_a_volume() {
         |it: &str| format!("image: '{it}'\nmounts: [{{name: all, sub: images, path: /mnt/i}}]");
     assert_eq!(jobs.output(&on("oci:/mnt/i/layout"), "cat /name"), "layout\n");
     assert_eq!(jobs.output(&on("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
-    jobs.fails(&jobs.submit(&on("/mnt/i/no.sqsh"), "true"), REFUSED, "there is no /mnt/i/no.sqsh");
+    jobs.fails(
+        &jobs.submit(&on("/mnt/i/no.sqsh"), "true"),
+        REFUSED,
+        "/mnt/i/no.sqsh does not exist",
+    );
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn images_come_in_the_files_that_other_tools_write() {
     for reference in [&layout, &saved] {
         assert_eq!(jobs.output(&format!("image: '{reference}'"), "cat /name"), "second\n");
     }
-    for (name, why) in [("text.tar", "no archive"), ("text.sqsh", "does not unpack it")] {
+    for (name, why) in [("text.tar", "not an image archive"), ("text.sqsh", "cannot unpack")] {
         fs::write(at(name), "no image\n".repeat(200)).expect("a file can be written");
         jobs.fails(&jobs.submit(&format!("image: {name}"), "true"), REFUSED, why);
     }

@@ -91,7 +91,7 @@ fn an_image_that_is_larger_than_the_disk_fails_alone() {
         format!("image: '{}'\n{THERE}", image.write_layout(&cluster.home.path(name)))
     };
     let large = Image::busybox().with(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
-    jobs.fails(&jobs.submit(&field("large", large), "true"), FAILED, "has no room for it");
+    jobs.fails(&jobs.submit(&field("large", large), "true"), FAILED, "not enough disk space");
     assert_eq!(jobs.output(&field("small", Image::named("small")), "cat /name"), "small\n");
 }
 

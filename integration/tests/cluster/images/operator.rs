@@ -46,7 +46,7 @@ fn operators_bring_images_to_a_node_and_take_them_away() {
     let job = jobs.submit(&fields, &gate.script());
     gate.only_process(0);
     assert_eq!(listed(&cluster)[0]["in_use"], true);
-    assert_ne!(on_node("rm", &first).run().says(&["runs in it"]).code, 0);
+    assert_ne!(on_node("rm", &first).run().says(&["in use by a job"]).code, 0);
     gate.open(0);
     jobs.end(&job);
     await_true("it can be removed", || on_node("rm", &first).run().code == 0);

@@ -57,14 +57,14 @@ fn what_is_wrong_with_an_image_is_told_in_one_line_and_blamed_on_whom_it_is_due(
     let no_archive = image.with_tar(vec![b'x'; 2_048]);
     let cases = [
         (format!("image: {good}"), "set image.login"),
-        (format!("image: {{ref: '{good}', login: old}}"), "refuses the login"),
+        (format!("image: {{ref: '{good}', login: old}}"), "rejected the credentials"),
         (format!("image: {{ref: '{good}', login: token}}"), "is not USER:PASSWORD"),
         (private(&format!("{}/app:2", registry.host)), "check its name and tag"),
-        (private(&registry.put("app:foreign", &foreign)), "it is for linux/s390x"),
-        (private(&registry.put_index("app:index", &[&foreign])), "it is for linux/s390x"),
+        (private(&registry.put("app:foreign", &foreign)), "is for linux/s390x"),
+        (private(&registry.put_index("app:index", &[&foreign])), "is for linux/s390x"),
         (private(&registry.put("app:damaged", &no_archive)), "layer"),
         (private_with(&good, "pull: never"), "image.pull is never"),
-        (format!("image: {}", cluster.home.path("none.sqsh").display()), "there is no /"),
+        (format!("image: {}", cluster.home.path("none.sqsh").display()), "does not exist"),
     ];
     for (job, words) in cases.map(|(field, words)| (jobs.submit(&field, "true"), words)) {
         jobs.fails(&job, REFUSED, words);
@@ -156,7 +156,7 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         others.iter().chain([&always]).map(|it| jobs.submit(it, "true")).collect();
     assert_eq!(jobs.end(&own), "ours\n");
     assert!(jobs.notes(&own).contains("the node's copy"), "{}", jobs.notes(&own));
-    failing.iter().for_each(|job| jobs.fails(job, FAILED, "does not answer"));
+    failing.iter().for_each(|job| jobs.fails(job, FAILED, "does not respond"));
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_
     let (jobs, field) = (Jobs(&cluster.home), private(&format!("{HOST}/app:1")));
     let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).ok());
     log_in("ann:guess");
-    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "refuses the login");
+    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "rejected the credentials");
     log_in("ann:secret");
     assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
 
@@ -108,5 +108,5 @@ fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_
     configure(&cluster, |settings| settings);
     let job = jobs.submit(&field, "cat /name");
     assert_eq!(jobs.end(&job), "ours\n");
-    assert!(jobs.notes(&job).contains("gives no token just now"), "{}", jobs.notes(&job));
+    assert!(jobs.notes(&job).contains("cannot get an access token"), "{}", jobs.notes(&job));
 }

@@ -101,7 +101,7 @@ fn a_layer_goes_on_where_it_was_when_its_registry_died() {
     });
     registry.kill();
     hosts.network.limit(USER, 1_000);
-    jobs.fails(&job, FAILED, "does not answer");
+    jobs.fails(&job, FAILED, "does not respond");
 
     registry.start();
     registry.requests();

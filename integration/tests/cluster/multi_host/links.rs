@@ -53,7 +53,7 @@ fn a_pair_that_cannot_talk_is_named_before_the_start() {
     let ran = hosts.run(job).exits(125);
     ran.says(&["PrepareFailed(Barrier)"]);
     // The rule also drops n2's replies to n3, so both fail, and either may report first.
-    let reports = ["n2 does not reach n3 at 10.77.0.5:", "n3 does not reach n2 at 10.77.0.4:"];
+    let reports = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];
     assert!(reports.iter().any(|report| ran.err.contains(report)), "{ran}");
 }
 

@@ -148,7 +148,7 @@ fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run_as_
 #[test]
 fn a_job_that_no_node_has_the_installer_for_is_warned_with_that_cause_as_root() {
     let hosts = Hosts::start_with(1, "job_path = \"/usr/bin:/bin\"\n");
-    for (file, cause) in [("uv.lock", "there is no uv"), ("environment.yml", "no micromamba")] {
+    for (file, cause) in [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")] {
         write(&hosts.home, file, "");
         let python = format!("python={file}");
         let words = ["submit", "--cpus", "0.1", "--code", ".", "--set", &python, "--", "true"];

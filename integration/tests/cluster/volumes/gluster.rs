@@ -81,6 +81,6 @@ fn a_gluster_volume_is_read_and_written_by_two_machines() {
     volume("below", "sets/none");
     assert!(refused(&hosts, "below", "Setup").contains("the volume has no such directory"));
     drop(server);
-    assert!(refused(&hosts, "data", "Mount").contains("no Gluster server answers there"));
+    assert!(refused(&hosts, "data", "Mount").contains("no Gluster server responds"));
     nothing_is_left(&hosts, 2, &["glusterfs"]);
 }

@@ -89,8 +89,8 @@ fn a_directory_of_another_machine_is_read_and_written_by_two() {
     assert!(refused(&hosts, "other", "Setup").contains("host_key must be"));
     hosts.yard(&["secret", "set", "wrong"]).input(&sshd.key("host")).ok();
     volume(&hosts, "wrong", "wrong", &share, &host_key);
-    assert!(refused(&hosts, "wrong", "Setup").contains("must hold a key of that account"));
+    assert!(refused(&hosts, "wrong", "Setup").contains("must hold a private key authorized"));
     drop(sshd);
-    assert!(refused(&hosts, "data", "Mount").contains("no SSH server listens there"));
+    assert!(refused(&hosts, "data", "Mount").contains("no SSH server is listening"));
     nothing_is_left(&hosts, 2, &["sshfs", "ssh "]);
 }

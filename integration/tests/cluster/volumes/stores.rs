@@ -165,7 +165,7 @@ fn s3_is_read_and_written_through_s3fs() {
     let (hosts, _server, outside) = start_s3(5_100);
     work(&hosts);
     outside.has_all();
-    assert!(refused(&hosts, "wrong", "Setup").contains("does not take the key in the secret"));
+    assert!(refused(&hosts, "wrong", "Setup").contains("rejected the key in the secret"));
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
     nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
 }
@@ -240,5 +240,5 @@ fn google_buckets_are_read_and_written_by_two_machines() {
     volume(&hosts, "gone", &["gcs", "missing", "-O", &option]);
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
     drop(server);
-    assert!(refused(&hosts, "data", "Mount").contains("no server listens there"));
+    assert!(refused(&hosts, "data", "Mount").contains("no server is listening"));
 }

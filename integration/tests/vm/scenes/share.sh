@@ -66,7 +66,7 @@ says "output is not delivered to $dir: it does not answer" yard logs "$flood" --
 scene "a job that starts now is told that its directory does not answer"
 late="$(submit true)"
 ends "$late" 125
-says "logs.dir does not answer within 30 s" yard logs "$late" --prepare
+says "logs.dir did not respond within 30 s" yard logs "$late" --prepare
 
 scene "the agent is started again, and killed"
 began=$SECONDS

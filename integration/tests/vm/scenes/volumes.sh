@@ -91,11 +91,11 @@ yard mount create little nfs "$here:/srv/little"
 yard mount create fixed nfs "$here:/srv/fixed"
 yard mount create read smb "//$here/fixed" --secret files
 declare -A told=(
-  [denied]="the server does not take the user and password of the secret"
+  [denied]="the server rejected the user and password in the secret"
   [absent]="the server has no such share"
-  [deaf]="no SMB server listens there"
-  [unknown]="have the server export it to this node"
-  [silent]="no NFS server listens there"
+  [deaf]="no SMB server is listening"
+  [unknown]="access denied: export the path to this node"
+  [silent]="no NFS server is listening"
 )
 declare -A jobs
 for volume in "${!told[@]}"; do jobs[$volume]="$(with "$volume" true)"; done
