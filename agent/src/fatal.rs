@@ -6,7 +6,7 @@ use yard_agent_base::node_files::NodeFilesError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fatal {
     /// The driver has ended; why, it says itself.
-    #[error("the driver has ended")]
+    #[error("the agent's event loop has stopped")]
     Driver,
     /// A file of the agent cannot be written.
     #[error(transparent)]

@@ -90,17 +90,18 @@ pub fn joined(directory: &Path) -> Result<Option<Joined>, JoinError> {
 #[derive(Debug, Error)]
 pub enum JoinError {
     /// There can be no thread.
-    #[error("no thread can be started")]
+    #[error("cannot start a thread")]
     Threads(#[source] std::io::Error),
     /// The token is for something else.
-    #[error("this token is not one that a machine joins with; ask for one with `yard node invite`")]
+    #[error("this token is not a node join token; create one with `yard node invite`")]
     OtherToken,
     /// Too many addresses, or none.
-    #[error("{0} addresses of the coordinator; give at least one, and at most {MEMBERS_MAX}")]
+    #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
     /// The directory is that of a node already.
     #[error(
-        "{directory} belongs to node {name} of cluster {cluster}; move it away to join as another"
+        "{directory} belongs to node {name} of cluster {cluster}; move it away to join as a \
+         new node"
     )]
     Taken {
         /// The directory.
@@ -111,40 +112,40 @@ pub enum JoinError {
         cluster: ClusterId,
     },
     /// An agent runs there, or another one joins.
-    #[error("the directory is in use")]
+    #[error("the agent's directory is in use")]
     InUse(#[source] FileError),
     /// A file of the agent failed.
-    #[error("what the agent knows of itself cannot be kept")]
+    #[error("cannot save the node's state")]
     NodeFiles(#[from] NodeFilesError),
     /// The machine cannot be described.
-    #[error("the machine cannot be described")]
+    #[error("cannot detect this machine's hardware")]
     Inventory(#[from] InventoryError),
     /// The inventory is longer than any machine's.
-    #[error("the machine has more than can be told")]
+    #[error("cannot join: this node's inventory exceeds the message size limit")]
     Payload(#[from] PayloadError),
     /// No key.
-    #[error("no key can be made")]
+    #[error("cannot generate a private key")]
     Key(#[source] IdentityError),
     /// Whoever answers there is not the cluster of the token. The secret was not sent.
-    #[error("the secret was not sent")]
+    #[error("cannot verify the coordinator, so the secret was not sent")]
     Foreign(#[source] BootstrapError),
     /// Nobody let the machine in, in all the time that was given.
-    #[error("nobody lets this machine in: {last}")]
+    #[error("cannot join: no coordinator accepted the request in time: {last}")]
     Nobody {
         /// The last that was heard.
         last: String,
     },
     /// The cluster refuses.
-    #[error("the cluster refuses: {}{}", .0.message, page(&.0.reason))]
+    #[error("the cluster refused the join request: {}{}", .0.message, page(&.0.reason))]
     Refused(Box<Refused>),
     /// What the cluster answered cannot be used.
-    #[error("the answer cannot be used")]
+    #[error("cannot use the certificate from the coordinator")]
     Certificate(#[source] Box<dyn Error + Send + Sync>),
     /// The answer is not whole.
-    #[error("the answer cannot be read: {0}")]
+    #[error("cannot read the coordinator's response: {0}")]
     Convert(#[from] ConvertError),
     /// The answer speaks of somebody else.
-    #[error("the answer is for {found}, and the certificate for {certified}")]
+    #[error("the coordinator's response is for {found}, but the certificate is for {certified}")]
     Mixed {
         /// Of the answer.
         found: Principal,
@@ -216,7 +217,7 @@ async fn request(node_files: &NodeFiles, options: &Options) -> Result<Request, J
         memory_reserve: None,
         boot: None,
         job_path: crate::driver::Options::JOB_PATH.into(),
-        peer_port: Err("it has not started yet".into()),
+        peer_port: Err("the agent has not started yet".into()),
         shared_dir: None,
         volume_programs: Vec::new(),
     };
@@ -284,7 +285,7 @@ async fn ask(options: &Options, request: &Request, address: &str) -> Result<Answ
     let message = message(options, request).map_err(Failure::Final)?;
     let asked = timeout(ANSWER, link::bounded(channel).join(message)).await;
     match asked {
-        Err(_) => Err(Failure::Again(format!("{address} does not answer"))),
+        Err(_) => Err(Failure::Again(format!("{address} does not respond"))),
         Ok(Ok(response)) => Ok(Answer { response: response.into_inner(), tls }),
         Ok(Err(status)) => match status.code() {
             Code::Unavailable
@@ -334,9 +335,10 @@ fn keep(
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
-        return Err(
-            CertificateError::from(IdentityError::BadBundle("it is of another cluster")).into()
-        );
+        return Err(CertificateError::from(IdentityError::BadBundle(
+            "it belongs to another cluster",
+        ))
+        .into());
     }
     identity.save(node_files.folder()).map_err(NodeFilesError::from)?;
     let roster = response.members.as_ref().and_then(Roster::read).unwrap_or_default();

@@ -33,14 +33,15 @@ const LOOK: Duration = Duration::from_millis(10);
 #[derive(Debug, Error)]
 pub enum KillAllError {
     /// The shims cannot be listed.
-    #[error("the shims in {} cannot be listed", .0.display())]
+    #[error("cannot list the shims in {}", .0.display())]
     List(PathBuf, #[source] io::Error),
     /// The deadlines of the shims that ended cannot be removed.
-    #[error("{} cannot be removed", .0.display())]
+    #[error("cannot remove {}", .0.display())]
     Lease(PathBuf, #[source] io::Error),
     /// The kernel does not end a process; it may hang in a file system.
     #[error(
-        "{0} assignments in {path} do not end; a process may hang in a file system",
+        "{0} assignments in {path} are still running after being killed; a process may be \
+         blocked on a file system",
         path = .1.display()
     )]
     Left(usize, PathBuf),

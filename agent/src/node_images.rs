@@ -32,7 +32,7 @@ pub(crate) async fn preload(images: Arc<Images>, cluster: Arc<Cluster>, stop: Ca
                 if let Err(Failure { why, .. }) =
                     pull_for_all(&images, &cluster, image, |_, _| {}).await
                 {
-                    tracing::warn!(target: LOG_TARGET, image, why, "an image of the pool is not preloaded");
+                    tracing::warn!(target: LOG_TARGET, image, why, "cannot preload a pool image");
                     all_pulled = false;
                 }
             }
@@ -57,7 +57,7 @@ pub(crate) async fn pull_for_all(
     report: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
     let Ok(Reference::Registry(remote)) = reference.parse() else {
-        return Err(Failure::of_job("it is no image of a registry"));
+        return Err(Failure::of_job("not a registry image reference"));
     };
     let login = cluster_login(cluster, &remote.host).await?;
     images::pull_for_all(images, remote, login, report).await

@@ -51,22 +51,22 @@ pub const EXIT_DIRECTORY: u8 = 65;
 #[derive(Debug, Error)]
 pub enum ServiceError {
     /// It is no node yet.
-    #[error("{} belongs to no node; run `yard agent join` first", .0.display())]
+    #[error("{} does not belong to a node yet; run `yard agent join` first", .0.display())]
     NotJoined(PathBuf),
     /// Another agent uses the directory.
-    #[error("the directory is in use")]
+    #[error("the agent's directory is in use")]
     InUse(#[source] FileError),
     /// What ran under a directory that was put back cannot be ended.
-    #[error("what runs here and is not known cannot be ended")]
+    #[error("cannot kill the untracked jobs on this node")]
     Clear(#[from] KillAllError),
     /// The boot has no id.
-    #[error("the id of the boot cannot be read")]
+    #[error("cannot read the boot id")]
     Boot(#[source] io::Error),
     /// A file of the agent's own failed.
-    #[error("what the agent knows of itself cannot be read or kept")]
+    #[error("cannot read or save the node's state")]
     NodeFiles(#[from] NodeFilesError),
     /// The certificate is of somebody else.
-    #[error("the certificate is of {found}, and the node is {expected}")]
+    #[error("the certificate is for {found}, but this node is {expected}")]
     Mixed {
         /// Of the certificate.
         found: Principal,
@@ -74,28 +74,36 @@ pub enum ServiceError {
         expected: Principal,
     },
     /// The certificate cannot be used.
-    #[error("the node cannot prove who it is; join anew if its certificate has run out")]
+    #[error("cannot use the node's certificate; join again if it has expired")]
     Tls(#[from] TlsError),
     /// The driver failed.
-    #[error("the agent cannot go on")]
+    #[error("the agent cannot continue")]
     Driver(#[from] DriverError),
     /// The machine cannot be described.
-    #[error("the machine cannot be described")]
+    #[error("cannot detect this node's hardware")]
     Inventory(#[from] InventoryError),
     /// There can be no thread.
-    #[error("no thread can be started")]
+    #[error("cannot start a thread")]
     Threads(#[source] io::Error),
     /// Signals cannot be taken over.
-    #[error("signals cannot be heard")]
+    #[error("cannot install signal handlers")]
     Signals(#[source] io::Error),
     /// A task ended that never should.
-    #[error("the task {name:?} ended: {outcome:?}")]
+    #[error("the background task {name:?} {}", describe_outcome(.outcome))]
     Task {
         /// Which.
         name: &'static str,
         /// How.
         outcome: Outcome,
     },
+}
+
+fn describe_outcome(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Returned => "exited unexpectedly".into(),
+        Outcome::Panicked(message) => format!("panicked: {message}"),
+        Outcome::Aborted => "was aborted".into(),
+    }
 }
 
 impl ServiceError {
@@ -216,14 +224,21 @@ impl Handle {
 
     async fn stop_maintenance_task(&mut self) {
         for late in std::mem::take(&mut self.maintenance).stop(GRACE).await {
-            tracing::warn!(outcome = ?late.outcome, "the return did not end");
+            tracing::warn!(
+                outcome = ?late.outcome,
+                "the task that ends maintenance did not stop in time"
+            );
         }
     }
 
     async fn shut_down(mut self) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
         for late in self.tasks.stop(GRACE).await {
-            tracing::warn!(task = late.name, outcome = ?late.outcome, "a task did not end");
+            tracing::warn!(
+                task = late.name,
+                outcome = ?late.outcome,
+                "a background task did not stop in time"
+            );
         }
         drop(self.shared);
         let driver = Arc::into_inner(self.driver).ok_or(DriverError::Ended)?;
@@ -254,7 +269,7 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
     let manager = Manager::of_process();
     loop {
         let handle = Service::start(options.clone()).await?;
-        tracing::info!(node = handle.name(), "the agent runs");
+        tracing::info!(node = handle.name(), "agent started");
         manager.ready();
         match serve(handle, &mut signals, &manager).await {
             Err(ServiceError::Driver(DriverError::Older { heard })) => {
@@ -284,7 +299,7 @@ async fn serve(
                 }
                 Signal::Reload => {
                     if let Err(error) = handle.reload() {
-                        tracing::warn!(%error, "the certificate is not read again");
+                        tracing::warn!(%error, "cannot reload the certificate");
                     }
                 }
             },

@@ -20,10 +20,10 @@ const FRAME_LEN: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// It is shorter than its header, or begins with something else.
-    #[error("the file does not begin as it should")]
+    #[error("the file header is invalid")]
     Header,
     /// It was written by a release that this one does not understand.
-    #[error("the file has version {found}, this release reads up to {known}")]
+    #[error("the file has format version {found}, but this release supports only up to {known}")]
     Version {
         /// The version of the file.
         found: u32,

@@ -98,18 +98,18 @@ pub enum Piece {
 }
 
 /// Of a hole that bounds a file.
-pub const BOUNDED: &str = "left out, as the output is longer than logs.max_per_rank";
+pub const BOUNDED: &str = "dropped because the log exceeds logs.max_per_rank";
 /// Of a file that became shorter.
-const TRUNCATED: &str = "the job cut its output off";
+const TRUNCATED: &str = "the job truncated its log";
 
 /// Why output cannot be read.
 #[derive(Debug, Error)]
 pub enum LogError {
     /// There is no such attempt or stream on this node.
-    #[error("there is no such output on this node")]
+    #[error("no such log on this node")]
     Missing,
     /// The system's answer.
-    #[error("the output cannot be read")]
+    #[error("cannot read the log")]
     Io(#[source] io::Error),
 }
 
@@ -296,7 +296,7 @@ fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     let file = sys::open_given(path, options.custom_flags(flags))?;
     match file.metadata()?.is_file() {
         true => Ok(file),
-        false => Err(io::Error::other("it is no plain file")),
+        false => Err(io::Error::other("not a regular file")),
     }
 }
 

@@ -139,10 +139,10 @@ pub struct BootFile {
 #[derive(Debug, Error)]
 pub enum NodeFilesError {
     /// It cannot be read or written.
-    #[error("a file of the agent failed")]
+    #[error("cannot access an agent state file")]
     File(#[from] FileError),
     /// The directory cannot be made.
-    #[error("{path}: cannot make the directory")]
+    #[error("cannot create directory {path}")]
     Make {
         /// The directory.
         path: PathBuf,
@@ -151,7 +151,7 @@ pub enum NodeFilesError {
         source: io::Error,
     },
     /// It cannot be removed.
-    #[error("{path}: cannot remove the file")]
+    #[error("cannot remove {path}")]
     Remove {
         /// The file.
         path: PathBuf,
@@ -160,10 +160,10 @@ pub enum NodeFilesError {
         source: io::Error,
     },
     /// Certificate or key cannot be kept.
-    #[error("the identity failed")]
+    #[error("cannot access the node's certificate or key")]
     Identity(#[from] yard_runtime::identity::IdentityError),
     /// Its bytes are not those that were written.
-    #[error("{} is damaged; move the agent's directory away and join the node anew", .0.display())]
+    #[error("{} is damaged; move the agent's directory away and join the node again", .0.display())]
     Damaged(PathBuf),
 }
 

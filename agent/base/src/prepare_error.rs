@@ -10,13 +10,13 @@ use yard_runtime::reserved_space::is_full;
 #[derive(Debug, Error)]
 pub enum PrepareError {
     /// The stored details cannot be read.
-    #[error("the details of the assignment cannot be read: {0}")]
+    #[error("cannot read the assignment details: {0}")]
     Details(String),
     /// The job file is none that this release understands: a later one will have taken it.
-    #[error("this release of the agent cannot carry out the job: {0}; upgrade it on this node")]
+    #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
     Spec(String),
     /// The details do not fit the spec.
-    #[error("the details name node {node} of {nodes}, and group {group}; they do not fit the job")]
+    #[error("the assignment (node {node} of {nodes}, group {group}) does not match the job spec")]
     Shape {
         /// Position of the node.
         node: u32,
@@ -27,7 +27,8 @@ pub enum PrepareError {
     },
     /// The owner has no unix account.
     #[error(
-        "the job's owner has no unix login; an operator sets it: yard user set NAME --unix LOGIN"
+        "the job's owner has no unix login; ask an operator to run: yard user set NAME \
+         --unix LOGIN"
     )]
     NoLogin,
     /// The login is unknown here.
@@ -42,8 +43,8 @@ pub enum PrepareError {
     },
     /// Only root becomes somebody else.
     #[error(
-        "the agent of node {node} runs as {own} and cannot start processes as {login}; run the \
-        agent as root, or submit as {own}"
+        "the agent on node {node} runs as {own} and cannot start processes as {login}; run \
+         the agent as root, or submit as {own}"
     )]
     OtherAccount {
         /// The login that is asked for.
@@ -55,8 +56,8 @@ pub enum PrepareError {
     },
     /// The account has the rights of root.
     #[error(
-        "jobs do not run as {login} on node {node}, which has the rights of root; give the owner \
-        another login, or name this one in root_logins of the node's agent.toml"
+        "cannot run jobs as {login} on node {node}: the account has root privileges; give \
+         the owner another login, or add this one to root_logins in the node's agent.toml"
     )]
     Root {
         /// The login.
@@ -65,7 +66,7 @@ pub enum PrepareError {
         node: String,
     },
     /// The name service does not answer.
-    #[error("account {login} cannot be looked up: {errno}")]
+    #[error("cannot look up account {login}: {errno}")]
     Lookup {
         /// The login.
         login: String,
@@ -74,8 +75,8 @@ pub enum PrepareError {
     },
     /// The working directory is not there.
     #[error(
-        "the working directory {path} is not on node {node}; set workdir: to one that every node \
-        has, or use a shared file system"
+        "the working directory {path} does not exist on node {node}; set workdir: to a \
+         directory that every node has, or use a shared file system"
     )]
     Workdir {
         /// The directory.
@@ -85,18 +86,18 @@ pub enum PrepareError {
     },
     /// No mount namespace can be made or entered.
     #[error(
-        "node {node} cannot mount volumes for a job alone; run its agent as root, and where it may \
-        make mount namespaces"
+        "node {node} cannot mount volumes privately for a job; run its agent as root, with \
+         permission to create mount namespaces"
     )]
     NoMounts {
         /// The node.
         node: String,
     },
     /// Secrets cannot be handed over.
-    #[error("the job's secrets cannot be handed over: {0}")]
+    #[error("cannot pass the secrets to the job: {0}")]
     Secret(std::io::Error),
     /// A directory or file of the attempt cannot be made.
-    #[error("{path} cannot be made: {source}")]
+    #[error("cannot create {path}: {source}")]
     Scratch {
         /// Which.
         path: PathBuf,
@@ -104,10 +105,10 @@ pub enum PrepareError {
         source: std::io::Error,
     },
     /// What was fetched of the job's files is gone.
-    #[error("the files of the job are not on the node: {0}")]
+    #[error("the job's code is missing on the node: {0}")]
     Code(std::io::Error),
     /// What was fetched or made of the job's image is gone.
-    #[error("the image of the job is not ready on the node: {0}")]
+    #[error("the job's image is not ready on the node: {0}")]
     Image(std::io::Error),
     /// An input is not on the node, and others may have it.
     #[error("{why}")]
@@ -122,12 +123,12 @@ pub enum PrepareError {
         ToString::to_string))]
     Limits(#[from] crate::cgroup::CgroupError),
     /// A text holds a NUL.
-    #[error("a word or variable of the job holds a NUL: {0}")]
+    #[error("an argument or environment variable of the job contains a NUL byte: {0}")]
     Nul(String),
     /// Somebody else listens where the ranks are to meet.
     #[error(
-        "port {port}, at which the ranks find the first of them, is in use on node {node}; the \
-        next attempt gets another one, unless launch_options.port names it"
+        "rendezvous port {port} is in use on node {node}; the next attempt gets another \
+         port, unless launch_options.port is set"
     )]
     Port {
         /// The port.
@@ -140,8 +141,8 @@ pub enum PrepareError {
     Mpi(#[from] MpiError),
     /// Its ranks would not find each other.
     #[error(
-        "ranks of Open MPI cannot be served on node {node}: {why}; the next attempt may run \
-        elsewhere, and launch: custom runs an mpirun of your own"
+        "cannot launch Open MPI ranks on node {node}: {why}; the next attempt may run \
+         elsewhere, or use launch: custom to run your own mpirun"
     )]
     RankServer {
         /// The node.
@@ -151,15 +152,15 @@ pub enum PrepareError {
     },
     /// An agent of the gang does not listen.
     #[error(
-        "node {node} takes no connections from other nodes, which this launcher needs for several \
-        nodes; set listen in its agent.toml, or write nodes: 1"
+        "node {node} does not accept connections from other nodes, which this launcher needs \
+         for multi-node jobs; set listen in its agent.toml, or use nodes: 1"
     )]
     Unlinked {
         /// The node.
         node: String,
     },
     /// An agent of the gang is not reached: which, from where and why.
-    #[error("{0}; agents need a way to the port at which the others listen")]
+    #[error("{0}; allow agents to connect to each other's listen port")]
     Unreached(String),
 }
 
@@ -209,8 +210,8 @@ impl PrepareError {
 pub enum MpiError {
     /// The job, or whoever starts its ranks, has another one than its program.
     #[error(
-        "{program} uses {built} ({library}), and its ranks are started for {started}: set \
-        launch_options.mpi: {word}"
+        "{program} uses {built} ({library}), but its ranks are started for {started}: set \
+         launch_options.mpi: {word}"
     )]
     Other {
         /// The program.
@@ -226,8 +227,8 @@ pub enum MpiError {
     },
     /// A rank has loaded another Open MPI than the one that was found, and finds nobody.
     #[error(
-        "{program} uses the Open MPI of {library}, and its ranks are started for that of {known}: \
-        set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
+        "{program} uses the Open MPI in {library}, but its ranks are started for the one in \
+         {known}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
     )]
     Elsewhere {
         /// The program.

@@ -59,7 +59,7 @@ pub struct Value {
 pub struct Place(PathBuf);
 
 /// What a machine lacks that cannot keep secrets.
-pub const LACKS: &str = "there is no memory to keep secrets in: mount a tmpfs at /run";
+pub const LACKS: &str = "no in-memory file system is available for secrets: mount a tmpfs at /run";
 
 /// The directories in which an agent may keep secrets. `root`: its own.
 fn homes(root: &Path) -> impl Iterator<Item = PathBuf> {
@@ -145,9 +145,10 @@ fn make_own(path: &Path) -> io::Result<()> {
     }
     match is_own(path)? {
         true => Ok(()),
-        false => {
-            Err(io::Error::other(format!("{} is not the agent's own: remove it", path.display())))
-        }
+        false => Err(io::Error::other(format!(
+            "{} is not a private directory of the agent: remove it",
+            path.display()
+        ))),
     }
 }
 
@@ -174,7 +175,12 @@ pub fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
             }
             if let Removed::Refused(why) = tree::remove(&entry.path(), &mut || true) {
                 let place = entry.path();
-                tracing::warn!(target: LOG_TARGET, place = %place.display(), why, "secrets of a job are not removed");
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    place = %place.display(),
+                    why,
+                    "cannot remove a job's secrets"
+                );
             }
         }
         // Unless there are others.
@@ -194,7 +200,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     match write_files(Path::new(directory), names) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("secrets: {directory} cannot be written: {error}");
+            eprintln!("secrets: cannot write to {directory}: {error}");
             ExitCode::FAILURE
         }
     }

@@ -54,7 +54,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// It is no store, or of a later release.
-    #[error("{path} cannot be used")]
+    #[error("cannot load {path}")]
     Frame {
         /// The file.
         path: PathBuf,
@@ -64,8 +64,8 @@ pub enum StoreError {
     },
     /// A part that was on disk is gone.
     #[error(
-        "{path} is damaged at byte {at}; move the file away and start the agent again: what runs \
-         here then ends, and the node goes on"
+        "{path} is damaged at byte {at}; move the file away and restart the agent: jobs on \
+         this node are then killed, and the node returns to service"
     )]
     Damaged {
         /// The file.
@@ -74,7 +74,7 @@ pub enum StoreError {
         at: usize,
     },
     /// A frame holds something that this release does not know.
-    #[error("{path} holds a record that this release does not understand")]
+    #[error("{path} contains a record that this release does not support")]
     Record {
         /// The file.
         path: PathBuf,
@@ -211,7 +211,11 @@ impl Store {
         // Without it, a full disk may end the agent; there is nothing that could be done instead.
         let kept = keep_spare(path, at);
         if let Err(error) = &kept {
-            tracing::warn!(target: LOG_TARGET, %error, "no room is kept for when the disk is full");
+            tracing::warn!(
+                target: LOG_TARGET,
+                %error,
+                "cannot reserve disk space for the agent's state"
+            );
         }
         let grown_max = if is_spare || kept.is_err() { SHORT_BYTES } else { room(at) };
         Ok(Store { path: path.into(), file, chain, at, grown: 0, grown_max, is_spare })
@@ -252,7 +256,7 @@ fn write_new(path: &Path, bytes: &[u8], room: u64) -> Result<File, StoreError> {
             match fallocate(&file, FallocateFlags::KEEP_SIZE, bytes.len() as u64, room) {
                 // A file system that cannot do so has what it has.
                 Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                Err(errno) => return Err(failed("keep room in")(errno.into())),
+                Err(errno) => return Err(failed("reserve space")(errno.into())),
             }
         }
         file.sync_all().map_err(failed("flush"))?;

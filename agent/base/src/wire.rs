@@ -17,10 +17,10 @@ pub enum WireError {
     #[error("the connection failed")]
     Io(#[from] io::Error),
     /// A message is too long.
-    #[error("a message of {0} bytes")]
+    #[error("a message of {0} bytes exceeds the size limit")]
     TooLong(usize),
     /// The peer does not read.
-    #[error("the peer does not read")]
+    #[error("the peer is not reading its messages")]
     Backlog,
 }
 

@@ -31,7 +31,8 @@ impl Azure {
         let answer = service.ask(Question { patience, ..Question::get(EVENTS, HEADER) }).await?;
         self.is_on = true;
         let all = answer.json()?;
-        let all = all["Events"].as_array().ok_or(MetadataError::Format("it has no Events"))?;
+        let all =
+            all["Events"].as_array().ok_or(MetadataError::Format("the Events list is missing"))?;
         Ok(all.iter().filter_map(|event| self.read(event, &answer)).collect())
     }
 

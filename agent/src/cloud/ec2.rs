@@ -42,7 +42,9 @@ impl Ec2 {
         }
         if let Some(answer) = self.item(service, SCHEDULED).await? {
             let all = answer.json()?;
-            let all = all.as_array().ok_or(MetadataError::Format("its events are no list"))?;
+            let all = all
+                .as_array()
+                .ok_or(MetadataError::Format("the scheduled events are not a list"))?;
             events.extend(all.iter().filter_map(|one| scheduled(one, &answer)));
         }
         Ok(events)
@@ -74,7 +76,8 @@ impl Ec2 {
 
 fn interruption(answer: &Answer) -> Result<Option<PlannedEvent>, MetadataError> {
     let told = answer.json()?;
-    let action = told["action"].as_str().ok_or(MetadataError::Format("it has no action"))?;
+    let action =
+        told["action"].as_str().ok_or(MetadataError::Format("the action field is missing"))?;
     let at_ms = told["time"].as_str().and_then(read_rfc3339);
     // Processes of a machine that hibernates go on when it wakes.
     // And without a time, nobody may take a silent one for dead.

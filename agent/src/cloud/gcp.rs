@@ -35,7 +35,7 @@ impl Gcp {
             "MIGRATE_ON_HOST_MAINTENANCE" => NoticeKind::Freeze,
             // In a minute or in an hour, by the type of the machine; since when is not told.
             "TERMINATE_ON_HOST_MAINTENANCE" => NoticeKind::Down,
-            _ => return Err(MetadataError::Format("the maintenance-event is not known")),
+            _ => return Err(MetadataError::Format("unknown maintenance-event value")),
         };
         Ok(vec![event(kind, &what, 0)])
     }

@@ -26,13 +26,13 @@ const MONTHS: [&str; 12] =
 /// Why nothing was learnt.
 #[derive(Debug, Error)]
 pub(super) enum MetadataError {
-    #[error("it does not answer in time")]
+    #[error("the metadata request timed out")]
     Late,
-    #[error("it cannot be asked: {0}")]
+    #[error("cannot query the metadata service: {0}")]
     Exchange(Box<dyn std::error::Error + Send + Sync>),
-    #[error("it answers with {0}")]
+    #[error("the metadata service returned {0}")]
     Status(StatusCode),
-    #[error("its answer is not understood: {0}")]
+    #[error("invalid response from the metadata service: {0}")]
     Format(&'static str),
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Answer {
 
 impl Answer {
     pub(super) fn json(&self) -> Result<Value, MetadataError> {
-        serde_json::from_str(&self.text).map_err(|_| MetadataError::Format("it is no JSON"))
+        serde_json::from_str(&self.text).map_err(|_| MetadataError::Format("not valid JSON"))
     }
 
     /// When a date comes, by the boot clock. One that cannot be read is now: rather too early.

@@ -107,12 +107,12 @@ async fn listen(settings: &Settings, told: watch::Sender<Option<EventSnapshot>>)
         match events {
             Ok(events) => {
                 if is_news {
-                    tracing::info!(%cloud, %endpoint, "notices of the cloud are followed");
+                    tracing::info!(%cloud, %endpoint, "watching for cloud maintenance notices");
                 }
                 told.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
             }
             Err(error) if is_news => {
-                tracing::warn!(%cloud, %endpoint, %error, "notices of the cloud are not heard");
+                tracing::warn!(%cloud, %endpoint, %error, "cannot fetch cloud maintenance notices");
             }
             Err(_) => {}
         }
@@ -133,6 +133,10 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Setting
     if let Some(notice) = notice.filter(NoticePlan::stops_now)
         && let Err(error) = maintenance::ask(cluster, Ask::Notice(Some(&notice)), LAST_LOOK).await
     {
-        tracing::warn!(%error, notice = notice.name, "the cluster does not hear of a notice");
+        tracing::warn!(
+            %error,
+            notice = notice.name,
+            "cannot report a cloud notice to the coordinator"
+        );
     }
 }

@@ -86,7 +86,11 @@ impl<'a> Relay<'a> {
                 Some(SentNotice { notice, at_ms, is_taken: false })
             }
             Err(error) => {
-                tracing::warn!(%error, notice = name, "the cluster does not hear of a notice");
+                tracing::warn!(
+                    %error,
+                    notice = name,
+                    "cannot report a cloud notice to the coordinator"
+                );
                 // It may have been committed all the same.
                 None
             }
@@ -102,7 +106,7 @@ impl<'a> Relay<'a> {
         if let Err(error) =
             maintenance::ask(self.node.cluster, Ask::Leave { for_ms }, PATIENCE).await
         {
-            return tracing::warn!(%error, "the lease is not stretched for a freeze");
+            return tracing::warn!(%error, "cannot extend the lease for a VM freeze");
         }
         let maintenance_ms = maintenance_until_ms(asked_ms, for_ms);
         let held = *self.node.held.borrow();
@@ -123,7 +127,7 @@ impl<'a> Relay<'a> {
         match maintenance::ask(self.node.cluster, Ask::GoDown { for_ms: SPARE_MS }, PATIENCE).await
         {
             Ok(()) => self.down_ms = asked_ms + SPARE_MS,
-            Err(error) => tracing::warn!(%error, "the cluster does not hear of a notice"),
+            Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
         }
     }
 
@@ -136,10 +140,10 @@ impl<'a> Relay<'a> {
         for id in approvals {
             match azure::approve(Metadata(self.settings.endpoint), &id).await {
                 Ok(()) => {
-                    tracing::info!(?id, "the event may begin: the node is empty");
+                    tracing::info!(?id, "approved a scheduled event: the node is empty");
                     self.approved.push(id);
                 }
-                Err(error) => tracing::debug!(%error, ?id, "an event is not approved"),
+                Err(error) => tracing::debug!(%error, ?id, "cannot approve a scheduled event"),
             }
         }
     }

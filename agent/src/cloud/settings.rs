@@ -38,9 +38,12 @@ pub struct Settings {
 impl Settings {
     /// Reads them; none: the machine is in no cloud, or nobody is to ask.
     pub(crate) fn read(root: &mut Section<'_>) -> Option<Settings> {
-        root.about("The cloud whose notices are followed: azure, ec2 or gcp; if not set, none");
+        root.about(
+            "Cloud provider to watch for maintenance notices: azure, ec2 or gcp; default: \
+             none",
+        );
         let provider = root.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
-        root.about("Where the metadata service of that cloud listens");
+        root.about("Address of the cloud's metadata service");
         let what = "an address and port such as \"[fd00:ec2::254]:80\"";
         let endpoint = root.value("cloud_endpoint", SocketAddr::from(ENDPOINT), what);
         root.about("How long before an announced event jobs are stopped, in milliseconds");
@@ -56,7 +59,7 @@ impl std::str::FromStr for Provider {
 
     fn from_str(text: &str) -> Result<Provider, &'static str> {
         let all = [Provider::Azure, Provider::Ec2, Provider::Gcp];
-        all.into_iter().find(|one| one.to_string() == text).ok_or("there is no such cloud")
+        all.into_iter().find(|one| one.to_string() == text).ok_or("unknown cloud provider")
     }
 }
 

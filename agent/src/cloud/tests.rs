@@ -108,9 +108,11 @@ async fn an_answer_that_is_bad_large_or_late_is_no_answer() {
         let events = azure_events(&[]);
         " ".repeat(len - events.len()) + &events
     };
-    for (text, why) in
-        [("{", "no JSON"), ("{}", "no Events"), (&*padded(METADATA_BYTES_MAX + 1), "limit")]
-    {
+    for (text, why) in [
+        ("{", "not valid JSON"),
+        ("{}", "Events list is missing"),
+        (&*padded(METADATA_BYTES_MAX + 1), "limit"),
+    ] {
         server.put(AZURE_EVENTS, text);
         let error = told(&mut azure, &server).await.unwrap_err();
         assert!(error.contains(why), "{error}");
@@ -118,7 +120,7 @@ async fn an_answer_that_is_bad_large_or_late_is_no_answer() {
     server.put(AZURE_EVENTS, &padded(METADATA_BYTES_MAX));
     assert_eq!(told(&mut azure, &server).await, Ok(vec![]));
     server.put(AZURE_EVENTS, HANGS);
-    assert_eq!(told(&mut azure, &server).await.unwrap_err(), "it does not answer in time");
+    assert_eq!(told(&mut azure, &server).await.unwrap_err(), "the metadata request timed out");
 }
 
 #[test]

@@ -138,11 +138,16 @@ where
                         return Err(status.message().into());
                     }
                     Ok(Err(status)) => describe_status(&status),
-                    Err(_) => "it does not answer".into(),
+                    Err(_) => "the request timed out".into(),
                 },
                 Err(error) => error.to_string(),
             };
-            tracing::warn!(target: LOG_TARGET, address, why, "a coordinator does not give what a job needs");
+            tracing::warn!(
+                target: LOG_TARGET,
+                address,
+                why,
+                "cannot fetch job data from a coordinator"
+            );
         }
         sleep(pause.next(rand::random())).await;
     }

@@ -32,13 +32,13 @@ const AGAIN: Duration = Duration::from_millis(100);
 #[derive(Debug, Error)]
 pub(crate) enum MaintenanceError {
     /// Nobody to ask.
-    #[error("no member is known")]
+    #[error("no coordinator is known")]
     Nobody,
     /// The address cannot be any.
-    #[error("the address is none: {0}")]
+    #[error("invalid coordinator address: {0}")]
     Address(#[from] ConnectError),
     /// It is late.
-    #[error("the member does not answer")]
+    #[error("the coordinator does not respond")]
     Late,
     /// It is refused.
     #[error("{}", super::link::describe_status(.0))]
@@ -125,7 +125,12 @@ async fn ask_one(
     };
     let answered = timeout(ANSWER, asked).await.map_err(|_| MaintenanceError::Late)?;
     answered.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
-    tracing::info!(target: LOG_TARGET, ?what, at_wall_ms = wall_ms(), "maintenance is committed");
+    tracing::info!(
+        target: LOG_TARGET,
+        ?what,
+        at_wall_ms = wall_ms(),
+        "maintenance request committed"
+    );
     Ok(())
 }
 

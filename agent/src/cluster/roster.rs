@@ -78,14 +78,23 @@ impl Rosters {
     /// Takes a list that a member sent.
     pub(crate) async fn learn(&self, message: &Members) -> Result<(), NodeFilesError> {
         let Some(new) = Roster::read(message) else {
-            tracing::warn!(target: LOG_TARGET, count = message.members.len(), "a list of members is refused");
+            tracing::warn!(
+                target: LOG_TARGET,
+                count = message.members.len(),
+                "rejected an invalid coordinator list"
+            );
             return Ok(());
         };
         let is_news = |old: &Roster| new.index > old.index || old.members.is_empty();
         if !is_news(&self.newest.borrow()) {
             return Ok(());
         }
-        tracing::info!(target: LOG_TARGET, index = new.index, members = new.members.len(), "a new list of members");
+        tracing::info!(
+            target: LOG_TARGET,
+            index = new.index,
+            members = new.members.len(),
+            "coordinator list updated"
+        );
         let (node_files, file) = (self.node_files.clone(), new.to_file());
         self.newest.send_replace(new);
         let saved = tokio::task::spawn_blocking(move || node_files.save_members(&file));

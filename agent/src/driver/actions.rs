@@ -88,7 +88,7 @@ impl EventLoop {
                 self.shims.insert(id, shim);
             }
             Err(refusal) => {
-                tracing::error!(assignment = %id, error = refusal.text, "no shim");
+                tracing::error!(assignment = %id, error = refusal.text, "cannot start the shim");
                 self.shims.insert(id, Shim::dead(directory));
                 self.tell(id, ShimEvent::Failed(ExitCause::PrepareFailed(refusal.step)));
             }
@@ -215,7 +215,7 @@ impl EventLoop {
             FromShim::Cut(len) => self.tell(id, ShimEvent::Cut(len)),
             FromShim::Reaped => self.tell(id, ShimEvent::Reaped),
             FromShim::Stuck(text) => {
-                tracing::warn!(assignment = %id, text, "what was killed does not end");
+                tracing::warn!(assignment = %id, text, "killed processes have not exited");
                 if let Some(shim) = self.shims.get_mut(&id) {
                     shim.stuck = Some(text);
                 }
@@ -293,7 +293,7 @@ impl EventLoop {
         (shim.in_doubt, shim.is_dead) = (false, true);
         // What it leaves is looked at anew.
         shim.stuck = None;
-        tracing::warn!(assignment = %id, "the shim is dead");
+        tracing::warn!(assignment = %id, "the shim died");
         let directory = shim.directory().to_path_buf();
         let record = directory.join(RECORD);
         let chain_len = self.chain_len(id);
@@ -383,7 +383,10 @@ impl EventLoop {
 fn write_orders(directory: &Path, orders: &Orders) -> std::io::Result<()> {
     let bytes = orders.to_bytes();
     if bytes.len() > DETAIL_BYTES_MAX {
-        let text = format!("its details have {} bytes, at most {DETAIL_BYTES_MAX}", bytes.len());
+        let text = format!(
+            "the assignment details take {} bytes; the limit is {DETAIL_BYTES_MAX}",
+            bytes.len()
+        );
         return Err(std::io::Error::other(text));
     }
     make_directory(directory)?;

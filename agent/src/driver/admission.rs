@@ -37,7 +37,8 @@ impl EventLoop {
         let orders = match orders(at) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // Those of a later version are refused: that is no fault of this machine.
-                let text = "the coordinator sent no details that this agent can read: upgrade it";
+                let text = "this agent cannot read the assignment details from the coordinator: \
+                     upgrade the agent";
                 return Err(Refusal { step: PrepareStep::Code, text: text.into() });
             }
             // What cannot be understood the shim tells of.
@@ -63,7 +64,7 @@ impl EventLoop {
         let Some(shortage) = disk::shortage(path) else { return Ok(()) };
         let text = format!(
             "less than {DISK_RESERVE_PERCENT} % of the {shortage} of the disk of node {} are free; \
-             nothing new starts there until there is more: {}",
+             no new jobs start there until you free space in {}",
             self.settings.node,
             path.display()
         );
@@ -105,7 +106,7 @@ impl EventLoop {
     pub(super) fn hear_quota_monitor(&mut self) {
         for id in self.quota_monitor.over() {
             if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
-                tracing::warn!(assignment = %id, "it uses more of the disk than its job may");
+                tracing::warn!(assignment = %id, "job exceeded its disk quota");
                 shim.tell_full();
                 // A shim that does not hear of it cannot tell why its ranks ended.
                 self.inputs.push_back(Input::Full(id));

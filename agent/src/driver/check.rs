@@ -71,7 +71,10 @@ impl EventLoop {
         let gpus = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let wanted = PreflightRequest { id, gpus, whole: assignment.gpu_parts >= GPU_PARTS };
         if checks.queue.try_send(Check::Before(wanted)).is_err() {
-            tracing::warn!(assignment = %id, "it starts without a check: too many wait for one");
+            tracing::warn!(
+                assignment = %id,
+                "skipping the preflight check: the check queue is full"
+            );
             return false;
         }
         let directory = self.paths.shim(id);
@@ -166,7 +169,7 @@ impl EventLoop {
         let is_late = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let (step, since_ms) = step.filter(|_| stop.is_some_and(|s| s.cause == is_late))?;
         let seconds = wall_ms().saturating_sub(since_ms) / 1_000;
-        Some(format!("{step}: not there after {seconds} s; raise prepare_timeout"))
+        Some(format!("{step}: not ready after {seconds} s; raise prepare_timeout"))
     }
 
     /// A GPU has failed: tells the automaton which assignments hold it.
@@ -177,7 +180,7 @@ impl EventLoop {
         for id in ids {
             let Some(orders) = self.orders(id) else { continue };
             if orders.assignment.gpus.iter().any(|gpu| devices.contains(&gpu.uuid)) {
-                tracing::warn!(assignment = %id, xid, ends, "a GPU of it has failed");
+                tracing::warn!(assignment = %id, xid, ends, "a GPU assigned to the job failed");
                 self.inputs.push_back(Input::Fault { id, xid, ends });
             }
         }

@@ -218,7 +218,7 @@ mod tests {
         std::fs::create_dir(&left).unwrap();
         let (told, _litter) = watch::channel(None);
         let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), told).unwrap();
-        let stays = BTreeMap::from([(left.clone(), "something is mounted in it".into())]);
+        let stays = BTreeMap::from([(left.clone(), "it contains a mount point".into())]);
         let mut worker = Worker { trash, sweeper, ends: Arc::default(), stays };
         let (queue, queued) = sync_channel(1);
         let thread = std::thread::spawn(move || worker.run(&queued, Duration::from_millis(1)));

@@ -75,7 +75,7 @@ pub(super) struct EventLoop {
 /// Takes the directory for this agent. One that was killed while it started a shim may hold it for
 /// a moment longer, through a process that is not yet the shim.
 fn lock(paths: &Paths) -> Result<File, DriverError> {
-    let io = |source| DriverError::Io { step: "lock the directory", source };
+    let io = |source| DriverError::Io { step: "lock the agent's directory", source };
     let lock = File::create(paths.root().join("lock")).map_err(io)?;
     let end_ms = sys::boot_ms() + LOCK_MS;
     loop {
@@ -102,7 +102,7 @@ impl EventLoop {
     ) -> Result<EventLoop, DriverError> {
         let io = |step| move |source| DriverError::Io { step, source };
         let paths = options.paths();
-        super::shims::make_directory(&paths.shims()).map_err(io("make the directory"))?;
+        super::shims::make_directory(&paths.shims()).map_err(io("create the shim directory"))?;
         let lock = lock(&paths)?;
         let settings = options.settings()?;
         let boot = settings.boot;
@@ -112,18 +112,17 @@ impl EventLoop {
         let lease_file =
             LeaseFile::create(&paths.lease(), boot).map_err(io("open the lease file"))?;
         let cleaner = Cleaner::start(options.program.clone(), paths.trash(), litter);
-        let cleaner = cleaner.map_err(io("clean up"))?;
+        let cleaner = cleaner.map_err(io("start the cleanup thread"))?;
         // The group that the shims enter.
         let _ = options
             .cgroups
             .group(yard_agent_shim::shim::GROUP, &yard_agent_base::cgroup::GroupLimits::default());
         let standby = StandbyShims::new(&options.program, &options.cgroups);
-        let adopted =
-            adopt::look(&paths, &kept, boot).map_err(io("look at the shims that are there"))?;
+        let adopted = adopt::look(&paths, &kept, boot).map_err(io("scan for running shims"))?;
         // Of shims that an earlier agent let go.
         let is_known = |id| adopted.shims.contains_key(&id);
         options.cgroups.remove_empty(|name| from_tag(name).is_some_and(|id| !is_known(id)));
-        let quota_monitor = QuotaMonitor::start().map_err(io("start to measure the disk"))?;
+        let quota_monitor = QuotaMonitor::start().map_err(io("start the disk quota monitor"))?;
         let lease = lease_file.read();
         let (agent, actions) = Agent::restore(kept, boot, adopted.found, lease, sys::boot_ms());
         let mut event_loop = EventLoop {
@@ -360,7 +359,7 @@ impl EventLoop {
             Err(error)
                 if is_full(&error) && old.is_none_or(|old| !is_back(lease.after(old), old)) =>
             {
-                tracing::warn!(%error, "the lease was renewed, but cannot be written down");
+                tracing::warn!(%error, "cannot record the renewed lease: the disk is full");
                 return Ok(());
             }
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),

@@ -70,10 +70,10 @@ impl Options {
 #[derive(Debug, Error)]
 pub enum DriverError {
     /// The set breaks a bound.
-    #[error("the desired set is refused")]
+    #[error("invalid set of assignments")]
     Desired(#[from] DesiredError),
     /// What is kept cannot be read or written.
-    #[error("the agent's memory fails")]
+    #[error("cannot access the agent's state store")]
     Store(#[from] StoreError),
     /// A step of its work failed.
     #[error("cannot {step}")]
@@ -92,13 +92,17 @@ pub enum DriverError {
     },
     /// What is kept is older than what the coordinator has heard; see
     /// `yard_core::agent::Action::BeginAnew`.
-    #[error("the cluster has heard {heard} reports of this node, and its directory knows of fewer")]
+    #[error(
+        "the agent's state is out of date: the cluster has received {} reports from this node, \
+         more than its directory records",
+        .heard
+    )]
     Older {
         /// The last report that it has heard.
         heard: Sequence,
     },
     /// The driver has ended.
-    #[error("the driver has ended")]
+    #[error("the agent's event loop has stopped")]
     Ended,
 }
 
@@ -218,7 +222,7 @@ impl Driver {
         let named = std::thread::Builder::new().name("yard-driver".into());
         let thread = named
             .spawn(run)
-            .map_err(|source| DriverError::Io { step: "start the thread", source })?;
+            .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
         let found = ready.await.map_err(|_| DriverError::Ended)??;
         let (thread, ended) = (Some(thread), Some(ended));
         Ok(Handle { requests, wake, thread, ended, found, litter })
@@ -226,7 +230,7 @@ impl Driver {
 }
 
 fn pair() -> Result<(UnixStream, UnixStream), DriverError> {
-    let step = |source| DriverError::Io { step: "make the wake-up", source };
+    let step = |source| DriverError::Io { step: "create the wake-up socket pair", source };
     let (a, b) = UnixStream::pair().map_err(step)?;
     a.set_nonblocking(true).map_err(step)?;
     b.set_nonblocking(true).map_err(step)?;
@@ -457,7 +461,7 @@ impl Options {
     pub(super) fn settings(&self) -> Result<NodeSettings, DriverError> {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         let boot = process::boot_id()
-            .map_err(|source| DriverError::Io { step: "read the id of the boot", source })?;
+            .map_err(|source| DriverError::Io { step: "read the boot id", source })?;
         let settings = NodeSettings {
             node: self.node.clone(),
             root: text(&self.root),

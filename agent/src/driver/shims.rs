@@ -81,7 +81,7 @@ impl Shim {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other("a shim lives there already"));
+                return Err(io::Error::other("another shim is already running in the directory"));
             }
             Err(TryLockError::Error(error)) => return Err(error),
         }

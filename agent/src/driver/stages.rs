@@ -111,7 +111,7 @@ impl EventLoop {
         self.shims.insert(id, Shim::waiting(self.paths.shim(id)));
         self.staged.bringing.insert(id);
         if !self.ask(StageOrder::Bring(id)) {
-            let why = "too many jobs wait for their data on this node".into();
+            let why = "too many jobs are waiting for their data on this node".into();
             self.on_brought(id, Err(PreflightFailure { step: PrepareStep::Limits, why }));
         }
         true
@@ -163,7 +163,12 @@ impl EventLoop {
         let is_asked = self.ask(StageOrder::Save { id, within_ms });
         match is_asked {
             true => drop(self.staged.saving.insert(id, within_ms)),
-            false => tracing::warn!(assignment = %id, "too many jobs end: it is not saved"),
+            false => {
+                tracing::warn!(
+                    assignment = %id,
+                    "skipping the save of a job's data: the staging queue is full"
+                )
+            }
         }
         is_asked
     }
@@ -226,7 +231,10 @@ impl EventLoop {
             return false;
         }
         if !self.ask(StageOrder::LetGo(id)) {
-            tracing::warn!(assignment = %id, "what it had from elsewhere stays for the next agent");
+            tracing::warn!(
+                assignment = %id,
+                "the staging queue is full; a job's staged data remains until the agent restarts"
+            );
         }
         true
     }

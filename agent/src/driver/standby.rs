@@ -116,7 +116,7 @@ impl StandbyShims {
             }
             Err(error) => {
                 // Without them each job waits for its own, which tells what is wrong.
-                tracing::warn!(%error, "no shim stands by");
+                tracing::warn!(%error, "cannot start a standby shim");
                 self.cgroups.find(&name).remove();
                 self.next_ms = now_ms + AGAIN_MS;
             }
@@ -175,7 +175,7 @@ impl StandbyShims {
 
     /// Ends one: it sees the end of its connection.
     fn give_up(&mut self, process: Process, group: Group, error: &dyn std::fmt::Display) {
-        tracing::warn!(%error, "a shim that stood by is lost");
+        tracing::warn!(%error, "lost a standby shim");
         self.ending.push((process.child, group));
     }
 }

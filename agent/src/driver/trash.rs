@@ -26,7 +26,7 @@ const END: Duration = Duration::from_secs(1);
 /// Bytes of a line of the process; what is longer is none.
 const LINE_BYTES_MAX: usize = 1_024;
 /// Why something is set aside that an earlier agent worked on.
-const STOPPED: &str = "the agent or the machine was stopped while it was removed";
+const STOPPED: &str = "the agent or the node stopped during its removal";
 /// Words that the thread is woken with.
 const MORE: u8 = b'm';
 const ALL: u8 = b'a';
@@ -191,7 +191,7 @@ impl Watcher {
                 self.running = Some(Running { child, out, line, heard, refused });
             }
             Err(error) => {
-                tracing::warn!(%error, "what jobs left is not removed");
+                tracing::warn!(%error, "cannot remove leftover job files");
                 self.look_later();
             }
         }
@@ -261,8 +261,8 @@ impl Watcher {
                 self.unmark();
                 self.look_later();
             }
-            Ok(status) => self.lose(&format!("the process that removed it ended: {status}")),
-            Err(error) => self.lose(&format!("the process that removed it is lost: {error}")),
+            Ok(status) => self.lose(&format!("the cleanup process exited: {status}")),
+            Err(error) => self.lose(&format!("cannot wait for the cleanup process: {error}")),
         }
         if !self.refused.is_empty() {
             self.look_later();
@@ -286,7 +286,7 @@ impl Watcher {
         match self.set_aside(why) {
             // It did not get to anything, and neither would the next one.
             0 => {
-                tracing::warn!(why, "what jobs left is not removed");
+                tracing::warn!(why, "cannot remove leftover job files");
                 self.look_later();
             }
             _ => self.wanted = true,
@@ -309,10 +309,18 @@ impl Watcher {
         for name in &self.marked(NOW) {
             let aside = format!("{}{ASIDE}", stem(name));
             if let Err(error) = rename(self.trash.join(name), self.trash.join(&aside)) {
-                tracing::warn!(%error, name, "what stopped its removal is not set aside");
+                tracing::warn!(
+                    %error,
+                    name,
+                    "cannot set aside leftover job files that block the cleanup"
+                );
                 continue;
             }
-            tracing::warn!(name = aside, why, "what a job left is set aside");
+            tracing::warn!(
+                name = aside,
+                why,
+                "set aside leftover job files that cannot be removed"
+            );
             self.aside.insert(aside, why.into());
             count += 1;
         }
@@ -352,11 +360,11 @@ impl Watcher {
         let why = all.clone().next().map(|(name, why)| {
             let more = match all.count() {
                 1 => String::new(),
-                count => format!("; and {} others there", count - 1),
+                count => format!("; and {} more in that directory", count - 1),
             };
             // A whole path stays as it is.
             let at = self.trash.join(name);
-            let text = format!("{} of a job cannot be removed: {why}{more}", at.display());
+            let text = format!("cannot remove leftover job files in {}: {why}{more}", at.display());
             text[..text.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
         });
         self.told.send_if_modified(|told| {
@@ -581,6 +589,6 @@ done
         place.left("2", "x");
         let (_sweeper, mut litter) = place.start();
         place.until(&["1"]);
-        why(&mut litter, |why| why.ends_with("trash/1 of a job cannot be removed: it is kept"));
+        why(&mut litter, |why| why.ends_with("trash/1: it is kept"));
     }
 }

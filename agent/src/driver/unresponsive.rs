@@ -82,10 +82,10 @@ impl EventLoop {
             if target == KillTarget::Shim
                 && let Some(shim) = self.shims.get_mut(&id)
             {
-                let text = format!("its shim does not answer: {}", process::describe(&[pid]));
+                let text = format!("its shim does not respond: {}", process::describe(&[pid]));
                 process::kill_all(&[pid]);
                 if shim.stuck.as_ref() != Some(&text) {
-                    tracing::warn!(assignment = %id, text, "it is ended without its shim");
+                    tracing::warn!(assignment = %id, text, "killed an unresponsive shim");
                     shim.stuck = Some(text);
                 }
             }

@@ -52,7 +52,7 @@ const SHARED: [&str; 7] =
 /// For people: why it cannot be served.
 pub(crate) fn make_ready(directory: &Path, own: &Path) -> Result<(), String> {
     if !geteuid().is_root() {
-        return Err("only an agent that is root serves files".into());
+        return Err("the agent must run as root to serve files".into());
     }
     check_place(directory, own)?;
     check_way(directory)?;
@@ -75,7 +75,7 @@ pub(crate) fn check(directory: &Path, own: &Path) -> Result<(), String> {
     match fs::symlink_metadata(directory.join(MARK)) {
         Ok(_) => Ok(()),
         Err(_) if !directory.exists() => {
-            Err(format!("there is no {shown}: is its disk mounted? Nothing is made in its place"))
+            Err(format!("{shown} does not exist and is not re-created: is its disk mounted?"))
         }
         Err(_) => Err(format!(
             "{shown} is not the directory that was served: is its disk mounted? If it is the right \
@@ -102,9 +102,9 @@ pub(super) async fn check_soon(directory: &Path, own: &Path) -> Result<Room, Str
             open(|all| all.remove(directory));
             return Err(error.to_string());
         }
-        told.await.unwrap_or_else(|_| Err("the look at it was cut off".into()))
+        told.await.unwrap_or_else(|_| Err("the directory check was interrupted".into()))
     };
-    let late = |_| Err(format!("{} does not answer", directory.display()));
+    let late = |_| Err(format!("{} does not respond", directory.display()));
     timeout(ANSWER_MAX, look).await.unwrap_or_else(late)
 }
 
@@ -128,7 +128,7 @@ fn check_place(directory: &Path, own: &Path) -> Result<(), String> {
         || SYSTEM.iter().any(|one| directory.starts_with(one));
     match is_system || covers(own) {
         true => Err(format!(
-            "{} belongs to the system: serve a directory of its own, such as /srv/data",
+            "{} belongs to the system: serve a dedicated directory, such as /srv/data",
             directory.display()
         )),
         false => Ok(()),
@@ -149,18 +149,18 @@ fn check_way(directory: &Path) -> Result<(), String> {
             Err(error) => return Err(io_message("read", part)(error)),
         };
         if found.is_symlink() {
-            return Err(format!("{shown} is a link: name the directory that it leads to"));
+            return Err(format!("{shown} is a symlink: specify its target directory"));
         }
         if !found.is_dir() {
-            return Err(format!("{shown} is no directory"));
+            return Err(format!("{shown} is not a directory"));
         }
         let is_last = part == directory;
         let is_open = found.mode() & 0o022 != 0;
         let is_foreign = found.uid() != 0 && (is_shared || !is_last);
         if is_foreign || !is_last && is_open && found.mode() & 0o1000 == 0 {
             return Err(format!(
-                "{shown} is not root's alone, and others could put something else in its place: \
-                 serve a directory below one of root's"
+                "{shown} is not controlled by root alone, so other users could replace the \
+                 served directory: use a path whose parents only root can write"
             ));
         }
         is_shared = is_open;
@@ -200,7 +200,7 @@ mod tests {
         fs::remove_file(data.join(MARK)).unwrap();
         assert!(check(&data, own).unwrap_err().contains("is its disk mounted"));
         fs::remove_dir(&data).unwrap();
-        assert!(check(&data, own).unwrap_err().contains("there is no"));
+        assert!(check(&data, own).unwrap_err().contains("does not exist"));
         assert!(!data.exists());
         // One that is there stays as it is.
         DirBuilder::new().mode(0o750).create(&data).unwrap();
@@ -225,18 +225,18 @@ mod tests {
         assert!(make_ready(folder.path(), &at("agent")).is_err());
         symlink("/etc", at("link")).unwrap();
         let linked = make_ready(&at("link/x"), own).unwrap_err();
-        assert!(linked.contains("link is a link"), "{linked}");
+        assert!(linked.contains("link is a symlink"), "{linked}");
         fs::write(at("file"), "").unwrap();
-        assert!(make_ready(&at("file"), own).unwrap_err().contains("no directory"));
+        assert!(make_ready(&at("file"), own).unwrap_err().contains("not a directory"));
         fs::create_dir_all(at("ann/data")).unwrap();
         chown(at("ann"), Some(65_534), None).unwrap();
         let foreign = make_ready(&at("ann/data"), own).unwrap_err();
-        assert!(foreign.contains("ann is not root's alone"), "{foreign}");
+        assert!(foreign.contains("ann is not controlled by root alone"), "{foreign}");
         // What is ann's own she may exchange for herself, where root alone has the way there.
         assert_eq!(make_ready(&at("ann"), own), Ok(()));
         fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();
-        assert!(make_ready(&at("ann"), own).unwrap_err().contains("not root's alone"));
+        assert!(make_ready(&at("ann"), own).unwrap_err().contains("not controlled by root alone"));
         fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
-        assert!(make_ready(&at("new"), own).unwrap_err().contains("not root's alone"));
+        assert!(make_ready(&at("new"), own).unwrap_err().contains("not controlled by root alone"));
     }
 }

@@ -111,7 +111,9 @@ struct Room {
 fn port_of(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),
-        Ok(port) => port.checked_add(1).ok_or_else(|| format!("there is no port behind {port}")),
+        Ok(port) => port.checked_add(1).ok_or_else(|| {
+            format!("the file server needs the port after {port}, which does not exist")
+        }),
         Err(why) => Err(format!("the agent does not listen for other nodes: {why}")),
     }
 }
@@ -119,7 +121,7 @@ fn port_of(peer_port: &Result<u16, String>) -> Result<u16, String> {
 /// Whether the node can serve directories to the others.
 pub(crate) fn ability(peer_port: &Result<u16, String>) -> Capability {
     let found = match find_program() {
-        _ if !geteuid().is_root() => Err("only an agent that is root serves files".into()),
+        _ if !geteuid().is_root() => Err("the agent must run as root to serve files".into()),
         Ok(_) => port_of(peer_port),
         Err(lacks) => Err(lacks.into()),
     };
@@ -272,7 +274,7 @@ impl Keeper {
 
     /// The server has ended, or does not begin.
     fn fail(&mut self, why: String) {
-        tracing::warn!(why, "the file server does not run");
+        tracing::warn!(why, "the file server is not running");
         if self.next.elapsed() > LOOK_EVERY {
             self.backoff.reset();
         }
@@ -378,7 +380,7 @@ impl Keeper {
             None if !fit.is_empty() && matches!(self.running, Running::No) && self.next <= now => {
                 self.running = Running::Child(self.server.start().await?);
                 (self.ended, self.since, self.reloaded, self.next) = (None, now, now, now);
-                tracing::info!(port = self.port, "the file server is started");
+                tracing::info!(port = self.port, "file server started");
             }
             Some(_) | None => {}
         }
@@ -401,8 +403,8 @@ impl Keeper {
             ExportState::Due(absence) => {
                 let why = match (&self.ended, absence) {
                     (Some(why), _) => why.clone(),
-                    _ if starts => "it begins to serve it".into(),
-                    (None, Absence::Silent) => "its server does not answer".into(),
+                    _ if starts => "the export is starting".into(),
+                    (None, Absence::Silent) => "the NFS server does not respond".into(),
                     (None, Absence::Unknown) => {
                         why_it_is_not_there(&self.server.said(), &export.directory)
                     }

@@ -127,12 +127,12 @@ impl Server {
     fn settle(&self, pid: u32) {
         let group = match self.cgroups.group(GROUP, &GroupLimits::default()) {
             Ok(group) => group,
-            Err(error) => return tracing::warn!(%error, "the file server has no control group"),
+            Err(error) => return tracing::warn!(%error, "cannot create the file server's cgroup"),
         };
         for at in group.v2().into_iter().chain(group.v1()) {
             if let Err(error) = fs::write(at.join("cgroup.procs"), pid.to_string()) {
                 let group = at.display();
-                tracing::warn!(%error, %group, "the file server is not in its group");
+                tracing::warn!(%error, %group, "cannot move the file server into its cgroup");
             }
         }
     }
@@ -144,7 +144,7 @@ impl Server {
         while let Some(pid) = self.find() {
             process::send(pid, signal);
             if Instant::now() > until + END_MAX {
-                tracing::warn!(pid, "the file server does not end");
+                tracing::warn!(pid, "the file server has not exited after being killed");
                 return;
             }
             sleep(LOOK).await;
@@ -170,13 +170,13 @@ impl Server {
 /// Why a server ended, by its own words.
 pub(super) fn why_it_ended(said: &str, port: u16) -> String {
     if said.contains("Address already in use") {
-        return format!("port {port} is taken by another program");
+        return format!("port {port} is in use by another program");
     }
     let last = said.lines().rev().find(|line| line.contains(":FATAL :"));
     let words = last.and_then(|line| line.rsplit_once(":FATAL :")).map(|(_, words)| words);
     match words {
-        Some(words) => format!("the server ended: {words}"),
-        None => "the server ended without a word".into(),
+        Some(words) => format!("the NFS server exited: {words}"),
+        None => "the NFS server exited without an error message".into(),
     }
 }
 
@@ -184,7 +184,7 @@ pub(super) fn why_it_ended(said: &str, port: u16) -> String {
 pub(super) fn why_it_is_not_there(said: &str, directory: &str) -> String {
     match said.contains(&format!("resolve_posix_filesystem({directory})")) {
         true => "NFS cannot serve its file system".into(),
-        false => "the server does not take it".into(),
+        false => "the NFS server rejected the export".into(),
     }
 }
 
@@ -206,15 +206,15 @@ mod tests {
             "{line}Bind_sockets_V6 :DISP :WARN :Cannot bind NFS tcp6 socket, error 98 (Address \
              already in use)\n{line}Bind_sockets :DISP :FATAL :Error binding to V6 interface.\n"
         );
-        assert_eq!(why_it_ended(&taken, 7_102), "port 7102 is taken by another program");
+        assert_eq!(why_it_ended(&taken, 7_102), "port 7102 is in use by another program");
         let other = format!("{line}main :MAIN :FATAL :Error reading it\n{line}a :B :EVENT :c");
-        assert_eq!(why_it_ended(&other, 1), "the server ended: Error reading it");
-        assert_eq!(why_it_ended("", 1), "the server ended without a word");
+        assert_eq!(why_it_ended(&other, 1), "the NFS server exited: Error reading it");
+        assert_eq!(why_it_ended("", 1), "the NFS server exited without an error message");
         let refused = format!(
             "{line}vfs_create_export :FSAL :CRIT :resolve_posix_filesystem(/mnt/a) returned No \
              such file or directory (2)\n"
         );
         assert_eq!(why_it_is_not_there(&refused, "/mnt/a"), "NFS cannot serve its file system");
-        assert_eq!(why_it_is_not_there(&refused, "/mnt/b"), "the server does not take it");
+        assert_eq!(why_it_is_not_there(&refused, "/mnt/b"), "the NFS server rejected the export");
     }
 }

@@ -140,7 +140,7 @@ async fn why_nothing_is_served_is_told_as_root() {
     let taken = TcpListener::bind(("0.0.0.0", lab.port)).unwrap();
     lab.start();
     lab.say(vec![data], &[]);
-    lab.told(&[&format!("port {} is taken by another program", lab.port)]).await;
+    lab.told(&[&format!("port {} is in use by another program", lab.port)]).await;
     let conditions: Vec<_> = conditions(&lab.agent.as_ref().unwrap().told.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
     drop(taken);

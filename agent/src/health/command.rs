@@ -79,7 +79,7 @@ async fn run_for(words: &[String], time: Duration) -> Result<(), String> {
         Err(_) => {
             // It is killed: this does not take long.
             let _ = child.wait().await;
-            Err(format!("{program}: not done within {} ms", time.as_millis()))
+            Err(format!("{program}: timed out after {} ms", time.as_millis()))
         }
     }
 }
@@ -152,7 +152,7 @@ mod tests {
         let file = folder.path().join("pid");
         let script = format!("sleep 1000 & echo $! > {}; wait", file.display());
         let why = run_for(&words(&script), Duration::from_millis(300)).await.unwrap_err();
-        assert!(why.ends_with("not done within 300 ms"), "{why}");
+        assert!(why.ends_with("timed out after 300 ms"), "{why}");
         let pid = std::fs::read_to_string(&file).unwrap();
         // It belongs to nobody now, so it is gone once it is reaped by whoever took it in; and a
         // kill takes a moment to reach it.

@@ -172,10 +172,10 @@ fn answer_of(error: &NvmlError) -> Answer {
 /// Why a GPU is not in the list.
 fn unread(index: u32, error: &NvmlError, driver: &str) -> String {
     match error {
-        NvmlError::FailedToLoadSymbol(_) => format!(
-            "GPU {index} cannot be used with driver {driver}: install {DRIVER_WANTED} or later"
-        ),
-        error => format!("GPU {index} cannot be used: {error}"),
+        NvmlError::FailedToLoadSymbol(_) => {
+            format!("cannot use GPU {index} with driver {driver}: install {DRIVER_WANTED} or later")
+        }
+        error => format!("cannot use GPU {index}: {error}"),
     }
 }
 
@@ -228,7 +228,7 @@ fn one(device: &Device<'_>, ours: &OwnProcesses, found: &mut GpuScan) -> Result<
         found.devices.push(GpuDevice { uuid, model, memory, mig, healthy });
     }
     if found.devices.len() == before {
-        found.unread.push(format!("GPU {uuid} is to be split (MIG), and has no instances"));
+        found.unread.push(format!("GPU {uuid} has MIG enabled but no instances"));
     }
     Ok(())
 }
@@ -335,7 +335,7 @@ fn slowed_by(reasons: ThrottleReasons) -> String {
         (ThrottleReasons::HW_SLOWDOWN, "the hardware"),
     ];
     let first = bad.into_iter().find(|(reason, _)| reasons.contains(*reason));
-    first.map_or(String::new(), |(_, why)| format!("slowed down by {why}"))
+    first.map_or(String::new(), |(_, why)| format!("throttled by {why}"))
 }
 
 /// Everything that limits its clocks, for people.

@@ -65,20 +65,25 @@ fn problem(readings: &[Reading], wanted: &PreflightRequest) -> Option<Problem> {
     wanted.gpus.iter().find_map(|uuid| {
         let reading = readings.iter().find(|reading| reading.uuid == *uuid);
         let (why, passes) = match reading {
-            None => ("it is not there".to_string(), false),
-            Some(Reading { answer: Answer::Lost, .. }) => ("it is lost".to_string(), false),
-            Some(Reading { answer: Answer::Hung, .. }) => ("it does not answer".to_string(), false),
+            None => ("the GPU is missing".to_string(), false),
+            Some(Reading { answer: Answer::Lost, .. }) => ("the GPU is lost".to_string(), false),
+            Some(Reading { answer: Answer::Hung, .. }) => {
+                ("the GPU does not respond".to_string(), false)
+            }
             Some(Reading { answer: Answer::Failed(why), .. }) => (why.clone(), false),
             Some(reading) => match (barred_by(reading), reading.foreign.first()) {
                 // It may have come to that since the coordinator chose the GPU.
                 (Some(why), _) => (why, false),
-                (None, Some(pid)) => (format!("process {pid}, of no job, is on it"), true),
+                (None, Some(pid)) => {
+                    (format!("in use by process {pid}, which belongs to no job"), true)
+                }
                 (None, None) if wanted.whole && !reading.processes.is_empty() => {
-                    (format!("process {} of another job is on it", reading.processes[0]), true)
+                    (format!("in use by process {} of another job", reading.processes[0]), true)
                 }
-                (None, None) if wanted.whole && reading.is_dirty() => {
-                    (format!("{} MiB are in use by nobody", reading.used_bytes >> 20), true)
-                }
+                (None, None) if wanted.whole && reading.is_dirty() => (
+                    format!("{} MiB are in use, but by no process", reading.used_bytes >> 20),
+                    true,
+                ),
                 (None, None) => return None,
             },
         };
@@ -105,7 +110,7 @@ mod tests {
         let readings = [clean, lost];
         assert_eq!(problem(&readings, &wanted(&["a"], true)), None);
         let found = problem(&readings, &wanted(&["a", "b"], true)).unwrap();
-        assert_eq!((found.why.as_str(), found.passes), ("GPU b: it is lost", false));
+        assert_eq!((found.why.as_str(), found.passes), ("GPU b: the GPU is lost", false));
         assert!(problem(&readings, &wanted(&["c"], true)).is_some());
         let recovery = Recovery::DrainAndReset;
         let asks = [Reading { recovery, ..Reading::clean("a", 80 << 30) }];

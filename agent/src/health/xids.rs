@@ -122,7 +122,7 @@ impl Listener {
                 Err(error) => Err(error),
             };
             if let Err(error) = listened {
-                tracing::debug!(%error, "NVML does not tell of errors of the driver");
+                tracing::debug!(%error, "cannot receive XID events from NVML");
                 self.listen_to_kernel(&mut heard, Instant::now() + RETRY);
             }
         }
@@ -144,7 +144,11 @@ impl Listener {
         let path = self.options.kmsg.to_string_lossy().into_owned();
         let until = HeardUntil { boot: *boot, path, at: kmsg.at() };
         if let Err(error) = until.save(node_files) {
-            tracing::warn!(%error, "errors of drivers may be heard twice after a restart");
+            tracing::warn!(
+                %error,
+                "cannot save the kernel log position; XID errors may be reported twice after a \
+                 restart"
+            );
         }
     }
 
@@ -221,9 +225,9 @@ impl Listener {
 
     fn report(&self, xid: Xid) {
         let (gpu, number) = (xid.gpu.clone(), xid.number);
-        tracing::warn!(gpu, xid = number, "the driver reports an error");
+        tracing::warn!(gpu, xid = number, "the GPU driver reported an XID error");
         if self.sender.try_send(xid).is_err() {
-            tracing::error!(gpu, xid = number, "too many errors at once; this one is not judged");
+            tracing::error!(gpu, xid = number, "dropped an XID error: the queue is full");
         }
     }
 }

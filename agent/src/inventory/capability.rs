@@ -54,7 +54,7 @@ pub(super) fn detect(path: &str, others: Vec<Capability>) -> Box<[Capability]> {
     let found = within(SEARCH_MAX, path, search).unwrap_or_default();
     let programs = starters().filter_map(|(launch, program)| {
         let (_, found) = found.iter().find(|(one, _)| *one == program)?;
-        let lacks = format!("there is no {program} in job_path of agent.toml: install it");
+        let lacks = format!("{program} not found in job_path of agent.toml: install it");
         Some(Capability {
             name: format!("{}.{launch}", capability::LAUNCH).into(),
             lacks: found.is_none().then(|| lacks.into()),
@@ -89,7 +89,7 @@ pub(super) fn shared(directory: &Path) -> Capability {
     match found.len() <= LABEL_BYTES_MAX {
         true => Capability { name, found: found.into(), lacks: None },
         false => {
-            let why = format!("shared_dir of agent.toml has more than {LABEL_BYTES_MAX} bytes");
+            let why = format!("shared_dir in agent.toml is longer than {LABEL_BYTES_MAX} bytes");
             Capability { name, found: "".into(), lacks: Some(why.into()) }
         }
     }
@@ -99,8 +99,8 @@ pub(super) fn shared(directory: &Path) -> Capability {
 /// each program is a kind.
 pub(super) fn mounts(programs: &[(String, String)]) -> impl Iterator<Item = Capability> {
     let lacks = match () {
-        () if !geteuid().is_root() => Some("only an agent that is root mounts volumes"),
-        () if !*MOUNTS => Some("the agent may not mount: run it outside of containers"),
+        () if !geteuid().is_root() => Some("the agent must run as root to mount volumes"),
+        () if !*MOUNTS => Some("the agent is not permitted to mount: run it outside a container"),
         () => None,
     };
     let one = move |kind: &str, find: &dyn Fn() -> Result<String, String>| {
@@ -116,7 +116,7 @@ pub(super) fn mounts(programs: &[(String, String)]) -> impl Iterator<Item = Capa
     own.chain(programs.iter().map(move |(name, path)| {
         one(&format!("{}.{name}", capability::CUSTOM), &|| match Path::new(path).is_file() {
             true => Ok(path.clone()),
-            false => Err(format!("there is no {path}, as volume_programs of agent.toml says")),
+            false => Err(format!("{path} (volume_programs in agent.toml) does not exist")),
         })
     }))
 }

@@ -38,7 +38,7 @@ impl fmt::Display for GpuFinding {
             GpuFinding::NoLibrary => f.write_str("no NVML: no GPUs"),
             GpuFinding::NoDriver => f.write_str("NVML without a driver: no GPUs"),
             GpuFinding::Failed(why) => write!(f, "NVML fails: {why}"),
-            GpuFinding::TimedOut => f.write_str("NVML does not answer"),
+            GpuFinding::TimedOut => f.write_str("NVML does not respond"),
             GpuFinding::Fake => f.write_str("fake"),
         }
     }

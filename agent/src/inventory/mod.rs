@@ -76,19 +76,19 @@ pub struct Facts {
 #[derive(Debug, Error)]
 pub enum InventoryError {
     /// The boot has no id.
-    #[error("the id of the boot cannot be read")]
+    #[error("cannot read the boot id")]
     Boot(#[source] io::Error),
     /// Nobody says how many CPUs there are.
-    #[error("the number of CPUs cannot be read")]
+    #[error("cannot read the number of CPUs")]
     Cpus(#[source] io::Error),
     /// Nobody says how much memory there is.
-    #[error("the size of the memory cannot be read from /proc/meminfo")]
+    #[error("cannot read the memory size from /proc/meminfo")]
     Memory,
     /// The file system does not answer.
-    #[error("the size of the disk that holds {0} cannot be read: {1}")]
+    #[error("cannot read the size of the disk that holds {0}: {1}")]
     Disk(PathBuf, nix::errno::Errno),
     /// The machine has no name.
-    #[error("the host name cannot be read: {0}")]
+    #[error("cannot read the host name: {0}")]
     Hostname(nix::errno::Errno),
 }
 
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_disk_that_does_not_answer_is_not_an_empty_one() {
         let error = disk_bytes(Path::new("/does/not/exist")).unwrap_err().to_string();
-        assert!(error.contains("/does/not/exist cannot be read: ENOENT"), "{error}");
+        assert!(error.contains("/does/not/exist: ENOENT"), "{error}");
     }
 
     #[test]

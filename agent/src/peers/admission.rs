@@ -11,16 +11,16 @@ use yard_runtime::identity::{Peer, Principal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum Refused {
     /// It has run out since the connection was opened.
-    #[error("the certificate has run out")]
+    #[error("the certificate has expired")]
     Expired,
     /// Members and users have nothing to say here.
-    #[error("{0} is no node")]
+    #[error("{0} is not a node")]
     NoNode(Principal),
     /// It runs something else, or nothing.
     #[error("{caller} is not at position {node_rank} of this gang")]
     OtherNode { caller: Principal, node_rank: u32 },
     /// It has another parent.
-    #[error("node {node_rank} of the gang is linked to another one than {own}")]
+    #[error("node rank {node_rank} of the gang is not a child of node rank {own}")]
     NoChild { node_rank: u32, own: u32 },
 }
 

@@ -101,6 +101,6 @@ async fn ask(tls: Arc<ClientTls>, contact: Contact, question: Question) -> Optio
     let channel = channel(&at(&host, port)?, &tls, Expect::Only(Principal::Node(node))).ok()?;
     let request = VouchRequest { question: question.to_payload().ok()? };
     let answer = PeerServiceClient::new(channel).vouch(request).await;
-    let unheard = |status| tracing::debug!(%node, %status, "an arbiter does not answer");
+    let unheard = |status| tracing::debug!(%node, %status, "request to an arbiter failed");
     answer.map_err(unheard).ok()?.into_inner().vouches.then_some(node)
 }

@@ -66,7 +66,7 @@ impl Wanted {
             if !is_admitted && let Some(orders) = orders(&self.home).await {
                 is_admitted = orders.assignment.nodes.iter().any(|it| it.node == Some(self.caller));
                 if !is_admitted {
-                    return Err(Status::permission_denied("the caller is not of this gang"));
+                    return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
             let is_ours =
@@ -74,7 +74,7 @@ impl Wanted {
             match is_ours.then(|| self.images.open(&self.key)) {
                 Some(Some(readable)) => return Ok(readable),
                 None if since.elapsed() > AHEAD_OF_US => {
-                    return Err(Status::not_found("this node does not fetch it"));
+                    return Err(Status::not_found("this node is not downloading that blob"));
                 }
                 Some(None) | None => sleep(LOOK).await,
             }

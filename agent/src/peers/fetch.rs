@@ -38,7 +38,7 @@ pub(super) const NOTHING: Duration = Duration::from_secs(1);
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
     /// There is no connection: a firewall may be between.
-    #[error("it is not reached")]
+    #[error("the node is unreachable")]
     Unreached,
     /// It is busy, has nothing, or does not let us in.
     #[error("{0}")]
@@ -91,7 +91,7 @@ async fn ask<F: Future<Output = Result<Response<Streaming<TreePiece>>, Status>>>
         Err(_) => timeout(ANSWER, asked).await,
         answered => answered,
     };
-    let answer = answer.map_err(|_| FetchError::Refused("it does not answer".into()))?;
+    let answer = answer.map_err(|_| FetchError::Refused("the node does not respond".into()))?;
     Ok(answer.map_err(|status| FetchError::Refused(describe_status(&status)))?.into_inner())
 }
 
@@ -145,7 +145,9 @@ impl Sending {
             }
             match timeout(NOTHING, self.from.progress.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Some(Err(Status::aborted("this node has given it up"))),
+                Ok(Err(_)) => {
+                    return Some(Err(Status::aborted("this node aborted its own download")));
+                }
                 Err(_) => return Some(Ok(TreePiece::default())),
             }
         }

@@ -75,7 +75,7 @@ pub(super) async fn keep(links: &Links, id: AssignmentId) {
             match call(links, &parent).await {
                 Ok(mut far) => {
                     backoff.reset();
-                    tracing::debug!(assignment = %id, to = parent.name, "a gang is linked");
+                    tracing::debug!(assignment = %id, to = parent.name, "gang link established");
                     // It ends with either side; what was lost is said again.
                     if say(&mut shim, &Message::Neighbour(parent.node_rank)).await.is_ok() {
                         let _ = copy_bidirectional(&mut shim, &mut far).await;
@@ -83,9 +83,9 @@ pub(super) async fn keep(links: &Links, id: AssignmentId) {
                 }
                 Err(why) => {
                     let (node, Parent { name, address, .. }) = (&links.node, &parent);
-                    let text = |why| format!("{node} does not reach {name} at {address}: {why}");
+                    let text = |why| format!("{node} cannot reach {name} at {address}: {why}");
                     let why = why.map(text);
-                    tracing::debug!(assignment = %id, ?why, "a gang is not linked yet");
+                    tracing::debug!(assignment = %id, ?why, "gang link not established yet");
                     let _ = say(&mut shim, &Message::Unreached(why)).await;
                 }
             }
@@ -104,7 +104,7 @@ async fn call(
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin, Option<String>> {
     let (inbound, out) = match call_directly(links, parent).await {
         Err(Some(why)) => call_through_member(links, parent).await.map_err(|relay| {
-            relay.map(|relay| format!("{why}; nor does a coordinator: {relay}"))
+            relay.map(|relay| format!("{why}; relaying through a coordinator also failed: {relay}"))
         })?,
         called => called?,
     };
@@ -125,7 +125,7 @@ fn answered(
     answered: Result<Result<Response<Streaming<RelayPiece>>, Status>, Elapsed>,
     out: mpsc::Sender<Bytes>,
 ) -> Result<Pieces, Option<String>> {
-    let answered = answered.map_err(|_| Some("it does not answer".to_string()))?;
+    let answered = answered.map_err(|_| Some("the connection timed out".to_string()))?;
     let refused =
         |status: Status| (status.code() != Code::NotFound).then(|| describe_status(&status));
     Ok((answered.map_err(refused)?.into_inner(), out))
@@ -135,7 +135,7 @@ fn answered(
 async fn call_through_member(links: &Links, parent: &Parent) -> Result<Pieces, Option<String>> {
     let members: Vec<String> =
         links.members.borrow().members.iter().map(|(_, at)| at.clone()).collect();
-    let mut last = Some("none is known".to_string());
+    let mut last = Some("no coordinator is known".to_string());
     for at in members {
         let member = client(&at, &links.tls, Expect::Any(PrincipalKind::Member));
         let mut member = member.map_err(|error| Some(error.to_string()))?;

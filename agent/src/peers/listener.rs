@@ -97,7 +97,7 @@ impl Listener {
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tokio::select! {
             ended = server => if let Err(error) = ended {
-                tracing::error!(?error, "no other node is heard any more");
+                tracing::error!(?error, "the listener for other nodes failed");
             },
             () = renew(&tls, folder, replaced) => {}
         }
@@ -112,7 +112,7 @@ async fn renew(tls: &ServerTls, folder: PathBuf, mut replaced: watch::Receiver<u
         let read = tokio::task::spawn_blocking(move || Identity::load(&folder)).await;
         let used = read.ok().and_then(Result::ok).map(|identity| tls.replace(&identity));
         if !matches!(used, Some(Ok(()))) {
-            tracing::warn!("the new certificate is not shown to other nodes yet");
+            tracing::warn!("cannot use the new certificate for connections from other nodes yet");
         }
     }
     std::future::pending().await
@@ -135,7 +135,8 @@ impl Gate {
     /// The shim that a call is for, as soon as it listens: the other node may be quicker.
     async fn find(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
         let (home, until) = (self.paths.shim(call.id), Instant::now() + SHIM.0);
-        let nothing = || Status::not_found(format!("nothing of {} runs here", call.id));
+        let nothing =
+            || Status::not_found(format!("assignment {} is not running on this node", call.id));
         let orders = loop {
             match orders(&home).await {
                 Some(orders) => break orders,
@@ -151,7 +152,8 @@ impl Gate {
 
 /// A place among those that read.
 fn place(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
-    let busy = |_| Status::resource_exhausted("too many nodes read here already");
+    let busy =
+        |_| Status::resource_exhausted("too many nodes are already downloading from this node");
     Arc::clone(places).try_acquire_owned().map_err(busy)
 }
 
@@ -160,7 +162,7 @@ fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
     // Before anything is looked for: users and members have certificates too.
     let caller = caller.filter(|caller| matches!(caller.principal, Principal::Node(_)));
-    caller.ok_or_else(|| Status::unauthenticated("only nodes call here"))
+    caller.ok_or_else(|| Status::unauthenticated("a node certificate is required"))
 }
 
 #[tonic::async_trait]
@@ -178,11 +180,14 @@ impl PeerService for Gate {
         let FetchRequest { content, offset } = request.into_inner();
         let name = Hash::try_from(content.as_ref());
         let name =
-            name.map_err(|_| Status::invalid_argument("a content has a name of 32 bytes"))?;
-        let from = self.trees.open(name).ok_or_else(|| Status::not_found("it is not here"))?;
+            name.map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
+        let from = self
+            .trees
+            .open(name)
+            .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sending = Sending { from, offset, _permit: place(&self.readers)? };
         // The name is a secret.
-        tracing::debug!(%node, offset, "a node reads a content here");
+        tracing::debug!(%node, offset, "serving content to another node");
         Ok(Response::new(sending.pieces(self.stop.clone())))
     }
 
@@ -216,7 +221,9 @@ impl PeerService for Gate {
     ) -> Result<Response<Self::LinkStream>, Status> {
         let caller = caller_of(&request)?;
         let call = LinkCall::read(request.metadata());
-        let call = call.ok_or_else(|| Status::invalid_argument("the call names no assignment"))?;
+        let call = call.ok_or_else(|| {
+            Status::invalid_argument("the request does not specify an assignment")
+        })?;
         let mut shim = self.find(&call, &caller).await?;
         let gone = |error: io::Error| Status::unavailable(error.to_string());
         say(&mut shim, &Message::Neighbour(call.node_rank)).await.map_err(gone)?;

@@ -2,7 +2,8 @@
 //! that many nodes need ([`fetch()`]), and whether anybody leads ([`arbiters`]).
 //!
 //! Every agent listens at one port, with TLS. For each assignment of a gang that needs it, an agent
-//! opens a link to the agent of the parent in the gang's tree (`yard_agent_shim::shim::gang`), and joins it
+//! opens a link to the agent of the parent in the gang's tree
+//! (`yard_agent_shim::shim::gang`), and joins it
 //! with a socket of its own shim. A link that breaks is opened again; the shims lose nothing by it.
 //!
 //! **Invariant:** a link leads to the shim of one assignment and to nothing else, and only for the
@@ -89,7 +90,7 @@ impl Links {
                     Ok(id) => {
                         known.remove(&id);
                     }
-                    Err(error) => tracing::error!(%error, "a link of a gang panicked"),
+                    Err(error) => tracing::error!(%error, "a gang link task panicked"),
                 },
             }
         }

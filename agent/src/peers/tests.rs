@@ -300,18 +300,18 @@ async fn contents_are_for_nodes_that_can_name_them_and_for_a_few_at_a_time() {
     let tls = |principal| ClientTls::new(&identity(&authority, principal)).unwrap();
     for stranger in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         let refused = fetch(&tls(stranger), &source, 0).await.unwrap_err().to_string();
-        assert!(refused.contains("only nodes call here"), "{refused}");
+        assert!(refused.contains("a node certificate is required"), "{refused}");
     }
     let node = tls(Principal::Node(NodeId(11)));
     let other = TreeSource { name: vec![8; 32].into(), ..source.clone() };
     let refused = fetch(&node, &other, 0).await.unwrap_err().to_string();
-    assert!(refused.contains("it is not here"), "{refused}");
+    assert!(refused.contains("the content is not on this node"), "{refused}");
     let mut readers = Vec::new();
     for _ in 0..PEER_READERS_MAX {
         readers.push(fetch(&node, &source, 0).await.unwrap());
     }
     let refused = fetch(&node, &source, 0).await.unwrap_err().to_string();
-    assert!(refused.contains("too many nodes read here"), "{refused}");
+    assert!(refused.contains("too many nodes are already downloading"), "{refused}");
     stop.cancel();
 }
 

@@ -56,7 +56,10 @@ impl Handle {
         let ended = match maintenance::ask(&self.shared.cluster, go_down, LEAVE_TIMEOUT).await {
             Ok(()) => self.wait_until_idle(manager).await,
             Err(error) => {
-                tracing::warn!(%error, "the machine goes down, and the coordinator does not know");
+                tracing::warn!(
+                    %error,
+                    "cannot notify the coordinator that the node is shutting down"
+                );
                 Ok(())
             }
         };
@@ -75,7 +78,7 @@ impl Handle {
             let has_time = begun.elapsed() < Duration::from_millis(self.maintenance_ms);
             if shares.is_empty() || !is_stopping || !has_time {
                 let left = shares.len();
-                tracing::info!(left, "the machine goes down");
+                tracing::info!(left, "the node is shutting down");
                 return Ok(());
             }
             manager.needs(GRACE + POLL_INTERVAL * 10);
@@ -95,7 +98,7 @@ impl Handle {
         self.shared.node_files.save_away()?;
         let leave = Ask::Leave { for_ms: self.maintenance_ms };
         if let Err(error) = maintenance::ask(&self.shared.cluster, leave, LEAVE_TIMEOUT).await {
-            tracing::warn!(%error, "the agent leaves, and the coordinator does not know");
+            tracing::warn!(%error, "cannot notify the coordinator that the agent is stopping");
             return Ok(());
         }
         if has_ranks {
@@ -151,7 +154,7 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
         asked = maintenance::ask(&shared.cluster, what, RETURN_TIMEOUT) => asked,
     };
     if let Err(error) = asked {
-        tracing::warn!(%error, "maintenance goes on until its time is over");
+        tracing::warn!(%error, "cannot end maintenance; it continues until it expires");
     }
     Ok(shared.node_files.remove_away()?)
 }

@@ -148,36 +148,36 @@ impl Options {
     }
 
     fn build(root: &mut Section<'_>, program: PathBuf) -> Options {
-        root.about("Where it keeps who the node is, and scratch and output of jobs");
+        root.about("Directory for the node's identity, and for job scratch space and logs");
         let directory = root.path("directory", Path::new(Options::DIRECTORY));
         let mut options = Options::new(directory, program);
-        root.about("Further coordinators to try; those that the cluster tells are remembered");
+        root.about("Additional coordinators to try; those learned from the cluster are remembered");
         let members = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
         options.coordinators = members.into_iter().map(|member| member.0).collect();
-        root.about("How the other nodes of a gang reach this one; if not set, by its host name");
+        root.about("Address at which other nodes of a gang reach this one; default: the host name");
         let address = root.optional::<Host>("address", "a host name or address, without port");
         options.address = address.map(|host| host.0);
-        root.about("Where it listens for the agents of the other nodes of a gang");
+        root.about("Address to listen on for the agents of other nodes");
         let listen = Listen(options.listen);
         options.listen = root.value("listen", listen, "an address such as \"0.0.0.0:7101\"").0;
         root.about("Labels of the node, for place.labels of jobs");
         let labels = root.list::<Label>("labels", LABELS_MAX, "\"key=value\"");
         options.labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
         options.labels.sort();
-        root.about("Memory that jobs do not get; if not set, a sixteenth, 256 MiB to 8 GiB");
+        root.about("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
-        root.about("Made-up GPUs, for trying");
+        root.about("Number of fake GPUs, for testing");
         let fake = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
         options.gpus_fake = u16::try_from(fake).ok().filter(|count| *count > 0);
-        root.about("Whether GPUs are looked for");
+        root.about("Whether to detect GPUs");
         if !root.flag("gpus", true) {
             options.gpus_fake = Some(0);
         }
         root.about("PATH of jobs");
         options.job_path = root.value("job_path", options.job_path, "\"/usr/bin:/bin\"");
-        root.about("Where gangs meet whose nodes are all on this machine, for trying");
+        root.about("Rendezvous directory for gangs whose nodes share this machine, for testing");
         options.gang_dir = root.optional("gang_dir", "a path");
-        root.about("A directory that all nodes see, in which every user may make directories");
+        root.about("A directory shared by all nodes, in which every user can create directories");
         options.shared_dir = root.optional("shared_dir", "a path");
         root.about("Programs that mount volumes of the kind custom, as root");
         let form = "\"name=/path/of/program\"";
@@ -188,27 +188,25 @@ impl Options {
         if let Some(name) = twice.map(|pair| pair[0].0.clone()) {
             root.refuse("volume_programs", &name, "two programs have this name", "rename one");
         }
-        root.about("The control group that it makes; if not set, one that is named after the node");
-        options.cgroup = root.optional("cgroup", "the name of a control group, or \"none\"");
-        root.about("Whether jobs whose owner has no login run as the account of the agent");
+        root.about("The cgroup that the agent creates; default: named after the node");
+        options.cgroup = root.optional("cgroup", "a cgroup name, or \"none\"");
+        root.about("Whether jobs whose owner has no login run under the agent's account");
         options.jobs_as_agent = root.flag("jobs_as_agent", false);
-        root.about("Whether jobs get the whole CPUs that they ask for to themselves");
+        root.about("Whether jobs get exclusive use of the whole CPUs that they request");
         options.cpus_bound = root.flag("cpus_bound", true);
-        root.about("Accounts with the rights of root that may run jobs here");
+        root.about("Accounts with root privileges that may run jobs on this node");
         options.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
-        root.about(
-            "Addresses that jobs may not reach, such as those that tell a machine's secrets",
-        );
+        root.about("Addresses that jobs may not reach, such as cloud metadata services");
         options.refused_addresses = root.list_or(
             "refused_addresses",
             options.refused_addresses,
             REFUSED_ADDRESSES_MAX,
             "\"169.254.169.254\"",
         );
-        root.about("How long it may be away when it is stopped on purpose, in milliseconds");
+        root.about("How long the agent may be down after a planned stop, in milliseconds");
         let range = 1_000..=MAINTENANCE_MS_MAX;
         options.maintenance_ms = root.number("maintenance_ms", MAINTENANCE_MS, range);
-        root.about("What images, packages and inputs may take of the disk; if not set, a quarter");
+        root.about("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
         options.cloud = cloud::Settings::read(root);
         options.health = root.section("health", super::health::read);
@@ -229,7 +227,7 @@ impl Options {
         }
         let Some(at) = self.listen else { return Some(Err("listen is \"none\"".into())) };
         Some(Listener::bind(at, own).await.map_err(|error| {
-            tracing::warn!(%at, %error, "the agents of other nodes do not reach this one");
+            tracing::warn!(%at, %error, "cannot listen for the agents of other nodes");
             format!("{at}: {error}")
         }))
     }
@@ -342,20 +340,19 @@ impl Options {
 /// Reads the section `[setup]`.
 fn read_setup(section: &mut Section<'_>) -> setup::Options {
     let defaults = setup::Options::default();
-    section.about("Whether the setup of the pool may run here, as the account of the agent");
+    section.about("Whether the pool's setup may run on this node, under the agent's account");
     let allowed = section.flag("allowed", defaults.allowed);
-    section.about("PATH of the setup");
+    section.about("PATH of the pool's setup");
     let path = section.value("path", defaults.path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
     setup::Options { allowed, path }
 }
 
 /// Reads the section `[packages]`.
 fn read_packages(section: &mut Section<'_>) -> packages::Settings {
-    section
-        .about("The index of Python packages, or a directory with wheels; if not set, as pip has");
+    section.about("Python package index, or a directory of wheels; default: pip's configuration");
     let what = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
     let index = section.optional::<Index>("index", what).map(|index| index.0);
-    section.about("The certificates that the index is trusted by, if not those of the machine");
+    section.about("CA certificates for the index; default: the system's");
     let ca = section.optional::<AbsPath>("ca", "an absolute path");
     packages::Settings { index, ca: ca.map(|path| path.to_string()) }
 }
@@ -372,7 +369,7 @@ impl std::str::FromStr for Index {
         let is_one = !text.contains(char::is_whitespace);
         match is_one && (is_url || text.starts_with('/')) {
             true => Ok(Index(text.into())),
-            false => Err("this is neither a URL nor an absolute path"),
+            false => Err("expected a URL or an absolute path"),
         }
     }
 }
@@ -387,18 +384,18 @@ impl std::str::FromStr for Host {
         let text = text.trim();
         match text.parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() => {
-                return Err("this is every address, not one");
+                return Err("a wildcard address is not allowed");
             }
             Ok(_) => return Ok(Host(text.into())),
-            Err(_) if text.contains("://") => return Err("a scheme stands in front of it"),
-            Err(_) if text.contains(':') => return Err("it has a port"),
+            Err(_) if text.contains("://") => return Err("a URL scheme is not allowed"),
+            Err(_) if text.contains(':') => return Err("a port is not allowed"),
             Err(_) => {}
         }
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
         match begins && text.len() <= HOST_BYTES_MAX && text.bytes().all(legal) {
             true => Ok(Host(text.into())),
-            false => Err("this is no host name"),
+            false => Err("not a valid host name"),
         }
     }
 }
@@ -414,7 +411,7 @@ impl std::str::FromStr for Listen {
             "none" => Ok(Listen(None)),
             text => match text.parse() {
                 Ok(address) => Ok(Listen(Some(address))),
-                Err(_) => Err("this is no address with a port, nor \"none\""),
+                Err(_) => Err("expected an address with a port, or \"none\""),
             },
         }
     }
@@ -438,11 +435,11 @@ impl std::str::FromStr for HostPort {
     fn from_str(text: &str) -> Result<HostPort, &'static str> {
         let text = text.trim();
         if text.contains("://") {
-            return Err("a scheme stands in front of it");
+            return Err("a URL scheme is not allowed");
         }
-        let (host, port) = text.rsplit_once(':').ok_or("it has no port")?;
+        let (host, port) = text.rsplit_once(':').ok_or("the port is missing")?;
         if port.parse::<u16>().ok().is_none_or(|port| port == 0) {
-            return Err("it has no port");
+            return Err("the port is missing or invalid");
         }
         // Addresses of version 6 stand in brackets before a port.
         let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
@@ -460,7 +457,7 @@ impl std::str::FromStr for Label {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Label, String> {
-        let (key, value) = text.split_once('=').ok_or("there is no = in it")?;
+        let (key, value) = text.split_once('=').ok_or("missing =")?;
         let key: LabelKey = key.trim().parse()?;
         let value: LabelValue = value.trim().parse()?;
         let (key, value) = (key.to_string(), value.to_string());
@@ -480,10 +477,10 @@ impl std::str::FromStr for VolumeProgram {
     type Err = String;
 
     fn from_str(text: &str) -> Result<VolumeProgram, String> {
-        let (name, path) = text.split_once('=').ok_or("there is no = in it")?;
+        let (name, path) = text.split_once('=').ok_or("missing =")?;
         let (name, path): (Name, AbsPath) = (name.trim().parse()?, path.trim().parse()?);
         if path.as_str().len() > PROGRAM_BYTES_MAX {
-            return Err(format!("a path of more than {PROGRAM_BYTES_MAX} bytes"));
+            return Err(format!("the path is longer than {PROGRAM_BYTES_MAX} bytes"));
         }
         Ok(VolumeProgram((name.to_string(), path.to_string())))
     }

@@ -21,8 +21,8 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     tracing::error!(
         directory = %directory.display(),
         heard = %last_received,
-        "the cluster has heard more of this node than its directory knows, as after a restore from \
-         a backup: what runs here ends, and the node begins anew"
+        "the agent's directory is older than the cluster's record of this node, as after a \
+         restore from a backup; killing all jobs on this node and resetting its state"
     );
     let work = move || {
         let node_files = NodeFiles::new(&directory);
@@ -35,7 +35,7 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
         let store = Paths::new(&directory).store();
         Store::replace(&store, &PersistentState::new(boot, node.fence(), last_received))
             .map_err(crate::driver::DriverError::Store)?;
-        tracing::warn!(ended, "the node begins anew");
+        tracing::warn!(ended, "node state reset");
         Ok(())
     };
     tokio::task::spawn_blocking(work).await.expect("the work does not panic")

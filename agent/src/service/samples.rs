@@ -38,7 +38,7 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         let taken = match taken.await {
             Ok(taken) => taken,
             Err(error) => {
-                tracing::error!(%error, "no samples were taken");
+                tracing::error!(%error, "cannot sample resource usage");
                 next = RETRY_DELAY;
                 continue;
             }
@@ -46,10 +46,13 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         for (id, position, report) in taken.news {
             match report {
                 StallReport::Silent(for_ms) => {
-                    tracing::info!(assignment = %id, for_ms, "its ranks do nothing");
+                    tracing::info!(assignment = %id, for_ms, "job stalled: its ranks are inactive");
                 }
                 StallReport::Active => {
-                    tracing::info!(assignment = %id, "its ranks do something again");
+                    tracing::info!(
+                        assignment = %id,
+                        "job no longer stalled: its ranks are active again"
+                    );
                 }
             }
             if shared.driver.silence(id, position, report).await.is_err() {

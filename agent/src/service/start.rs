@@ -287,7 +287,7 @@ impl Startup {
             kernel = scan.kernel,
             cgroups = scan.cgroups,
             gpus,
-            "the machine"
+            "hardware detected"
         );
         let machine = MachineInfo {
             hostname: scan.hostname,
@@ -313,7 +313,7 @@ impl Startup {
         // The previous file is good enough for now: a full disk must not keep the agent from
         // managing the jobs that run here.
         if let Err(error) = self.node_files.save_inventory(&inventory) {
-            tracing::warn!(target: LOG_TARGET, %error, "the inventory is not written down");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot save the inventory");
         }
         let xids = match options.gpus_fake {
             Some(_) => Xids::none(),

@@ -30,25 +30,25 @@ const LOOK_MS: u64 = 600_000;
 #[derive(Debug, Error)]
 pub(crate) enum CertificateError {
     /// Nobody to ask.
-    #[error("no member is known")]
+    #[error("no coordinator is known")]
     Nobody,
     /// The address cannot be any.
-    #[error("the address is none: {0}")]
+    #[error("invalid coordinator address: {0}")]
     Address(#[from] ConnectError),
     /// It is late.
-    #[error("the member does not answer")]
+    #[error("the coordinator does not respond")]
     Late,
     /// It is refused.
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     /// What came is no certificate of this node.
-    #[error("the certificate that came is refused: {0}")]
+    #[error("the new certificate is invalid: {0}")]
     Identity(#[from] IdentityError),
     /// The message is not whole.
-    #[error("the answer has no {0}")]
+    #[error("the response has no {0}")]
     Missing(&'static str),
     /// It is of somebody else.
-    #[error("the certificate that came is of {found}, not of {expected}")]
+    #[error("the new certificate is for {found}, not for {expected}")]
     Other {
         /// Whom it names.
         found: Principal,
@@ -57,12 +57,12 @@ pub(crate) enum CertificateError {
     },
     /// It is of another time than that of the clock here.
     #[error(
-        "the certificate that came is not valid now, and the present one is: the clock of this \
-         machine or of the member is wrong"
+        "the new certificate is not valid at this time, but the current one is: check the \
+         clocks of this node and the coordinator"
     )]
     OtherTime,
     /// It cannot be used.
-    #[error("the certificate that came cannot be used: {0}")]
+    #[error("cannot use the new certificate: {0}")]
     Tls(#[from] TlsError),
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn complete(
         }
     };
     if new_trust.cluster() != trust.cluster() {
-        return Err(IdentityError::BadBundle("it is of another cluster").into());
+        return Err(IdentityError::BadBundle("it belongs to another cluster").into());
     }
     Ok(key.complete(first, new_trust)?)
 }
@@ -133,7 +133,7 @@ impl Renewer {
                 }
                 Err(error) => {
                     let left_ms = self.identity.peer().not_after_wall_ms.saturating_sub(now_ms);
-                    tracing::warn!(%error, left_ms, "the certificate is not renewed");
+                    tracing::warn!(%error, left_ms, "cannot renew the certificate");
                     sleep(backoff.next(rand::random())).await;
                 }
             }
@@ -175,7 +175,7 @@ impl Renewer {
     async fn put_in_place(&mut self, identity: Identity) -> Result<(), Fatal> {
         save(&self.shared.node_files, &identity).await?;
         if let Err(error) = use_it(&self.shared.cluster.tls, &self.generation, &identity) {
-            tracing::warn!(%error, "the new certificate is not used yet");
+            tracing::warn!(%error, "cannot use the new certificate yet");
         }
         self.identity = identity;
         Ok(())
@@ -191,7 +191,7 @@ pub(crate) fn use_it(
     tls.replace(identity)?;
     generation.send_modify(|generation| *generation += 1);
     let until_wall_ms = identity.peer().not_after_wall_ms;
-    tracing::info!(until_wall_ms, "the certificate is replaced");
+    tracing::info!(until_wall_ms, "certificate replaced");
     Ok(())
 }
 

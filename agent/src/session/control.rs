@@ -140,7 +140,7 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
                 tracing::info!(
                     address,
                     reason = goodbye.reason,
-                    "the stream to the leader is over"
+                    "the coordinator closed the control stream"
                 );
                 let leader = goodbye.leader.map(|leader| leader.address);
                 let unreached = shared.cluster.unreached.borrow().clone();
@@ -150,18 +150,18 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
             }
             StreamError::Certificate => continue,
             StreamError::Reached => {
-                tracing::info!(address = route.address, "the leader is reached again");
+                tracing::info!(address = route.address, "the leader is directly reachable again");
                 candidates.reached(route);
                 continue;
             }
             error @ StreamError::FormerLife { .. } => {
-                tracing::warn!(address, %error, "a coordinator is not obeyed");
+                tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
             }
             error if welcomed.is_some() => {
-                tracing::warn!(address, %error, "the stream to the leader broke")
+                tracing::warn!(address, %error, "lost the control stream to the leader")
             }
             error => {
-                tracing::debug!(address, %error, "no stream to this member");
+                tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
                 let is_silent = matches!(error, StreamError::Silent | StreamError::Status(_));
                 if is_silent && candidates.unreached(route) {
                     continue;

@@ -23,19 +23,19 @@ use yard_proto::internal::{Detail, DetailTask};
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum DetailError {
     /// A value past its bound.
-    #[error("{field}: {found}, at most {limit}")]
+    #[error("{field}: {found} exceeds the limit of {limit}")]
     Bound { field: &'static str, found: u64, limit: u64 },
     /// A value that must be there.
     #[error("{0} is missing")]
     Missing(&'static str),
     /// This node's place is not one of the gang.
-    #[error("node_rank: {node_rank} of {nodes} nodes is no place of group {group}")]
+    #[error("node_rank: {node_rank} of {nodes} nodes is not a position in group {group}")]
     Place { node_rank: u32, nodes: usize, group: u8 },
     /// Ranks are numbered in another way.
-    #[error("gang[{at}].first_rank: {found}, and {expected} ranks come before it")]
+    #[error("gang[{at}].first_rank: expected {expected}, found {found}")]
     FirstRank { at: usize, found: u32, expected: u32 },
     /// A device that the machine does not have.
-    #[error("gpu_uuids: this machine has no {0:?}")]
+    #[error("gpu_uuids: this node has no GPU {0:?}")]
     Gpu(String),
     /// A part is not readable.
     #[error("{0}")]
@@ -306,14 +306,14 @@ mod tests {
     fn what_cannot_be_is_refused_with_its_field() {
         type Spoil = fn(&mut Detail);
         let cases: [(Spoil, &str); 12] = [
-            (|d| d.group = 256, "group: 256, at most 255"),
+            (|d| d.group = 256, "group: 256 exceeds the limit of 255"),
             (|d| d.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
-            (|d| d.node_rank = 2, "node_rank: 2 of 2 nodes is no place of group 1"),
-            (|d| d.node_rank = 0, "node_rank: 0 of 2 nodes is no place of group 1"),
+            (|d| d.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
+            (|d| d.node_rank = 0, "node_rank: 0 of 2 nodes is not a position in group 1"),
             (|d| d.node_rank = u32::MAX, "node_rank: "),
-            (|d| d.gang[1].first_rank = 1, "gang[1].first_rank: 1, and 2 ranks come before it"),
+            (|d| d.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
             (|d| d.gang[0].ranks = u32::MAX, "gang.ranks: "),
-            (|d| d.gpu_uuids[0] = "g9".into(), "gpu_uuids: this machine has no \"g9\""),
+            (|d| d.gpu_uuids[0] = "g9".into(), "gpu_uuids: this node has no GPU \"g9\""),
             (|d| d.amounts = None, "amounts is missing"),
             (|d| d.tasks[0].tasks = None, "tasks.tasks is missing"),
             (|d| d.tasks[0].last_cause = Some(Default::default()), "kind: "),

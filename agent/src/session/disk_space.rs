@@ -43,7 +43,7 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
                 cleared = at;
                 health::set_finding(&shared.findings, ConditionKind::DiskPressure, why);
             }
-            Err(error) => tracing::error!(%error, "the disk was not looked at"),
+            Err(error) => tracing::error!(%error, "cannot check free disk space"),
         }
     }
 }
@@ -80,7 +80,10 @@ fn advice(jobs: &[(JobId, u64)]) -> String {
     let mib = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add).div_ceil(1 << 20);
     let largest: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
     let largest = largest.join(" ");
-    format!("; outputs of ended jobs take {mib} MiB: download the largest, then yard rm {largest}")
+    format!(
+        "; outputs of finished jobs take {mib} MiB: download the largest, then yard rm \
+         {largest}"
+    )
 }
 
 #[cfg(test)]

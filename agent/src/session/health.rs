@@ -185,7 +185,7 @@ impl Observer {
                 self.machine.hardware = facts.hardware;
                 self.machine.memory_reserved = facts.memory_reserved;
             }
-            Err(error) => tracing::warn!(%error, "the machine cannot be looked at"),
+            Err(error) => tracing::warn!(%error, "cannot refresh the node's inventory"),
         }
         if self.findings.borrow().contains_key(&ConditionKind::CheckFailed) {
             let command = self.command.clone();
@@ -202,7 +202,8 @@ impl Observer {
         let (mut rounds, command) = (self.probe.watch(), self.command.clone());
         self.checks.spawn(async move {
             let round = rounds.fresh().await;
-            let late = || Err("the owner's check waits for another one".to_string());
+            let late =
+                || Err("the custom health check timed out waiting for another run".to_string());
             let told = tokio::time::timeout(ASKED, command.run()).await;
             Done::Asked(asked, round, told.unwrap_or_else(|_| late()))
         });
@@ -247,7 +248,11 @@ impl Observer {
         match done {
             Done::Before(id, outcome) => {
                 if let Err(refused) = &outcome {
-                    tracing::warn!(assignment = %id, why = refused.why, "a job is not started");
+                    tracing::warn!(
+                        assignment = %id,
+                        why = refused.why,
+                        "preflight check failed; the job is not started"
+                    );
                 }
                 match &outcome {
                     Err(PreflightFailure { step: PrepareStep::NodeCheck, why }) => {
@@ -260,7 +265,11 @@ impl Observer {
             }
             Done::After(id, outcome) => {
                 if let Err(why) = &outcome {
-                    tracing::warn!(assignment = %id, why, "not well after a task has failed");
+                    tracing::warn!(
+                        assignment = %id,
+                        why,
+                        "health check failed after a task failure"
+                    );
                 }
                 self.found(outcome.as_ref());
             }
@@ -269,7 +278,7 @@ impl Observer {
                 self.found(outcome.as_ref());
                 let devices = self.inventory.borrow().devices.clone();
                 if self.judge.check(&devices, &round.found.readings) {
-                    tracing::info!("GPUs that had failed are well again");
+                    tracing::info!("previously failed GPUs are healthy again");
                 }
                 self.base.checked = self.base.checked.max(nth);
                 // What was set aside may stop the machine once more: then the check counts as done.
@@ -353,14 +362,24 @@ impl Observer {
             return;
         }
         for gone in before.conditions.iter().filter(|one| !new.conditions.contains(one)) {
-            tracing::info!(kind = %gone.kind, device = gone.device, why = gone.why, "it is over");
+            tracing::info!(
+                kind = %gone.kind,
+                device = gone.device,
+                why = gone.why,
+                "health condition cleared"
+            );
         }
         for come in new.conditions.iter().filter(|one| !before.conditions.contains(one)) {
-            tracing::warn!(kind = %come.kind, device = come.device, why = come.why, "not well");
+            tracing::warn!(
+                kind = %come.kind,
+                device = come.device,
+                why = come.why,
+                "health condition raised"
+            );
         }
         // Positions of devices count on it, and so do faults that a restart must not forget.
         if let Err(error) = self.node_files.save_inventory(&new) {
-            tracing::warn!(%error, "the inventory is not written down");
+            tracing::warn!(%error, "cannot save the inventory");
         }
         self.inventory.send_replace(new);
     }

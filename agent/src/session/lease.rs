@@ -38,7 +38,7 @@ const GRACE: Duration = Duration::from_secs(1);
 pub(crate) fn times_of(lease_ms: u64) -> LeaseTimes {
     // Six renewals to a lease, as in the default: two may be lost.
     LeaseTimes::new(lease_ms, lease_ms / 6, KILL_MS).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the length of the lease is refused");
+        tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
     })
 }
@@ -136,12 +136,20 @@ impl LeaseRenewer {
                     self.sync_members(&mut members, &mut tasks, &renewals, &answers);
                 }
                 Some(ended) = tasks.next_ended() => {
-                    tracing::debug!(task = ended.name, outcome = ?ended.outcome, "a task ended");
+                    tracing::debug!(
+                        task = ended.name,
+                        outcome = ?ended.outcome,
+                        "a lease renewal task exited"
+                    );
                 }
             }
         }
         for late in tasks.stop(GRACE).await {
-            tracing::warn!(task = late.name, outcome = ?late.outcome, "a task did not end");
+            tracing::warn!(
+                task = late.name,
+                outcome = ?late.outcome,
+                "a lease renewal task did not stop in time"
+            );
         }
     }
 
@@ -175,7 +183,7 @@ impl LeaseRenewer {
                 let member_address = MemberAddress::new(address.clone(), seeds.clone());
                 LeaseConnection::new(self, member, member_address, renewals, answers.clone())
             };
-            tasks.spawn("renewals with a member", connection.run(stop.clone()));
+            tasks.spawn("lease renewal", connection.run(stop.clone()));
             members.insert(member, MemberTask { address, stop });
         }
     }
@@ -183,7 +191,10 @@ impl LeaseRenewer {
     fn on_answer(&mut self, said: RenewalAnswer) {
         match said.answer {
             Ok(ack) if ack.member != said.member => {
-                tracing::warn!(member = %said.member, "it answers in another's name");
+                tracing::warn!(
+                    member = %said.member,
+                    "ignoring a lease renewal response that names another coordinator"
+                );
             }
             Ok(ack) => {
                 if self.holder.on_ack(&ack, boot_ms()) {
@@ -193,7 +204,7 @@ impl LeaseRenewer {
             // The member's task asks again by itself.
             Err(Refusal::Unsettled) => {}
             Err(refusal) => {
-                tracing::debug!(member = %said.member, ?refusal, "a renewal is refused");
+                tracing::debug!(member = %said.member, ?refusal, "lease renewal refused");
             }
         }
     }
@@ -221,10 +232,15 @@ impl LeaseRenewer {
         }
         match (polls.is_won.replace(won.is_some()), won) {
             (None | Some(false), Some(_)) => {
-                tracing::warn!("most nodes have no lease either: nobody leads, and ranks go on");
+                tracing::warn!(
+                    "most nodes have no lease either: the cluster has no leader, so ranks \
+                     keep running"
+                );
             }
             (None | Some(true), None) => {
-                tracing::warn!("no lease, and too few other nodes say that they have none either");
+                tracing::warn!(
+                    "no lease, and too few other nodes confirm that the cluster has no leader"
+                );
             }
             (Some(true), Some(_)) | (Some(false), None) => {}
         }

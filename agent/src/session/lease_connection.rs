@@ -83,15 +83,15 @@ pub(super) struct LeaseConnection {
 /// Why a renewal has no answer.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    #[error("the address is none")]
+    #[error("invalid coordinator address")]
     Address(#[from] yard_runtime::tls::ConnectError),
-    #[error("it does not answer within {} ms", ANSWER.as_millis())]
+    #[error("no response within {} ms", ANSWER.as_millis())]
     Late,
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
-    #[error("its answer cannot be read: {0}")]
+    #[error("cannot read the response: {0}")]
     Payload(#[from] PayloadError),
-    #[error("its answer is empty")]
+    #[error("the response is empty")]
     Empty,
 }
 
@@ -260,8 +260,22 @@ impl LeaseConnection {
         }
         let (member, address) = (self.member, self.member_address.now());
         match error {
-            None => tracing::info!(%member, address, through = self.by, "renewals are answered"),
-            Some(error) => tracing::warn!(%member, address, %error, "renewals are not answered"),
+            None => {
+                tracing::info!(
+                    %member,
+                    address,
+                    through = self.by,
+                    "the coordinator responds to lease renewals"
+                )
+            }
+            Some(error) => {
+                tracing::warn!(
+                    %member,
+                    address,
+                    %error,
+                    "the coordinator does not respond to lease renewals"
+                )
+            }
         }
     }
 }

@@ -62,7 +62,7 @@ const SILENCE: Duration = Duration::from_millis(1_500);
 #[derive(Debug, Error)]
 pub(super) enum StreamError {
     /// The address cannot be any.
-    #[error("the address is none: {0}")]
+    #[error("invalid coordinator address: {0}")]
     Address(#[from] yard_runtime::tls::ConnectError),
     /// Nobody took it.
     #[error("{}", link::describe_status(.0))]
@@ -71,15 +71,15 @@ pub(super) enum StreamError {
     #[error("{}", goodbye(.0))]
     Goodbye(Goodbye),
     /// The leader is gone.
-    #[error("the leader is silent")]
+    #[error("the leader does not respond")]
     Silent,
     /// It was closed.
     #[error("the stream was closed")]
     Closed,
     /// The member is of a life of the cluster that is over: a backup was restored since.
     #[error(
-        "the member is of life {found} of the cluster, and this node obeys life {obeyed}: a \
-             backup was restored since"
+        "the coordinator belongs to cluster incarnation {found}, but this node follows \
+         incarnation {obeyed}: a backup has since been restored"
     )]
     FormerLife {
         /// The life of the member.
@@ -88,28 +88,31 @@ pub(super) enum StreamError {
         obeyed: Incarnation,
     },
     /// A message without anything in it, or before its time.
-    #[error("the leader broke the protocol: {0}")]
+    #[error("protocol violation by the leader: {0}")]
     Protocol(&'static str),
     /// A message that cannot be read.
-    #[error("the leader sent what cannot be read: {0}")]
+    #[error("cannot decode a message from the leader: {0}")]
     Payload(#[from] PayloadError),
     /// A setup that breaks a bound.
-    #[error("the leader sent a setup that breaks a bound: {0}")]
+    #[error("the leader sent an invalid setup: {0}")]
     Setup(String),
     /// Something to serve that nobody may serve.
-    #[error("the leader wants something served that cannot be: {0}")]
+    #[error("the leader sent an invalid file server export: {0}")]
     FileServer(String),
     /// Too much ahead of a set.
-    #[error("the details ahead of a set have {0} bytes, at most {DETAILS_AHEAD_BYTES_MAX}")]
+    #[error(
+        "the pending assignment details take {0} bytes; the limit is \
+         {DETAILS_AHEAD_BYTES_MAX}"
+    )]
     Details(usize),
     /// A set that the driver refuses.
-    #[error("the set is refused: {0}")]
+    #[error("cannot apply the assignments: {0}")]
     Refused(DriverError),
     /// The driver has given the stream up.
-    #[error("the stream does not take the reports that it asked for")]
+    #[error("the control stream is too slow to accept the node's reports")]
     Slow,
     /// The stream is carried by another member, and need not be any more.
-    #[error("the leader is reached directly")]
+    #[error("the leader is directly reachable again")]
     Reached,
     /// The certificate is another, and the stream is opened anew with it.
     #[error("the certificate has changed")]
@@ -121,7 +124,7 @@ pub(super) enum StreamError {
 
 fn goodbye(goodbye: &Goodbye) -> String {
     let reason = if goodbye.reason.is_empty() { "no reason given" } else { &goodbye.reason };
-    format!("the member says goodbye: {reason}")
+    format!("the coordinator closed the stream: {reason}")
 }
 
 impl From<DriverError> for StreamError {
@@ -262,7 +265,7 @@ impl Stream<'_> {
         loop {
             let patience = if welcomed.is_some() { SILENCE } else { WELCOME };
             tokio::select! {
-                done = async { obeying.as_mut().expect("asked for above").await },
+                done = async { obeying.as_mut().expect("the branch guard checks it").await },
                     if obeying.is_some() =>
                 {
                     obeying = None;
@@ -273,7 +276,7 @@ impl Stream<'_> {
                 message = inbound.message(), if obeying.is_none() => {
                     let message = message.map_err(|s| StreamError::Status(Box::new(s)))?;
                     let what = message.ok_or(StreamError::Closed)?.what;
-                    let what = what.ok_or(StreamError::Protocol("a message without content"))?;
+                    let what = what.ok_or(StreamError::Protocol("empty message"))?;
                     obeying = self.on_message(what, welcomed).await?;
                     // Not before: a slow disk here must not pass for a silent leader.
                     heard = Instant::now();
@@ -350,7 +353,7 @@ impl Stream<'_> {
             | In::Terms(_)
                 if welcomed.is_none() =>
             {
-                return Err(StreamError::Protocol("it came before the welcome"));
+                return Err(StreamError::Protocol("message received before the welcome"));
             }
             In::Desired(desired) => return self.desired(desired),
             In::Reported(reported) => {
@@ -394,7 +397,11 @@ impl Stream<'_> {
         self.compare_clocks(welcome.wall_ms);
         let leader = MemberId(welcome.member_id);
         if let Some(through) = &self.route.through {
-            tracing::info!(%leader, through, "another member carries what goes to the leader");
+            tracing::info!(
+                %leader,
+                through,
+                "relaying traffic to the leader through another coordinator"
+            );
         }
         let leader_relay =
             self.route.through.clone().map(|through| LeaderRelay { leader, through });
@@ -423,7 +430,7 @@ impl Stream<'_> {
     fn compare_clocks(&self, member_wall_ms: u64) {
         let off_ms = wall_ms().abs_diff(member_wall_ms);
         let is_off = member_wall_ms > 0 && off_ms > CLOCK_OFF_MS;
-        let why = format!("{} s from the clock of the coordinator", off_ms / 1_000);
+        let why = format!("the clock differs from the coordinator's by {} s", off_ms / 1_000);
         health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
     }
 
@@ -447,7 +454,7 @@ impl Stream<'_> {
             Some(wanted) => {
                 self.shared.setup.send_replace(SetupRequest { wanted, is_confirmed: true });
             }
-            None => tracing::debug!(%id, "an old setup is not heard"),
+            None => tracing::debug!(%id, "ignoring an outdated setup"),
         }
         Ok(())
     }
@@ -491,7 +498,9 @@ impl Stream<'_> {
             Ok((id, assignment)) => {
                 self.ahead.insert(id, Assignment { level: self.level, ..assignment });
             }
-            Err(error) => tracing::error!(allocation, %error, "details are refused"),
+            Err(error) => {
+                tracing::error!(allocation, %error, "rejected invalid assignment details")
+            }
         }
         Ok(())
     }
@@ -595,7 +604,11 @@ async fn obey(
     }
     for (id, job, first_rank) in notes {
         if let Err(error) = data::note(&shared.paths, id, job, first_rank) {
-            tracing::warn!(assignment = %id, %error, "its output will not be found by rank");
+            tracing::warn!(
+                assignment = %id,
+                %error,
+                "cannot record the first rank; the logs cannot be looked up by rank"
+            );
         }
     }
     if !newer {
@@ -608,7 +621,7 @@ async fn obey(
         more
     });
     if succeeds {
-        tracing::info!(%lease, "the node goes over to a new lease");
+        tracing::info!(%lease, "switching to a new lease");
         let new_lease = NewLease { lease, times: times_of(lease_ms) };
         let sent = shared.new_leases.send(new_lease).await;
         sent.map_err(|_| StreamError::Closed)?;

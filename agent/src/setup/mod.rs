@@ -82,7 +82,7 @@ impl DesiredSetup {
         let setup = match setup {
             None if !id.is_some() => None,
             None if id == self.id => self.setup.clone(),
-            None => return Err("a setup without its text"),
+            None => return Err("the setup script is missing"),
             setup => setup,
         };
         Ok(Some(DesiredSetup { life, id, setup, pool }))
@@ -241,7 +241,7 @@ impl Runner {
         if !self.file.is_running {
             return Ok(());
         }
-        tracing::warn!(run = self.file.runs, "a setup was cut off; it is run again");
+        tracing::warn!(run = self.file.runs, "pool setup was interrupted; running it again");
         run::end(&self.context, self.file.runs).await;
         self.file.is_running = false;
         self.save().await
@@ -263,7 +263,7 @@ impl Runner {
         } else if self.is_done() {
             self.told.send_replace(self.file.initial_status(self.context.boot));
         } else if !self.context.options.allowed {
-            let why = "the configuration of the machine does not allow it".to_string();
+            let why = "the node's agent.toml does not allow setups".to_string();
             self.publish(SetupStage::Refused, Some(why));
         }
         Ok(is_new)
@@ -289,10 +289,10 @@ impl Runner {
         self.save().await?;
         // While it is tried again, what is told is how it failed.
         if !self.has_failed(id) {
-            self.publish(SetupStage::Running, Some(format!("{id} runs")));
+            self.publish(SetupStage::Running, Some(format!("{id} is running")));
         }
         let number = self.file.runs;
-        tracing::info!(%id, run = number, "the setup of the pool runs");
+        tracing::info!(%id, run = number, "pool setup started");
         let run = Run { context: &self.context, number, setup: &setup, pool: &pool };
         let mut heard = self.heard.clone();
         let other = async {
@@ -316,15 +316,15 @@ impl Runner {
         self.save().await?;
         match &outcome {
             Outcome::Done => {
-                tracing::info!(%id, run = number, "the setup of the pool is done");
+                tracing::info!(%id, run = number, "pool setup succeeded");
                 self.told.send_replace(self.file.initial_status(self.context.boot));
             }
             Outcome::Failed(failure) => {
                 let why = failure.why.as_str();
-                tracing::warn!(%id, run = number, why, "the setup of the pool failed");
+                tracing::warn!(%id, run = number, why, "pool setup failed");
                 self.tell_failure(id, failure);
             }
-            Outcome::Cut => tracing::info!(%id, run = number, "the setup of the pool was cut off"),
+            Outcome::Cut => tracing::info!(%id, run = number, "pool setup was interrupted"),
         }
         Ok(outcome)
     }

@@ -52,7 +52,7 @@ impl Output {
             Err(error) => Err(error),
         };
         if let Err(error) = &file {
-            tracing::warn!(%error, "what the setup writes is lost");
+            tracing::warn!(%error, "cannot create the setup log");
         }
         Output { folder, number, file: file.ok(), len: 0, tail: Vec::new() }
     }
@@ -65,7 +65,7 @@ impl Output {
             self.tail.extend_from_slice(&bytes[count.saturating_sub(TAIL_BYTES)..]);
             self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
             if let Err(error) = self.write(bytes).await {
-                tracing::warn!(%error, "what the setup writes is lost from here on");
+                tracing::warn!(%error, "cannot write the setup log; discarding the rest");
                 self.file = None;
             }
         }

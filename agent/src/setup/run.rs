@@ -94,7 +94,7 @@ pub(super) async fn end(context: &SetupContext, number: u32) {
             return;
         }
         if Instant::now() >= late {
-            tracing::warn!(run = number, "what a setup started does not end");
+            tracing::warn!(run = number, "setup processes have not exited after being killed");
             return;
         }
         orphans = looked;
@@ -108,7 +108,9 @@ impl Run<'_> {
         let mut output = Output::begin(&self.context.paths, self.number).await;
         let (mut child, mut pipe) = match self.start().await {
             Ok(started) => started,
-            Err(error) => return Outcome::Failed(Failure::of(format!("no start: {error}"))),
+            Err(error) => {
+                return Outcome::Failed(Failure::of(format!("an error at startup: {error}")));
+            }
         };
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
         let time = Duration::from_millis(self.setup.timeout_ms);
@@ -125,9 +127,9 @@ impl Run<'_> {
             Some(Ok(Ok(status))) => {
                 Some(Failure { how: describe_exit(status), why: output.last_line() })
             }
-            Some(Ok(Err(error))) => Some(Failure::of(format!("no end: {error}"))),
+            Some(Ok(Err(error))) => Some(Failure::of(format!("an unknown exit status: {error}"))),
             Some(Err(_)) => {
-                let how = format!("no end within {} s", self.setup.timeout_ms / 1_000);
+                let how = format!("a timeout after {} s", self.setup.timeout_ms / 1_000);
                 Some(Failure { how, why: output.last_line() })
             }
             None => {
@@ -195,7 +197,7 @@ impl Run<'_> {
         let entered = fs::create_dir_all(at)
             .and_then(|()| fs::write(at.join("cgroup.procs"), pid.to_string()));
         if let Err(error) = entered {
-            tracing::warn!(%error, group = %at.display(), "the setup has no control group");
+            tracing::warn!(%error, group = %at.display(), "cannot move the setup into its cgroup");
         }
     }
 }
@@ -234,14 +236,17 @@ fn kill_group(group: Pid) {
     if let Err(errno) = killpg(group, Signal::SIGKILL)
         && errno != Errno::ESRCH
     {
-        tracing::warn!(%errno, "processes of a setup are not killed");
+        tracing::warn!(%errno, "cannot kill the setup's processes");
     }
 }
 
 fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
-        (None, Some(signal)) => format!("signal {signal}"),
+        (None, Some(signal)) => match yard_common::cause::signal_name(signal) {
+            Some(name) => format!("signal {name}"),
+            None => format!("signal {signal}"),
+        },
         (None, None) => status.to_string(),
     }
 }

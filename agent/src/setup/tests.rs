@@ -196,7 +196,7 @@ async fn what_is_replaced_or_late_is_ended_with_all_that_it_started() {
     lab.start();
     lab.say(1, &line);
     until("it runs", || fs::read_to_string(&pid).is_ok_and(|pid| pid.ends_with('\n'))).await;
-    assert_eq!(lab.stage(1, SetupStage::Running).await, "revision 1 runs");
+    assert_eq!(lab.stage(1, SetupStage::Running).await, "revision 1 is running");
     let first = fs::read_to_string(&pid).unwrap();
     assert!(lives(&first));
     fs::remove_file(&pid).unwrap();
@@ -210,7 +210,7 @@ async fn what_is_replaced_or_late_is_ended_with_all_that_it_started() {
     let run = Run { context: &context, number: 9, setup: &setup, pool: "gpu" };
     let outcome = run.finish(std::future::pending()).await;
     let Outcome::Failed(failure) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(failure.how, "no end within 0 s");
+    assert_eq!(failure.how, "a timeout after 0 s");
     assert!(!lives(&fs::read_to_string(&pid).unwrap()));
 }
 
@@ -275,7 +275,7 @@ async fn a_machine_may_refuse_it() {
     lab.start();
     lab.say(1, "true");
     let why = lab.stage(1, SetupStage::Refused).await;
-    assert!(why.contains("does not allow it"), "{why}");
+    assert!(why.contains("does not allow setups"), "{why}");
     lab.stop().await;
     assert_eq!(SetupFile::load(&lab.node_files()).unwrap().runs, 0);
 }

@@ -44,7 +44,7 @@ impl Stage for Code {
             let Some(code) = &staged.launch.code else { return Ok(()) };
             let (job, to) = (staged.orders.assignment.job, staged.home.join(STREAM));
             bring(&staged.context, job, code.tree, &to).await.map_err(|why| {
-                let why = format!("the files of the job cannot be fetched: {why}");
+                let why = format!("cannot download the job's code: {why}");
                 PreflightFailure { step: PrepareStep::Code, why }
             })
         })
@@ -114,12 +114,17 @@ impl Fetch<'_> {
         if let Some(source) = first.source.take() {
             let Err(why) = self.read_from_node(&source, &mut pieces).await else { return Ok(()) };
             let (node, at) = (source.node_id, &source.address);
-            tracing::info!(node, at, why, "the files of a job come from a coordinator now");
+            tracing::info!(
+                node,
+                at,
+                why,
+                "stopped downloading the job's code from a node; using a coordinator instead"
+            );
             // By this the member has a turn for us.
             drop(pieces);
             (first, pieces) = self.ask(member, address).await?;
         }
-        let late = |_| format!("coordinator {address} does not answer");
+        let late = |_| format!("coordinator {address} does not respond");
         loop {
             self.part.take(first).await?;
             if self.part.is_whole() {
@@ -146,7 +151,7 @@ impl Fetch<'_> {
             name: self.name.clone(),
         };
         let answer = timeout(PIECE, client.fetch_tree(request)).await;
-        let answer = answer.map_err(|_| format!("coordinator {address} does not answer"))?;
+        let answer = answer.map_err(|_| format!("coordinator {address} does not respond"))?;
         let mut pieces = answer.map_err(|status| link::describe_status(&status))?.into_inner();
         self.from_nodes = false;
         // It sends to a few nodes at a time: the first piece comes with our turn. One that is gone
@@ -169,14 +174,14 @@ impl Fetch<'_> {
         while !self.part.is_whole() {
             let piece = tokio::select! {
                 piece = timeout(NODE_PIECE, pieces.message()) => piece,
-                () = finds_time(member) => return Err("the coordinator has time".into()),
+                () = finds_time(member) => return Err("the coordinator has capacity again".into()),
             };
-            let piece = next(piece.map_err(|_| "it does not go on")?)?;
+            let piece = next(piece.map_err(|_| "the download stalled")?)?;
             if !piece.data.is_empty() {
                 self.part.take(piece).await?;
                 until = Instant::now() + PATIENCE;
             } else if Instant::now() > until {
-                return Err("it gets nothing itself".into());
+                return Err("the source node is not receiving any data".into());
             }
         }
         Ok(())
@@ -187,7 +192,7 @@ impl Fetch<'_> {
 fn next(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
     piece
         .map_err(|status| link::describe_status(&status))?
-        .ok_or_else(|| "the stream has ended".into())
+        .ok_or_else(|| "the stream closed early".into())
 }
 
 /// Waits until the member that has sent us to another node has time itself. One that is gone never

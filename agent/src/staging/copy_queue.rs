@@ -91,7 +91,7 @@ async fn retry(context: &Context, key: Key) -> bool {
         return false;
     }
     if copy_missing(context, key, &mut record).await == Outcome::Done {
-        tracing::info!(job = %key.job, task = key.task, "the outputs of a job are copied");
+        tracing::info!(job = %key.job, task = key.task, "copied a job's outputs");
     }
     true
 }

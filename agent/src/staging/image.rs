@@ -110,7 +110,8 @@ async fn digest(
     };
     if is_file && pinned != own {
         return Err(Failure::of_job(format!(
-            "on {} it is not the one that the job has begun with; give a new image a new name",
+            "the image on {} differs from the one that the job started with; give a new \
+             image a new name",
             staged.context.name
         )));
     }

@@ -95,7 +95,7 @@ impl<'a> Coordinators<'a> {
 }
 
 async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded("the coordinator does not answer");
+    let late = |_| Status::deadline_exceeded("the coordinator does not respond");
     timeout(ANSWER, call).await.map_err(late)?
 }
 

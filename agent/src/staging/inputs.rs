@@ -176,7 +176,7 @@ impl Source<'_> {
         is_directory: bool,
     ) -> Result<Report, Problem> {
         if nodes.is_empty() {
-            return Err(Problem::Absent("it ran on no node".into()));
+            return Err(Problem::Absent("it never ran on a node".into()));
         }
         let output = TaskOutput { coordinators: self.coordinators, place, nodes };
         // Every node has a directory for the output, so one that is not found has been lost.

@@ -39,7 +39,8 @@ impl Stage for Mounts {
             };
             if let Some(spec) = staged.launch.mounts.iter().find(covers) {
                 let why = format!(
-                    "mounts: {}: the agent of this node has its files there; mount it elsewhere",
+                    "mounts: {}: the path would hide the agent's own files on this node; \
+                     mount it elsewhere",
                     spec.target
                 );
                 return Err(PreflightFailure { step: PrepareStep::Setup, why });
@@ -61,7 +62,7 @@ impl Stage for Mounts {
                 let Source::Volume(directory) = &bind.source else { continue };
                 if let Err(why) = flush(&staged.context.program, directory).await {
                     let at = &bind.target;
-                    lost.push(format!("mounts: {at}: {why}; it may lack what was written last"));
+                    lost.push(format!("mounts: {at}: {why}; the most recent writes may be lost"));
                 }
             }
             lost
@@ -113,7 +114,7 @@ async fn bring(staged: &Staged) -> Result<(), Failure> {
     // Before anything is mounted: by it, all is found that is to be let go of.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
     let written = std::fs::write(staged.home.join(BINDS), bytes);
-    written.map_err(|error| format!("mounts cannot be written down: {error}"))?;
+    written.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
     for (target, order) in volumes {
         let mounted = staged.context.volumes.mount(&staged.context.program, &order).await;
         mounted.map_err(|failure| {
@@ -166,7 +167,7 @@ fn credentials(spec: &MountSpec, secrets: &Values) -> Result<Option<String>, Str
     let Some(name) = &spec.secret else { return Ok(None) };
     let found = secrets.0.iter().find(|secret| *secret.name == **name);
     let text = found.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
-    text.map(Some).ok_or_else(|| format!("its secret {name} is no text"))
+    text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
 
 fn bind(spec: &MountSpec, source: Source) -> Bind {

@@ -145,7 +145,7 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
         let lacks = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
         let Some((_, address)) = members.iter().find(lacks) else { continue };
         let sent = timeout(TIMEOUT, send(context, (member, address), head.clone(), &archive)).await;
-        match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+        match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(()) => output.holders.push(member),
             Err(status) => {
                 let (failure, problem) = explain(&status);

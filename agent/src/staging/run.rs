@@ -142,7 +142,7 @@ async fn save(
         tokio::select! {
             more = stage.save(&staged) => lost.extend(more),
             () = passed(&mut end) => {
-                lost.push(format!("{}: not all is saved, as it took too long", stage.name()));
+                lost.push(format!("{}: timed out before everything was saved", stage.name()));
             }
         }
     }

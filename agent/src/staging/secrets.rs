@@ -35,7 +35,7 @@ impl Stage for Secrets {
             // A job may have left a tree of any size there.
             let removal = tokio::task::spawn_blocking(move || secret_files::remove(&root, id));
             if let Err(error) = removal.await {
-                tracing::warn!(%error, "secrets of a job may not be removed");
+                tracing::warn!(%error, "the removal of a job's secrets was interrupted");
             }
         })
     }
@@ -47,7 +47,7 @@ async fn bring(staged: &Staged) -> Result<(), String> {
     // Credentials of its volumes are none of the job's business.
     let wanted = &staged.launch.secrets;
     values.0.retain(|value| wanted.iter().any(|one| *one.name == *value.name));
-    place.write(&values).map_err(|error| format!("secrets cannot be kept: {error}"))
+    place.write(&values).map_err(|error| format!("cannot store the job's secrets: {error}"))
 }
 
 /// All secrets of the job, of its volumes and of its image.

@@ -77,7 +77,7 @@ pub async fn enforce_budget(
         let (keeper, spared, stop) = (keeper.clone(), spared.clone(), stop.clone());
         let tended = move || keeper.enforce_budget(&spared, &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(tended).await {
-            tracing::error!(target: LOG_TARGET, %error, "the cache was not looked at");
+            tracing::error!(target: LOG_TARGET, %error, "cannot enforce the cache size limit");
         }
     }
 }
@@ -171,11 +171,21 @@ impl Keeper {
             match self.evict(&one.path, goes_on) {
                 Ok(true) => {
                     bytes -= one.bytes;
-                    tracing::info!(target: LOG_TARGET, path = %one.path.display(), bytes = one.bytes, "not kept");
+                    tracing::info!(
+                        target: LOG_TARGET,
+                        path = %one.path.display(),
+                        bytes = one.bytes,
+                        "evicted a cache entry"
+                    );
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(target: LOG_TARGET, path = %one.path.display(), %error, "it stays in the cache");
+                    tracing::warn!(
+                        target: LOG_TARGET,
+                        path = %one.path.display(),
+                        %error,
+                        "cannot evict a cache entry"
+                    );
                 }
             }
         }

@@ -15,7 +15,7 @@ pub struct CpuList(BTreeSet<u32>);
 
 /// A text that is no list of CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no list of CPUs such as 0-3,8")]
+#[error("expected a CPU list such as 0-3,8")]
 pub struct CpuListError;
 
 impl CpuList {

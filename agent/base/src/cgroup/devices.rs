@@ -78,8 +78,11 @@ impl Group {
     /// If it cannot be applied.
     pub fn allow_devices(&self, rule: &DeviceRule, programs: bool) -> Result<(), CgroupError> {
         if let Some(path) = self.v2().filter(|_| programs) {
-            let failed =
-                |source| CgroupError { path: path.clone(), what: "filter the devices of", source };
+            let failed = |source| CgroupError {
+                path: path.clone(),
+                what: "attach the device filter",
+                source,
+            };
             let group = fs::File::open(path).map_err(failed)?;
             return filter_devices(group.as_fd(), rule).map_err(failed);
         }
@@ -88,7 +91,11 @@ impl Group {
         for minor in rule.present.iter().filter(|minor| !rule.allowed.contains(minor)) {
             // What is not denied is allowed: a wildcard could not be narrowed again.
             let denied = fs::write(&path, format!("c {}:{minor} rwm", rule.major));
-            denied.map_err(|source| CgroupError { path: path.clone(), what: "deny in", source })?;
+            denied.map_err(|source| CgroupError {
+                path: path.clone(),
+                what: "deny access to a device",
+                source,
+            })?;
         }
         Ok(())
     }

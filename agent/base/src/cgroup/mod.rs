@@ -34,7 +34,7 @@ const CPUSET: &str = "cpuset";
 
 /// What went wrong with a group.
 #[derive(Debug, Error)]
-#[error("cgroup {path}: {what}")]
+#[error("cgroup {path}: cannot {what}")]
 pub struct CgroupError {
     /// Which file or directory.
     pub path: PathBuf,
@@ -151,7 +151,12 @@ impl Support {
         if let Err(error) = &refused
             && !addresses.is_empty()
         {
-            tracing::warn!(target: LOG_TARGET, %error, ?addresses, "jobs are not kept from these addresses");
+            tracing::warn!(
+                target: LOG_TARGET,
+                %error,
+                ?addresses,
+                "cannot block jobs from reaching these addresses"
+            );
         }
         self.refuses = refused.is_ok() || addresses.is_empty();
     }
@@ -170,8 +175,8 @@ impl Support {
     /// What is used, for people.
     #[must_use]
     pub fn describe(&self) -> String {
-        let gpus = if self.keeps_gpus_apart() { "" } else { "; GPUs not kept apart" };
-        let addresses = if self.refuses { "" } else { "; no address refused" };
+        let gpus = if self.keeps_gpus_apart() { "" } else { "; GPUs not isolated" };
+        let addresses = if self.refuses { "" } else { "; no addresses blocked" };
         format!("{}{gpus}{addresses}", self.describe_limits())
     }
 
@@ -182,7 +187,9 @@ impl Support {
                 format!("v2 ({})", self.controllers.join(", "))
             }
             (Some(_), true) => "v2 without controllers: no limits".to_string(),
-            (Some(_), false) => format!("v1 ({}), v2 for kill and emptiness", v1.join(", ")),
+            (Some(_), false) => {
+                format!("v1 ({}), v2 for killing and tracking processes", v1.join(", "))
+            }
             (None, false) => format!("v1 ({})", v1.join(", ")),
             (None, true) => "none: process groups and /proc".to_string(),
         }
@@ -305,7 +312,7 @@ pub fn enter(at: &Path) -> Result<(), CgroupError> {
 fn make(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError { path: path.into(), what: "make", source })
+            Err(CgroupError { path: path.into(), what: "create", source })
         }
         _ => Ok(()),
     }
@@ -433,15 +440,15 @@ mod tests {
         let cases = [
             (
                 Support::none(),
-                "none: process groups and /proc; GPUs not kept apart; no address refused",
+                "none: process groups and /proc; GPUs not isolated; no addresses blocked",
             ),
             (
                 Support { v1: v1.clone(), refuses: true, ..Support::none() },
-                "v1 (memory, pids); GPUs not kept apart",
+                "v1 (memory, pids); GPUs not isolated",
             ),
             (
                 Support { v1, v2: Some("/c".into()), programs: true, ..Support::none() },
-                "v1 (memory, pids), v2 for kill and emptiness; no address refused",
+                "v1 (memory, pids), v2 for killing and tracking processes; no addresses blocked",
             ),
             (
                 Support {

@@ -58,7 +58,7 @@ impl Refusal {
 #[must_use]
 pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(host) = arguments.next() else {
-        eprintln!("usage: shim-dial HOST WORD...");
+        eprintln!("usage: shim-dial HOST ARG...");
         return ExitCode::from(255);
     };
     let request = dial_request(&host, &arguments.collect::<Vec<_>>());
@@ -70,7 +70,7 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             ExitCode::from(code)
         }
         Err(error) => {
-            eprintln!("the shim of this node does not answer: {error}");
+            eprintln!("cannot reach the shim on this node: {error}");
             ExitCode::from(255)
         }
     }
@@ -86,9 +86,7 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
     else {
         return Err(Refusal {
             exit: Refusal::USAGE,
-            message: "yard report is for the ranks of a job with checkpoints, and this is none of \
-                      them"
-                .into(),
+            message: "yard report works only inside a rank of a job with checkpoints".into(),
             hint: "call it in the command of a job that has checkpoint: { dir: /path }",
         });
     };
@@ -99,8 +97,9 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
         Ok((_, Some(message))) => Err(Refusal { exit: Refusal::REFUSED, message, hint: "" }),
         Err(error) => Err(Refusal {
             exit: Refusal::UNREACHABLE,
-            message: format!("the attempt does not answer at {}: {error}", socket.display()),
-            hint: "it may have ended; or this process runs as another user than the job",
+            message: format!("cannot reach the attempt at {}: {error}", socket.display()),
+            hint: "the attempt may have finished, or this process runs as a different user \
+                 than the job",
         }),
     }
 }
@@ -115,8 +114,9 @@ fn located(uri: &str, directory: &Path) -> Result<String, Refusal> {
     match std::fs::symlink_metadata(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(Refusal {
             exit: Refusal::NOT_FOUND,
-            message: format!("--checkpoint {uri}: there is no {}", path.display()),
-            hint: "write the checkpoint first; a relative path counts from $YARD_CHECKPOINT_DIR",
+            message: format!("--checkpoint {uri}: {} does not exist", path.display()),
+            hint: "write the checkpoint first; a relative path is resolved against \
+                 $YARD_CHECKPOINT_DIR",
         }),
         Ok(_) | Err(_) => Ok(path.to_string_lossy().into()),
     }
@@ -172,7 +172,7 @@ fn reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
 
 fn ask(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::other("YARD_SOCKET is no path of a socket"));
+        return Err(io::Error::other("YARD_SOCKET is not a valid socket path"));
     };
     // An address holds 108 bytes; a directory may be deeper.
     // The job's user may pass through it, and not read it.

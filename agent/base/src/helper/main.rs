@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     let reported = match words.next().as_deref() {
         Some("shim-dial") => return call::dial(words),
         Some("report") => report(words),
-        _ => Err(usage("in an image, yard has the verb report and no other".into())),
+        _ => Err(usage("inside an image, the only available command is yard report".into())),
     };
     let Err(Refusal { exit, message, hint }) = reported else { return ExitCode::SUCCESS };
     eprintln!("error: {message}");
@@ -32,23 +32,23 @@ fn report(mut words: impl Iterator<Item = String>) -> Result<(), Refusal> {
         let (flag, joined) = word.split_once('=').map_or((&*word, None), |(f, v)| (f, Some(v)));
         let mut value = || {
             let value = joined.map(str::to_string).or_else(|| words.next());
-            value.ok_or_else(|| usage(format!("{flag} has no value")))
+            value.ok_or_else(|| usage(format!("{flag} requires a value")))
         };
         match flag {
             "--checkpoint" => uri = Some(value()?),
             "--step" => {
                 let text = value()?;
-                let bad = |_| usage(format!("--step {text} is no number"));
+                let bad = |_| usage(format!("--step {text} is not a valid number"));
                 step = Some(text.parse().map_err(bad)?);
             }
             "--progress" => progress = true,
             "--wait" => waits = true,
-            _ => return Err(usage(format!("{word} is no flag of yard report"))),
+            _ => return Err(usage(format!("unknown argument {word} for yard report"))),
         }
     }
     let checkpoint = uri.as_deref().zip(step);
     if uri.is_some() == progress || uri.is_some() && step.is_none() {
-        return Err(usage("these flags are no report".into()));
+        return Err(usage("pass either --checkpoint with --step, or --progress".into()));
     }
     call::report(Report { checkpoint, progress, waits })
 }

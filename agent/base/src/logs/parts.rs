@@ -120,7 +120,7 @@ pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<
             Err(error) => return Err(error),
         }
     }
-    Err(io::Error::other("the parts of the output change all the time"))
+    Err(io::Error::other("the log segments keep changing while they are opened"))
 }
 
 /// Where a stream ends that has parts, and what the file system says of the last one.

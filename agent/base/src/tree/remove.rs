@@ -35,10 +35,10 @@ pub enum Removed {
 #[derive(Debug, Error)]
 pub enum RemoveError {
     /// It cannot be listed, or not be removed when it was empty.
-    #[error("{} cannot be removed", .0.display())]
+    #[error("cannot remove {}", .0.display())]
     Io(PathBuf, #[source] io::Error),
     /// Something in it does not go.
-    #[error("{} cannot be emptied: {}", .0.display(), .1)]
+    #[error("cannot empty {}: {}", .0.display(), .1)]
     Refused(PathBuf, String),
 }
 
@@ -169,7 +169,7 @@ fn refused(errno: Errno) -> Removed {
 /// The names of what users had are theirs: others read this too.
 fn describe_errno(errno: Errno) -> String {
     match errno {
-        Errno::XDEV | Errno::BUSY => "something is mounted in it".into(),
+        Errno::XDEV | Errno::BUSY => "it contains a mount point".into(),
         errno => io::Error::from(errno).to_string(),
     }
 }

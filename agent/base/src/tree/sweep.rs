@@ -41,7 +41,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     match sweep(&trash, &mut io::stdout().lock()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{} is not emptied: {error}", trash.display());
+            eprintln!("cannot empty {}: {error}", trash.display());
             ExitCode::FAILURE
         }
     }

@@ -186,7 +186,7 @@ fn what_is_mounted_in_a_tree_is_reported_and_stays_as_root() {
         let at = place.at(to);
         let mounted = Mounted::new(&place.at(from), &at);
         let removed = remove(&place.at("tree"), &mut || true);
-        assert_eq!(removed, Removed::Refused("something is mounted in it".into()), "{to}");
+        assert_eq!(removed, Removed::Refused("it contains a mount point".into()), "{to}");
         place.check_other(to);
         assert!(to == "tree" || !place.at("tree/more").exists(), "all else is gone");
         drop(mounted);

@@ -51,9 +51,10 @@ impl AttemptRef {
         shared: &Arc<Shared>,
         wanted: Option<AssignmentRef>,
     ) -> Result<AttemptRef, DataError> {
-        let wanted = wanted.ok_or_else(|| DataError::not_found("no assignment is named"))?;
+        let wanted = wanted
+            .ok_or_else(|| DataError::not_found("the request does not specify an assignment"))?;
         let group = u8::try_from(wanted.group)
-            .map_err(|_| DataError::not_found(format!("no group {}", wanted.group)))?;
+            .map_err(|_| DataError::not_found(format!("group {} does not exist", wanted.group)))?;
         let allocation = AllocationId(wanted.allocation_id);
         Ok(AttemptRef {
             shared: shared.clone(),
@@ -153,9 +154,7 @@ impl AttemptRef {
     /// A local rank's number in the gang.
     pub(super) fn global_rank(first: u32, local_rank: u32) -> Result<u32, DataError> {
         if local_rank >= RANKS_PER_NODE_MAX {
-            return Err(DataError::not_found(format!(
-                "no node has a rank {local_rank} of its own"
-            )));
+            return Err(DataError::not_found(format!("local rank {local_rank} is out of range")));
         }
         Ok(first.saturating_add(local_rank))
     }

@@ -19,7 +19,7 @@ pub(super) async fn answer(
     answers: &Answers,
 ) -> Result<(), Cut> {
     let tasks = convert::range(want.tasks.as_ref());
-    let tasks = tasks.map_err(|_| DataError::not_found("there are no such tasks"))?;
+    let tasks = tasks.map_err(|_| DataError::not_found("invalid task range"))?;
     let mut asked = CheckpointAsked::default();
     for wanted in want.assignments.into_iter().take(SAMPLES_MAX) {
         match ask(shared, wanted, ExecRequest::Checkpoint(tasks)).await {

@@ -74,7 +74,9 @@ pub(super) async fn answer(
             Some(size) => terminal(size, owner),
             None => pipes(owner),
         }
-        .map_err(|error| DataError::io(format!("files for the program: {error}")))?;
+        .map_err(|error| {
+            DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
+        })?;
         let stream = exec_client::ask(&home, &ExecRequest::Run(program), &theirs)?;
         Ok((files, stream))
     });

@@ -192,7 +192,7 @@ fn open(place: Place, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, b
             return Ok(());
         };
         let became = become_user(&Identity { uid, gid, groups });
-        became.map_err(|error| DataError::io(format!("no process of user {uid}: {error}")))
+        became.map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
     };
     match place {
         Place::Attempt(at) => {
@@ -202,7 +202,9 @@ fn open(place: Place, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, b
             let (uid, gid) = (found.uid(), found.gid());
             // It is root's until all is prepared, and the job could change the way below it.
             if identity.as_ref().is_some_and(|(wanted, ..)| *wanted != uid) {
-                return Err(DataError::busy("the directory is not the job's yet: it is prepared"));
+                return Err(DataError::busy(
+                    "the job's directory is still being prepared; try again later",
+                ));
             }
             become_it(identity.or((uid != 0).then(|| (uid, gid, vec![gid]))))?;
             Ok((root, false))
@@ -304,7 +306,7 @@ impl Writer {
         let whole = whole.join("/");
         let (above, name) = whole.rsplit_once('/').unwrap_or(("", &whole));
         if matches!(name, "" | "." | "..") {
-            return Err(DataError::not_allowed(format!("{path:?} names no file")));
+            return Err(DataError::not_allowed(format!("{path:?} is not a file name")));
         }
         let name = name.to_string();
         Ok((self.root.directory(above)?, name, whole))
@@ -324,7 +326,9 @@ impl Writer {
     /// Begins a file, or goes on with one. Returns how much of it is there.
     fn begin(&mut self, begin: &FileBegin) -> Result<u64, DataError> {
         if begin.id.len() != ID_BYTES {
-            return Err(DataError::not_allowed(format!("an id has {ID_BYTES} bytes")));
+            return Err(DataError::not_allowed(format!(
+                "an upload id must be {ID_BYTES} bytes long"
+            )));
         }
         let (above, name, shown) = self.place(&begin.path)?;
         let id: String = begin.id.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -334,11 +338,11 @@ impl Writer {
         let opened = openat(&above, &*part, flags | OFlag::O_CLOEXEC, mode);
         let mut file = File::from(opened.map_err(|errno| failed(&shown, errno))?);
         if !file.metadata().is_ok_and(|found| found.is_file()) {
-            return Err(DataError::not_allowed(format!("{part} is no plain file")));
+            return Err(DataError::not_allowed(format!("{part} is not a regular file")));
         }
         // Not every server knows locks.
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
-            return Err(DataError::busy(format!("{shown} is being written already")));
+            return Err(DataError::busy(format!("{shown} is already being written")));
         }
         let (mut hash, mut len) = (Sha256::default(), 0);
         let mut piece = vec![0; LOG_READ_BYTES_MAX];
@@ -358,21 +362,23 @@ impl Writer {
     }
 
     fn write(&mut self, data: &Bytes) -> Result<(), DataError> {
-        let part = self.file.as_mut().ok_or_else(|| DataError::not_allowed("no file was begun"))?;
+        let part =
+            self.file.as_mut().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
         part.hash.update(data);
         part.file.write_all(data).map_err(|error| io_failed(&part.shown, &error))
     }
 
     /// Gives a file its name, if it is what was sent.
     fn end(&mut self, sha256: &[u8]) -> Result<(), DataError> {
-        let part = self.file.take().ok_or_else(|| DataError::not_allowed("no file was begun"))?;
+        let part =
+            self.file.take().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
         let Part { above, names: [part, name], shown, file, hash, mode } = part;
         let found: Hash = hash.finish();
         if found[..] != *sha256 {
             let _ = unlinkat(&above, &*part, UnlinkatFlags::NoRemoveDir);
             let found = hex(&found);
             return Err(DataError::io(format!(
-                "{shown} has arrived damaged: its SHA-256 is {found}"
+                "{shown} was damaged in transit: its SHA-256 is {found}"
             )));
         }
         let mode = Mode::from_bits_truncate(mode & !MASK);
@@ -401,11 +407,11 @@ impl Writer {
 fn failed(shown: &str, errno: Errno) -> DataError {
     match errno {
         Errno::EACCES | Errno::EPERM => {
-            DataError::not_allowed(format!("its user may not write {shown}"))
+            DataError::not_allowed(format!("cannot write {shown}: permission denied"))
         }
         Errno::EROFS => DataError::not_allowed(format!("{shown}: the volume is read-only")),
         Errno::ENOSPC | Errno::EDQUOT => DataError::limit(format!("{shown}: {}", errno.desc())),
-        errno => DataError::io(format!("{shown} cannot be written: {}", errno.desc())),
+        errno => DataError::io(format!("cannot write {shown}: {}", errno.desc())),
     }
 }
 

@@ -42,7 +42,9 @@ fn root(
     match root {
         // Its entries are the job's: they are read as those of outputs, or not at all.
         FileRoot::Logs if first.is_some_and(|part| part.as_os_str() == OUTPUTS) => {
-            Err(DataError::not_allowed("an output is read by its name alone"))
+            Err(DataError::not_allowed(
+                "outputs cannot be read through the log directory; use the output's name",
+            ))
         }
         FileRoot::Logs => Ok((attempt_ref.logs(), Maker::Agent, path.into())),
         FileRoot::Temp => Ok((attempt_ref.scratch(), Maker::Job, path.into())),
@@ -54,7 +56,7 @@ fn root(
             found => {
                 let (name, rest) = found.unwrap_or((path.trim_matches('/'), ""));
                 if matches!(name, "." | "..") {
-                    return Err(DataError::not_allowed("the path leaves its directory"));
+                    return Err(DataError::not_allowed("the path escapes its directory"));
                 }
                 Ok((attempt_ref.outputs().join(name), Maker::Job, rest.into()))
             }
@@ -64,7 +66,8 @@ fn root(
         )),
         // It is where the job says. An agent that is root must not open what a job names.
         FileRoot::Unspecified => Err(DataError::not_allowed(
-            "this version reads logs, outputs and the temporary directory of an attempt only",
+            "this agent version can read only an attempt's logs, outputs and temporary \
+             directory",
         )),
     }
 }
@@ -104,12 +107,15 @@ pub(super) fn entries(
     count_max: usize,
 ) -> Result<FileList, DataError> {
     let count_max = if count_max == 0 { FILE_ENTRIES_MAX } else { count_max.min(FILE_ENTRIES_MAX) };
-    let failed = |error: std::io::Error| DataError::io(format!("it cannot be listed: {error}"));
+    let failed =
+        |error: std::io::Error| DataError::io(format!("cannot list the directory: {error}"));
     let at = path_of(directory);
     let mut names = BTreeMap::new();
     for (count, entry) in std::fs::read_dir(&at).map_err(failed)?.enumerate() {
         if count >= FILE_ENTRIES_SCAN_MAX {
-            return Err(DataError::limit(format!("more than {FILE_ENTRIES_SCAN_MAX} entries")));
+            return Err(DataError::limit(format!(
+                "the directory has more than {FILE_ENTRIES_SCAN_MAX} entries"
+            )));
         }
         let raw = entry.map_err(failed)?.file_name();
         let escaped = || raw.as_encoded_bytes().escape_ascii().to_string();
@@ -180,7 +186,8 @@ impl Reading {
 
     /// The next bytes, and how many the file has in all. None of them: that is all at present.
     pub(super) fn piece(&mut self, len: usize) -> Result<(Vec<u8>, u64), DataError> {
-        let failed = |error: std::io::Error| DataError::io(format!("it cannot be read: {error}"));
+        let failed =
+            |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
         let size = self.file.metadata().map_err(failed)?.len();
         let mut bytes = vec![0; len];
         let count = self.file.read_at(&mut bytes, self.offset).map_err(failed)?;
@@ -193,7 +200,8 @@ impl Reading {
     pub(super) fn look_again(&mut self) -> Result<(), DataError> {
         // One that is away may be about to be replaced.
         let Ok(now) = self.root.file(&self.path) else { return Ok(()) };
-        let failed = |error: std::io::Error| DataError::io(format!("it cannot be read: {error}"));
+        let failed =
+            |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
         let (old, new) = (self.file.metadata().map_err(failed)?, now.metadata().map_err(failed)?);
         if (old.dev(), old.ino()) != (new.dev(), new.ino()) || new.len() < self.offset {
             (self.file, self.offset) = (now, 0);
@@ -263,19 +271,21 @@ pub(super) async fn write(
     }
     let attempt = AttemptRef::new(shared, want.assignment)?;
     if want.root() == FileRoot::Logs {
-        return Err(DataError::not_allowed("nobody but the ranks writes there").into());
+        return Err(
+            DataError::not_allowed("only the job's ranks can write to the log directory").into()
+        );
     }
     let (at, maker, path) = root(&attempt, want.root(), &want.path)?;
     let first = Path::new(&path).components().find(|part| *part != Component::CurDir);
     if want.root() == FileRoot::Temp && first.is_some_and(|part| part.as_os_str() == MOUNTS) {
-        let why = "volumes appear there for the job alone: write to mount:NAME/PATH";
+        let why = "volumes are mounted there only inside the job: write to mount:NAME/PATH";
         return Err(DataError::not_allowed(why).into());
     }
     if maker == Maker::Agent {
-        return Err(DataError::not_allowed("name an output, or scratch").into());
+        return Err(DataError::not_allowed("the destination must be an output or scratch").into());
     }
     let Some(orders) = attempt.orders() else {
-        return Err(DataError::not_found("it has ended: nobody would read it").into());
+        return Err(DataError::not_found("cannot write to an attempt that has finished").into());
     };
     let login = orders.assignment.login;
     // The name service may take its time.

@@ -56,7 +56,7 @@ impl Window {
     fn put(&mut self, bytes: &[u8], wanted: bool) -> Result<(), DataError> {
         let Some(open) = self.open.checked_sub(bytes.len()) else {
             return Err(DataError::limit(format!(
-                "{} bytes came, and {} were granted",
+                "received {} bytes, but the flow control window allows only {}",
                 bytes.len(),
                 self.open
             )));
@@ -164,7 +164,7 @@ mod tests {
         let all = vec![7; EXEC_WINDOW_BYTES];
         window.put(&all[1..], true).unwrap();
         let error = window.put(b"xy", true).unwrap_err();
-        assert_eq!(error.message, "2 bytes came, and 1 were granted");
+        assert_eq!(error.message, "received 2 bytes, but the flow control window allows only 1");
         window.put(b"x", true).unwrap();
         assert!(window.put(b"y", true).is_err());
         assert_eq!((window.waits.len(), window.grant()), (EXEC_WINDOW_BYTES, 0));

@@ -41,7 +41,7 @@ pub(super) async fn answer(
 ) -> Result<(), Cut> {
     let attempt_ref = AttemptRef::new(shared, want.assignment)?;
     let port = u16::try_from(want.port).ok().filter(|port| *port > 0);
-    let port = port.ok_or_else(|| DataError::not_found(format!("no port {}", want.port)))?;
+    let port = port.ok_or_else(|| DataError::not_found(format!("invalid port {}", want.port)))?;
     let address = find(shared, &attempt_ref, port, Duration::from_millis(want.wait_ms)).await?;
     let opened =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
@@ -49,8 +49,8 @@ pub(super) async fn answer(
     if want.probe {
         return Ok(say(answers, opened).await?);
     }
-    let refused = |error| DataError::io(format!("port {port} does not accept: {error}"));
-    let late = |_| DataError::io(format!("port {port} does not accept"));
+    let refused = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
+    let late = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
     let stream = timeout(PATIENCE, TcpStream::connect(listening_ports::reached_at(address))).await;
     let stream = stream.map_err(late)?.map_err(refused)?;
     // Small answers of an interactive program must not wait for the next ones.

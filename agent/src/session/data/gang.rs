@@ -22,7 +22,7 @@ pub(super) async fn answer(
     answers: &Answers,
     wants: &mut Streaming<MemberData>,
 ) -> Result<(), Cut> {
-    let nothing = || DataError::not_found("nothing of that gang runs here");
+    let nothing = || DataError::not_found("the gang is not running on this node");
     let group = u8::try_from(want.group).map_err(|_| nothing())?;
     let id = AssignmentId { allocation: AllocationId(want.allocation_id), group };
     let shim = peers::carried(&shared.paths, id, want.node_rank).await.ok_or_else(nothing)?;

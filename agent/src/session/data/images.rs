@@ -45,7 +45,7 @@ pub(super) async fn answer(
             let freed_bytes = freed.map_err(|it| failed(&reference, it))?;
             Said::ImageRemoved(v1::RemoveImageResponse { freed_bytes })
         }
-        None => return Err(DataError::not_allowed("this is no question").into()),
+        None => return Err(DataError::not_allowed("invalid image request").into()),
     };
     Ok(answers.send(said).await?)
 }

@@ -33,13 +33,16 @@ pub(super) async fn remove_all(
             Ok(aside) => break aside,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > until {
-                    let why = format!("job {job} still holds something on node {}", shared.name);
+                    let why = format!("job {job} is still active on node {}", shared.name);
                     return Err(DataError::busy(why).into());
                 }
                 sleep(LOOK).await;
             }
             Err(error) => {
-                return Err(DataError::io(format!("it cannot be removed: {error}")).into());
+                return Err(DataError::io(format!(
+                    "cannot remove the job's logs and outputs: {error}"
+                ))
+                .into());
             }
         }
     };

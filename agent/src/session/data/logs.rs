@@ -50,11 +50,13 @@ fn sources(wanted: &[LogSource]) -> Result<Vec<Source>, DataError> {
         };
         sources.extend(kinds.iter().map(|kind| Source::new(one.local_rank, *kind, one.offset)));
         if sources.len() > LOG_STREAMS_MAX {
-            return Err(DataError::limit(format!("more than {LOG_STREAMS_MAX} streams")));
+            return Err(DataError::limit(format!(
+                "the request has more than {LOG_STREAMS_MAX} streams"
+            )));
         }
     }
     if sources.is_empty() {
-        return Err(DataError::not_found("no stream is named"));
+        return Err(DataError::not_found("the request does not specify a log stream"));
     }
     Ok(sources)
 }
@@ -301,7 +303,7 @@ fn last_part(reader: &Reader, begin: u64, end: u64) -> Result<(u64, Vec<u8>), Da
 pub(super) fn data_error(error: LogError) -> DataError {
     match error {
         LogError::Missing => DataError::not_found(error.to_string()),
-        LogError::Io(source) => DataError::io(format!("the output cannot be read: {source}")),
+        LogError::Io(source) => DataError::io(format!("cannot read the log: {source}")),
     }
 }
 

@@ -170,7 +170,10 @@ impl DataCalls {
                 Ok(permit) => (permit, Some(full)),
                 Err(_) => {
                     // The member's patience ends it.
-                    tracing::warn!(user = call.user_id, "too many questions; one is dropped");
+                    tracing::warn!(
+                        user = call.user_id,
+                        "dropped a data request: too many are in progress"
+                    );
                     return;
                 }
             },
@@ -179,7 +182,7 @@ impl DataCalls {
         self.running.spawn(async move {
             let member = call.member_id;
             if let Err(error) = serve(&shared, call, (permit, full), &sessions).await {
-                tracing::warn!(member, error, "a question was not answered");
+                tracing::warn!(member, error, "cannot serve a data request");
             }
         });
     }
@@ -197,7 +200,7 @@ fn note_panic(ended: Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        tracing::error!(%error, "an answer panicked");
+        tracing::error!(%error, "a data request handler panicked");
     }
 }
 
@@ -213,8 +216,8 @@ async fn serve(
     let mut client = client.map_err(|error| error.to_string())?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let answers = Answers(out);
-    let late = |_| "the member does not answer".to_string();
-    let gone = |Gone| "the member is gone".to_string();
+    let late = |_| "the coordinator does not respond".to_string();
+    let gone = |Gone| "the coordinator disconnected".to_string();
     // The ticket is there before the stream is.
     answers.send(Said::Ticket(call.ticket)).await.map_err(gone)?;
     let opened = timeout(PATIENCE, client.data(ReceiverStream::new(queue))).await;
@@ -223,7 +226,7 @@ async fn serve(
     let want = timeout(PATIENCE, wants.message()).await.map_err(late)?;
     let want = want.map_err(|status| link::describe_status(&status))?;
     let Some(want) = want.and_then(|want| want.what) else {
-        return Err("the member asked nothing".into());
+        return Err("the coordinator sent no request".into());
     };
     // Until the member has taken everything. A link of a gang lasts as long as its job, and would
     // leave no place for questions; its bound is that of the member.
@@ -262,7 +265,7 @@ async fn serve(
     let end = match answered {
         Ok(()) => Said::End(DataEnd {}),
         Err(Cut::Error(DataError { kind, message })) => {
-            tracing::debug!(?kind, message, "a question has no answer");
+            tracing::debug!(?kind, message, "data request failed");
             Said::Error(internal::DataError { kind: kind.into(), message })
         }
         Err(Cut::Gone) => return Ok(()),
@@ -277,7 +280,7 @@ async fn serve(
 }
 
 fn limit_reached(node: &str, what: &str, full: Full) -> Cut {
-    DataError::busy(format!("node {node} takes no more {what} of yours now: {full}")).into()
+    DataError::busy(format!("node {node} cannot accept more {what} from you now: {full}")).into()
 }
 
 /// Waits until the member ends the stream. A second question ends it too.
@@ -304,7 +307,9 @@ async fn answer(shared: &Arc<Shared>, want: Want, answers: &Answers) -> Result<(
         | Want::FileInput(_)
         | Want::ExecInput(_)
         | Want::ForwardInput(_)
-        | Want::GangPiece(_) => Err(DataError::not_allowed("this is no question").into()),
+        | Want::GangPiece(_) => {
+            Err(DataError::not_allowed("unexpected message at the start of a data request").into())
+        }
     }
 }
 
@@ -314,5 +319,5 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, DataError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(DataError::io(format!("the work was cut off: {error}"))))
+        .unwrap_or_else(|error| Err(DataError::io(format!("the request was interrupted: {error}"))))
 }

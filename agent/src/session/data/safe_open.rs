@@ -50,10 +50,8 @@ impl Root {
                 DataError::not_found("the attempt has no such directory on this node")
             }
             // By the job, as a rule; whoever opened it would wait for what is mounted.
-            rustix::io::Errno::XDEV => {
-                DataError::not_allowed("something is mounted in the place of the directory")
-            }
-            errno => DataError::io(format!("the directory cannot be opened: {errno}")),
+            rustix::io::Errno::XDEV => DataError::not_allowed("the directory is hidden by a mount"),
+            errno => DataError::io(format!("cannot open the directory: {errno}")),
         })?);
         let found = directory.metadata().map_err(|e| DataError::io(e.to_string()))?;
         let owner = (maker == Maker::Job).then(|| (found.uid(), found.gid()));
@@ -65,11 +63,13 @@ impl Root {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let opened = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
         let directory = opened.map_err(|errno| match errno {
-            Errno::ENOENT | Errno::ENOTDIR => {
-                DataError::not_found("this node has no such directory; name another with --node")
-            }
-            Errno::EACCES => DataError::not_allowed("your account there may not enter the volume"),
-            errno => DataError::io(format!("the volume cannot be opened: {}", errno.desc())),
+            Errno::ENOENT | Errno::ENOTDIR => DataError::not_found(
+                "this node has no such directory; choose another node with --node",
+            ),
+            Errno::EACCES => DataError::not_allowed(
+                "cannot open the volume: permission denied for your account on the node",
+            ),
+            errno => DataError::io(format!("cannot open the volume: {}", errno.desc())),
         })?;
         Ok(Root { directory: File::from(directory), owner: None, resolve: BENEATH })
     }
@@ -85,10 +85,10 @@ impl Root {
         let file = self.resolve(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)?;
         let found = file.metadata().map_err(|e| DataError::io(e.to_string()))?;
         if !found.is_file() {
-            return Err(DataError::not_allowed(format!("{path} is no plain file")));
+            return Err(DataError::not_allowed(format!("{path} is not a regular file")));
         }
         if self.owner.is_some_and(|(uid, _)| uid != found.uid()) {
-            return Err(DataError::not_allowed(format!("{path} belongs to somebody else")));
+            return Err(DataError::not_allowed(format!("{path} belongs to another user")));
         }
         Ok(file)
     }
@@ -101,19 +101,19 @@ impl Root {
         match openat2(&self.directory, &path, how) {
             Ok(fd) => Ok(File::from(fd)),
             Err(Errno::ENOENT | Errno::ENOTDIR) => {
-                Err(DataError::not_found(format!("there is no {shown}")))
+                Err(DataError::not_found(format!("{shown} does not exist")))
             }
-            Err(Errno::ELOOP | Errno::EXDEV) => {
-                Err(DataError::not_allowed(format!("{shown} leads through a link or elsewhere")))
-            }
-            Err(Errno::ENOSYS) => {
-                Err(DataError::not_allowed("this kernel cannot open files safely; 5.6 can"))
-            }
+            Err(Errno::ELOOP | Errno::EXDEV) => Err(DataError::not_allowed(format!(
+                "{shown} goes through a symlink or leaves its directory"
+            ))),
+            Err(Errno::ENOSYS) => Err(DataError::not_allowed(
+                "this kernel cannot open files safely; Linux 5.6 or later is required",
+            )),
             Err(Errno::EACCES | Errno::EPERM) => {
                 let whose = if self.resolve == PLAINLY { "the job's user" } else { "your account" };
                 Err(DataError::not_allowed(format!("{whose} may not read {shown}")))
             }
-            Err(errno) => Err(DataError::io(format!("{shown} cannot be opened: {errno}"))),
+            Err(errno) => Err(DataError::io(format!("cannot open {shown}: {errno}"))),
         }
     }
 }
@@ -126,15 +126,17 @@ pub(super) fn path_of(directory: &File) -> PathBuf {
 /// The path as it is given to the kernel; empty is the root itself.
 fn relative(path: &str) -> Result<PathBuf, DataError> {
     if path.len() > FILE_PATH_BYTES_MAX {
-        return Err(DataError::limit(format!("a path of more than {FILE_PATH_BYTES_MAX} bytes")));
+        return Err(DataError::limit(format!(
+            "the path is longer than {FILE_PATH_BYTES_MAX} bytes"
+        )));
     }
     if path.contains('\0') {
-        return Err(DataError::not_allowed("the path has a zero byte"));
+        return Err(DataError::not_allowed("the path contains a NUL byte"));
     }
     let path = Path::new(path);
     let stays = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     if !path.components().all(stays) {
-        return Err(DataError::not_allowed("the path leaves its directory"));
+        return Err(DataError::not_allowed("the path escapes its directory"));
     }
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_path_buf() })
 }
@@ -222,7 +224,7 @@ mod tests {
         // One that only root can read, and one that everybody can: neither is the job's.
         for (mode, why) in [
             (0o600, "the job's user may not read sub/hard"),
-            (0o644, "sub/hard belongs to somebody else"),
+            (0o644, "sub/hard belongs to another user"),
         ] {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
             std::fs::set_permissions(directory.path().join("secret"), mode).unwrap();

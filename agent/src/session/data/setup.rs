@@ -27,7 +27,7 @@ pub(super) async fn answer(
 
 fn failed(error: &io::Error) -> DataError {
     match error.kind() {
-        io::ErrorKind::NotFound => DataError::not_found("no setup ran here, or not that often"),
-        _ => DataError::io(format!("what the setup wrote cannot be read: {error}")),
+        io::ErrorKind::NotFound => DataError::not_found("no such setup run on this node"),
+        _ => DataError::io(format!("cannot read the setup log: {error}")),
     }
 }

@@ -49,10 +49,13 @@ impl Bounds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Full {
     /// The user has their share.
-    #[error("you have {0} open there, which is the most for one user; end one first")]
+    #[error("you have {0} open there, which is the per-user limit; close one first")]
     User(usize),
     /// Others have theirs.
-    #[error("users have {0} open there; the last places are for who has fewer than {1}")]
+    #[error(
+        "users have {0} open there; the remaining slots are reserved for users with fewer \
+         than {1}"
+    )]
     All(usize, usize),
 }
 

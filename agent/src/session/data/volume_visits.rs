@@ -127,7 +127,7 @@ pub(super) async fn visit(
     inputs: Option<&mut Streaming<MemberData>>,
 ) -> Result<(), Cut> {
     let spec: MountSpec = minicbor::decode(&visit.spec).map_err(|_| {
-        DataError::not_allowed("the volume is of a later version: upgrade the agent")
+        DataError::not_allowed("the volume needs a newer agent version: upgrade the agent")
     })?;
     if spec.read_only && matches!(task, Task::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
@@ -142,7 +142,8 @@ pub(super) async fn visit(
     let account: Account = blocking(account).await?;
     let credentials = visit.credentials.map(|secret| String::from_utf8(secret.data.into()));
     let credentials = credentials.transpose();
-    let credentials = credentials.map_err(|_| DataError::not_allowed("its secret is no text"))?;
+    let credentials = credentials
+        .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
     let owner = (account.uid, account.gid);
     let Visits { cgroups, programs, .. } = &shared.visits;
     let source = volume_for(&shared.paths, cgroups, programs, &spec, owner, credentials);
@@ -183,12 +184,14 @@ async fn reach_server(program: &Path, directory: &str) -> Result<(), DataError> 
             }
         }
     };
-    let late = |_| Err(format!("it has not taken all of it within {} s", STORED.as_secs()));
+    let late = |_| Err(format!("the flush timed out after {} s", STORED.as_secs()));
     let reached = tokio::select! {
         flushed = timeout(STORED, flush(program, directory)) => flushed.unwrap_or_else(late),
         why = refused => Err(why),
     };
-    reached.map_err(|why| DataError::io(format!("the server of the volume lacks it: {why}")))
+    reached.map_err(|why| {
+        DataError::io(format!("cannot flush the data to the volume's server: {why}"))
+    })
 }
 
 /// Since when the process has something to do, and how long that may take; none: it waits for its
@@ -217,10 +220,11 @@ pub(super) async fn run(
     let mut command = Command::new(program);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let failed = |error: io::Error| DataError::io(format!("no process for it: {error}"));
+    let failed =
+        |error: io::Error| DataError::io(format!("cannot start the file access process: {error}"));
     let mut child: Child = command.spawn().map_err(failed)?;
     let (Some(mut to), Some(from)) = (child.stdin.take(), child.stdout.take()) else {
-        return Err(DataError::io("the process has no pipes").into());
+        return Err(DataError::io("the file access process has no pipes").into());
     };
     let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
     to.write_all(&frame(&bytes)).await.map_err(failed)?;
@@ -247,7 +251,7 @@ async fn hear(
                 match timeout(LOOK, &mut next).await {
                     Ok(read) => break read.map_err(|error| DataError::io(error.to_string()))?,
                     Err(_) if busy.get().is_some_and(|(since, most)| since.elapsed() > most) => {
-                        return Err(DataError::io("its server does not answer").into());
+                        return Err(DataError::io("the volume's server does not respond").into());
                     }
                     Err(_) => {}
                 }
@@ -262,7 +266,7 @@ async fn hear(
             // It lives.
             continue;
         }
-        let strange = |_| DataError::io("the process says what nobody understands");
+        let strange = |_| DataError::io("invalid message from the file access process");
         match AgentData::decode(&*bytes).map_err(strange)?.what {
             Some(Said::Error(error)) => {
                 let (kind, message) = (error.kind(), error.message);
@@ -309,7 +313,7 @@ async fn tell(mut to: ChildStdin, inputs: &mut Streaming<MemberData>, busy: &Bus
             Ok(Ok(())) => {}
             // It says why.
             Ok(Err(_)) => break,
-            Err(_) => return DataError::io("its server takes no more"),
+            Err(_) => return DataError::io("the volume's server stopped accepting data"),
         }
     }
     drop(to);

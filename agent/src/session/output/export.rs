@@ -147,7 +147,7 @@ impl LogExporter {
         };
         let still = self.workers.iter().filter(|(_, state)| is_still(state));
         let waiting = still.flat_map(|(target, _)| {
-            let why = format!("{}: it does not answer", target.dir);
+            let why = format!("{}: the file system does not respond", target.dir);
             let items = items.get(target).into_iter().flatten();
             items.map(move |item| (item.attempt, why.clone()))
         });
@@ -203,12 +203,12 @@ pub(super) fn left(paths: &Paths) -> Vec<(Attempt, LogExport)> {
 pub(super) fn tell(paths: &Paths, news: Vec<(Attempt, String)>) {
     for (attempt, why) in news {
         let Attempt { job, task, .. } = attempt;
-        tracing::warn!(%job, task, why, "output is not delivered to the directory of its job");
+        tracing::warn!(%job, task, why, "cannot write logs to the job's logs.dir");
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
         let file = open_stream(&logs.path(Writer::Prepare, Kind::Err));
         let text = format!(
-            "logs.dir: output is not delivered to {why}; it stays on the node, and is delivered \
-             when that can be done\n"
+            "logs.dir: cannot write logs to {why}; they stay on the node, and are copied \
+             when the directory is writable\n"
         );
         // Without it, it is in the agent's log.
         let _ = file.and_then(|mut file| file.write_all(text.as_bytes()));

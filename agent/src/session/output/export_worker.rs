@@ -313,7 +313,9 @@ impl ExportWorker {
             Trouble::Refused(
                 Errno::ELOOP | Errno::EINVAL | Errno::EISDIR | Errno::ENOTDIR | Errno::ENXIO,
                 path,
-            ) => format!("{dir}/{path}: something else is in the place of the file or its folder"),
+            ) => format!(
+                "{dir}/{path}: the file or its directory was replaced by another type of file"
+            ),
             Trouble::Refused(errno, _) => format!("{dir}: {}", errno.desc()),
             Trouble::Here(error) => format!("{dir}: {error}"),
         }
@@ -378,7 +380,7 @@ fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece
 /// The line that stands where bytes are missing.
 fn marker(bytes: u64, why: &str) -> String {
     let why = match why {
-        BOUNDED => "they came faster than this directory took them",
+        BOUNDED => "the job wrote them faster than this directory accepted them",
         other => other,
     };
     match bytes {

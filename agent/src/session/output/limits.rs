@@ -160,7 +160,11 @@ impl OutputMonitor {
             let output = orders.assignment.launch().ok()?.output;
             // Without the note it is kept as by default.
             if let Err(error) = self.retention.note(job, output.keep_ms) {
-                tracing::warn!(%job, %error, "how long its output is kept cannot be noted");
+                tracing::warn!(
+                    %job,
+                    %error,
+                    "cannot record a job's log retention period; using the default"
+                );
             }
             let (bytes_max, is_delivered) = (output.bytes_max, output.dir.is_some());
             self.assigned.insert(id, Assigned { job, chain, bytes_max, is_delivered, ended: 0 });
@@ -195,13 +199,19 @@ impl OutputMonitor {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.unbounded = true;
                     tracing::warn!(
-                        "the file system of the agent's directory makes no holes in files: output \
-                         is not bounded by logs.max_per_rank"
+                        "cannot enforce logs.max_per_rank: the file system of the agent's \
+                         directory does not support hole punching"
                     );
                 }
                 Err(error) => {
                     let Attempt { job, task, .. } = attempt;
-                    tracing::debug!(%job, task, ?stream, %error, "output cannot be looked after");
+                    tracing::debug!(
+                        %job,
+                        task,
+                        ?stream,
+                        %error,
+                        "cannot enforce the log size limit"
+                    );
                 }
             }
         }

@@ -119,7 +119,7 @@ async fn look_after(shared: &Arc<Shared>, work: &mut JoinSet<Done>) -> Fatal {
                 }
                 Ok(Done::Told) => {}
                 Err(error) => {
-                    tracing::error!(%error, "the work on output was cut off");
+                    tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(shared));
                     exporter.cut_off();
                     removes = false;
@@ -176,10 +176,10 @@ fn remove(retention: &Retention) {
         match freed {
             Ok(freed) if freed.attempts > 0 => {
                 let (attempts, bytes) = (freed.attempts, freed.bytes);
-                tracing::info!(attempts, bytes, "the output of jobs that have ended was removed");
+                tracing::info!(attempts, bytes, "removed old logs of finished jobs");
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "old output cannot be removed"),
+            Err(error) => tracing::warn!(%error, "cannot remove old logs"),
         }
     }
 }

@@ -167,7 +167,11 @@ impl Share {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(member = %self.member, error, "copies of output do not arrive");
+                    tracing::debug!(
+                        member = %self.member,
+                        error,
+                        "cannot replicate logs to a coordinator"
+                    );
                     self.replica.client = None;
                     untaken.extend(pieces.into_iter().map(|(stream, _)| stream.0));
                     break;
@@ -194,7 +198,7 @@ impl Share {
             }
         };
         let answer = timeout(ANSWER, client.copy_logs(CopyLogsRequest { copies })).await;
-        let answer = answer.map_err(|_| "the member does not answer".to_string())?;
+        let answer = answer.map_err(|_| "the coordinator does not respond".to_string())?;
         let answer = answer.map_err(|status| link::describe_status(&status))?;
         self.replica.client = Some((self.address.clone(), client));
         Ok(answer.into_inner().refused)

@@ -119,10 +119,10 @@ pub enum PmixError {
     #[error("the PMIx library {0}")]
     Load(String),
     /// One that nobody has tried.
-    #[error("the PMIx library is {0:?}; versions 4.1 to 5 are known")]
+    #[error("unsupported PMIx library version {0:?}; versions 4.1 to 5 are supported")]
     Version(String),
     /// It does not do what it was asked for.
-    #[error("{0} of the PMIx library fails with {1}")]
+    #[error("PMIx call {0} failed with status {1}")]
     Refused(&'static str, Status),
 }
 
@@ -182,7 +182,7 @@ functions! {
 /// Loads it from a file.
 pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
     let name = CString::new(path.as_os_str().as_bytes());
-    let name = name.map_err(|_| PmixError::Load("has a name with a NUL".into()))?;
+    let name = name.map_err(|_| PmixError::Load("path contains a NUL byte".into()))?;
     // What it loads by itself looks for its functions.
     let flags = libc::RTLD_NOW | libc::RTLD_GLOBAL;
     // SAFETY: this process is there to run its code, see the module.
@@ -216,7 +216,7 @@ fn symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
     // SAFETY: the library is loaded, and the name is a text of ours.
     let found = unsafe { libc::dlsym(library, name.as_ptr()) };
     match found.is_null() {
-        true => Err(PmixError::Load(format!("has no {}", name.to_string_lossy()))),
+        true => Err(PmixError::Load(format!("has no symbol {}", name.to_string_lossy()))),
         false => Ok(found),
     }
 }
@@ -261,6 +261,6 @@ mod tests {
         let missing = load(Path::new("/nowhere/libpmix.so.2")).err().unwrap().to_string();
         assert!(missing.contains("/nowhere/libpmix.so.2"), "{missing}");
         let other = load(Path::new("libc.so.6")).err().unwrap().to_string();
-        assert_eq!(other, "the PMIx library has no PMIx_Get_version");
+        assert_eq!(other, "the PMIx library has no symbol PMIx_Get_version");
     }
 }
