@@ -194,5 +194,5 @@ async fn nobody_is_root_unless_the_node_says_so_as_root() {
     let step = yard_common::cause::PrepareStep::Account;
     assert_eq!(cause, ExitCause::PrepareFailed(step));
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.starts_with("jobs do not run as root on node n1"), "{text}");
+    assert!(text.starts_with("cannot run jobs as root on node n1"), "{text}");
 }

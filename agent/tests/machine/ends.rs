@@ -148,7 +148,9 @@ async fn a_missing_working_directory_says_what_to_do() {
     let cause = ExitCause::PrepareFailed(PrepareStep::Workdir);
     assert_eq!(node.heard.causes(id(1)), [cause]);
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.starts_with("the working directory /no/such/directory is not on node n1;"));
+    assert!(
+        text.starts_with("the working directory /no/such/directory does not exist on node n1;")
+    );
 }
 
 #[tokio::test]

@@ -134,7 +134,7 @@ async fn a_port_that_somebody_has_is_no_fault_of_the_job() {
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     assert_eq!((nodes[0].heard.causes(id(TAKEN)), cause.fault()), (vec![cause], Fault::Infra));
     let said = nodes[0].output(0, Writer::Prepare, Kind::Err);
-    assert!(said.starts_with("port 27777, at which the ranks find"), "{said}");
+    assert!(said.starts_with("rendezvous port 27777 is in use"), "{said}");
     drop(taken);
 }
 

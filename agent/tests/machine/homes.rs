@@ -51,6 +51,6 @@ async fn a_home_that_root_may_not_look_into_is_worked_in_as_root() {
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), work.repeat(2));
     for task in [0, 1] {
         let text = node.output(task, Writer::Prepare, Kind::Err);
-        assert!(text.contains("/ann/gone is not on node n1; set workdir"), "{text}");
+        assert!(text.contains("/ann/gone does not exist on node n1; set workdir"), "{text}");
     }
 }

@@ -122,7 +122,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
     // Of the memory devices: null, random and urandom are for everybody.
     let nodes = GpuNodes { directory, major: 1, common: vec![3, 8, 9] };
     let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = nodes).await;
-    let is_kept = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not kept apart");
+    let is_kept = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not isolated");
     assert!(is_kept, "this test needs the cgroup controller devices, or cgroup BPF programs");
     let yaml = "command: 'for d in zero full; do head -c 1 /dev/$d >/dev/null && echo $d; done; \
                 head -c 1 /dev/urandom >/dev/null && echo done'";

@@ -123,7 +123,7 @@ async fn ranks_are_not_started_for_another_mpi_than_theirs() {
     let (cause, _, node) = run(&ring("mpich", "other"), "\nlaunch_options: {mpi: openmpi}").await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
     let said = node.output(0, Writer::Prepare, Kind::Err);
-    let fix = "uses MPICH (libmpich.so.12), and its ranks are started for Open MPI: set \
+    let fix = "uses MPICH (libmpich.so.12), but its ranks are started for Open MPI: set \
                launch_options.mpi: mpich";
     assert!(said.contains(fix), "{said}");
 }

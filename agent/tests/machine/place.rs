@@ -175,5 +175,5 @@ async fn a_job_of_an_earlier_coordinator_runs_by_its_text() {
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     assert_eq!(node.heard.causes(id(2)), [cause]);
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.contains("upgrade it on this node"), "{text}");
+    assert!(text.contains("upgrade the agent on this node"), "{text}");
 }

@@ -208,7 +208,7 @@ async fn a_step_that_takes_too_long_is_named() {
     node.desire(vec![wanted(1, one(), phase)], Vec::new()).await;
     node.until(|heard| heard.is_reaped(id(1))).await;
     let said = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(said.starts_with("begun\nprepare: not there after "), "{said}");
+    assert!(said.starts_with("begun\nprepare: not ready after "), "{said}");
 }
 
 /// What the agent that dies did not get to undo, the next one does.

@@ -164,7 +164,7 @@ async fn data_that_takes_too_long_is_named() {
     node.until(|heard| heard.is_reaped(id(1))).await;
     let said = node.output(0, Writer::Prepare, Kind::Err);
     assert!(
-        said.starts_with("code: not there after ") && said.contains("prepare_timeout"),
+        said.starts_with("code: not ready after ") && said.contains("prepare_timeout"),
         "{said}"
     );
     node.handle.shutdown().await.unwrap();

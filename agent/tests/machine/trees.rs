@@ -90,7 +90,7 @@ async fn a_mount_that_is_left_is_told_and_what_is_in_it_stays_as_root() {
         node.until(|heard| heard.is_reaped(id(1))).await;
         let mut litter = node.handle.litter();
         let told = litter.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-        assert!(told.why.ends_with("cannot be removed: something is mounted in it"), "{told:?}");
+        assert!(told.why.ends_with(": it contains a mount point"), "{told:?}");
         assert!(other.path().join("kept").exists());
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
         let root = node.root.path().display().to_string();

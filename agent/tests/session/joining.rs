@@ -75,7 +75,10 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
     let at = vec![cluster.address(1)];
     join(join_options(&first, token.clone(), at.clone())).await.unwrap();
     let error = join(join_options(&second, token.clone(), at.clone())).await.unwrap_err();
-    assert_eq!(error.to_string(), "the cluster refuses: the token is not valid (Y2012)");
+    assert_eq!(
+        error.to_string(),
+        "the cluster refused the join request: the token is not valid (Y2012)"
+    );
     // The first directory is taken, whatever token comes.
     let error = join(join_options(&first, cluster.token(), at)).await.unwrap_err();
     assert!(matches!(error, JoinError::Taken { .. }), "{error}");

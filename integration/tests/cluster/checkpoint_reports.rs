@@ -205,7 +205,11 @@ fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
         assert!(uri.contains(&format!("/at/{job}/task-{index}/attempt-1/a")), "{uri}");
         let first = cluster.yard(&["logs", &task, "--attempt", "1"]).ok();
         assert_eq!(first.out, "1\n1\n66\n");
-        first.says(&["--step 1 is below", "not in the directory of this attempt", "there is no"]);
+        first.says(&[
+            "--step 1 is below",
+            "not in the directory of this attempt",
+            "does not exist",
+        ]);
     }
     let nowhere = ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
     let ran = cluster.yard(&[&["run"][..], &nowhere].concat()).exits(125);

@@ -155,7 +155,8 @@ fn the_members_are_learnt_and_a_removed_leader_hands_over() {
     // The agent joined when there was one; it renews its lease with all of them.
     await_true("the agent knows all members", || {
         let log = fs::read_to_string(cluster.dev("n1.log")).unwrap_or_default();
-        let answered = |member| log.contains(&format!("renewals are answered member={member}"));
+        let answered =
+            |member| log.contains(&format!("responds to lease renewals member={member}"));
         (1..=3).all(answered)
     });
     cluster

@@ -123,6 +123,7 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let ran = run.end();
     ran.says(&["output model is only on node n1 until", "outputs over 256MiB are not copied"]);
     assert!(!ran.err.contains("cannot be read"), "{ran}");
+    assert!(!ran.err.contains("cannot read"), "{ran}");
 }
 
 #[test]

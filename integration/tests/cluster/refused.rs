@@ -65,7 +65,8 @@ fn what_did_not_run_says_why_in_words() {
 
     submit(&["--workdir", "/nonexistent/place"], "true");
     cluster.wait(1);
-    let tail = "    | the working directory /nonexistent/place is not on node n1; set workdir: to ";
+    let tail =
+        "    | the working directory /nonexistent/place does not exist on node n1; set workdir";
     why(
         "1",
         &[

@@ -145,7 +145,7 @@ fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
     let former = cluster.yard(&["coordinator", "run", "--folder", &folder, "--listen", &address]);
     let former = former.spawn();
     await_true("the agent says so", || {
-        agent_log(cluster).contains("the member is of life 1 of the cluster")
+        agent_log(cluster).contains("belongs to cluster incarnation 1,")
     });
     for words in [&["ls"][..], &["--address", &address, "ls"]] {
         cluster.yard(words).exits(69).says(&["belongs to incarnation 1 of the cluster"]);

@@ -128,7 +128,7 @@ fn a_machine_whose_owner_refuses_the_setup_takes_no_work() {
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.job(job)["state"], "Queued");
     let none = cluster.yard(&["node", "logs", "n1"]).run();
-    assert!(none.code != 0 && none.err.contains("no setup ran here"), "{none}");
+    assert!(none.code != 0 && none.err.contains("no such setup run"), "{none}");
     cluster.yard(&["pool", "set", "default", "--no-setup"]).ok();
     assert_eq!(cluster.wait(job), 0);
 }

@@ -178,5 +178,5 @@ fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
     assert_eq!(jobs.output(&over(&cluster.home.path("cdi")), script), "driver\nran\n");
     let job = jobs.submit(&over(&cluster.dev("n1").join("shims")), "true");
     jobs.wait(&job);
-    assert!(jobs.notes(&job).contains("the agent of this node has its files there"));
+    assert!(jobs.notes(&job).contains("would hide the agent's own files"));
 }

@@ -65,7 +65,7 @@ fn a_directory_that_is_gone_is_told_of_and_gets_all_when_it_is_back() {
     let name = job.to_string();
     await_true("people are told", || {
         let ran = cluster.yard(&["logs", &name, "--prepare"]).run();
-        ran.code == 0 && ran.err.contains("output is not delivered to")
+        ran.code == 0 && ran.err.contains("cannot write logs to")
     });
     // The rank notices nothing, and its output is read from the node.
     assert_eq!(cluster.yard(&["logs", &name]).ok().out, "said\n");
@@ -98,7 +98,7 @@ fn what_a_job_puts_in_the_place_of_its_files_leads_nowhere() {
     let read = |name: &str| fs::read_to_string(attempt.join(name)).unwrap_or_default();
     await_true("the others arrive", || read("3.out") == "rank 3\n");
     let name = job.to_string();
-    let why = format!("{}/0.out: something else is in the place of", attempt.display());
+    let why = format!("{}/0.out: the file or its directory was replaced", attempt.display());
     await_true("people are told", || {
         cluster.yard(&["logs", &name, "--prepare"]).run().err.contains(&why)
     });
