@@ -194,7 +194,7 @@ pub const PACKS_MAX: usize = 10_000;
 /// Files of all of them: a member has an entry in memory for each.
 pub const PACKED_MAX: usize = 4_000_000;
 /// Bytes that code leaves free on a member's disk, for the log and for copies of output.
-pub const PACKS_SPARED_BYTES: u64 = 2 * super::LOG_REPLICAS_SPARED_BYTES;
+pub const PACKS_SPARED_BYTES: u64 = 2 * LOG_REPLICAS_SPARED_BYTES;
 /// How long code stays at least after it was uploaded or asked for, in milliseconds: an hour. The
 /// job that it is for may not be there before.
 pub const PACK_KEPT_MS: u64 = 3_600 * 1_000;

@@ -92,7 +92,7 @@ fn may_be_unsafe(file: &File) -> bool {
 
 /// `unsafe` outside the crate of system calls, or inside it without its argument.
 fn silent_unsafe(file: &File) -> Vec<Finding> {
-    let Layers { code, comments } = layers(&file.text);
+    let Layers { code, comments, .. } = layers(&file.text);
     let mut findings = Vec::new();
     for (at, line) in code.iter().enumerate() {
         let words: Vec<&str> = line.split(|c: char| !c.is_alphanumeric() && c != '_').collect();

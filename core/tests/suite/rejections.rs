@@ -9,6 +9,7 @@ use yard_core::command::*;
 use yard_core::limits;
 
 /// One refusal of each kind, with its text.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn refusals() -> Vec<(Rejection, &'static str)> {
     let mut lab = Lab::new();
     let user = lab.user();

@@ -51,6 +51,7 @@ impl SegmentWriter {
     }
 
     /// Bytes so far, those that are missing included.
+    #[expect(clippy::len_without_is_empty, reason = "a file length, as in `Metadata::len`")]
     pub fn len(&self) -> u64 {
         self.len
     }
