@@ -597,7 +597,8 @@ async fn serve(
 ) {
     let ended = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
     if let Err(error) = ended {
-        tracing::error!(?error, "the gRPC server failed");
+        let error: &(dyn std::error::Error + 'static) = &error;
+        tracing::error!(error, "the gRPC server failed");
     }
 }
 

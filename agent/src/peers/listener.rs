@@ -97,7 +97,8 @@ impl Listener {
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tokio::select! {
             ended = server => if let Err(error) = ended {
-                tracing::error!(?error, "the listener for other nodes failed");
+                let error: &(dyn std::error::Error + 'static) = &error;
+                tracing::error!(error, "the listener for other nodes failed");
             },
             () = renew(&tls, folder, replaced) => {}
         }

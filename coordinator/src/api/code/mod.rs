@@ -428,7 +428,7 @@ impl From<PacksError> for Refusal {
     fn from(error: PacksError) -> Refusal {
         match &error {
             PacksError::Disk(disk) if disk.kind() != io::ErrorKind::StorageFull => {
-                tracing::error!(?disk, "cannot read or write job code");
+                tracing::error!(%disk, "cannot read or write job code");
                 Refusal::plain(
                     Code::Internal,
                     "cannot store the job's code; see the coordinator's log",

@@ -158,7 +158,8 @@ impl From<IdentityError> for Refusal {
             | IdentityError::WeakKey
             | IdentityError::BadName(..) => Refusal::invalid("csr_der", &error.to_string()),
             _ => {
-                tracing::error!(?error, "cannot issue a certificate");
+                let error: &(dyn std::error::Error + 'static) = &error;
+                tracing::error!(error, "cannot issue a certificate");
                 Refusal::plain(
                     Code::Internal,
                     "cannot issue the certificate; see the coordinator's log",
