@@ -10,8 +10,9 @@ use yard_present::view::facts;
 /// A backup that was written, in one line.
 pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
     let (jobs, live) = (head.jobs, head.jobs_live);
+    let noun = if jobs == 1 { "job" } else { "jobs" };
     let (cluster, file) = (head.cluster, file.display());
-    format!("{file}: cluster {cluster}, {jobs} jobs, of which {live} are unfinished")
+    format!("{file}: cluster {cluster}, {jobs} {noun}, {live} unfinished")
 }
 
 /// A backup: one row, with its text.

@@ -92,7 +92,8 @@ fn explain(backup: &Contents, address: &str) {
     let count = backup.running().count();
     if count > 0 {
         let more = if count > running.len() { ", and others" } else { "" };
-        say(&format!("{count} jobs had running tasks: {}{more}", running.join(", ")));
+        let jobs = if count == 1 { "job" } else { "jobs" };
+        say(&format!("{count} {jobs} had running tasks: {}{more}", running.join(", ")));
     }
     say(&format!("all changes since the backup, {} ago, will be lost", text::duration(age_ms)));
     say("running jobs will be stopped, and unfinished tasks will run again");

@@ -1,7 +1,7 @@
 //! Amounts, times and words as people read them.
 
 use yard_common::ExitCause;
-use yard_common::cause::start_words;
+use yard_common::cause::{PrepareStep, start_words};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
 
@@ -170,6 +170,11 @@ const SIGNALS: [&str; 31] = [
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
 
+/// A number with a noun that has a regular plural: `1 file`, `2 files`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// The name of a Linux signal, such as `SIGSEGV`. Real-time signals have none.
 pub fn signal_name(number: u8) -> Option<String> {
     let name = SIGNALS.get(usize::from(number).checked_sub(1)?)?;
@@ -218,10 +223,21 @@ pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     }
     match v1::Fault::try_from(cause.fault) {
         Ok(v1::Fault::None) => "none: the job succeeded",
-        Ok(v1::Fault::User) => "yours: the code failed, or exceeded a limit",
+        Ok(v1::Fault::User) => match ExitCause::try_from(cause) {
+            Ok(ExitCause::PrepareFailed(PrepareStep::ImageRefused)) => {
+                "yours: the image does not exist, is not accessible, or cannot run this job"
+            }
+            Ok(ExitCause::PrepareFailed(PrepareStep::Setup)) => "yours: the job's setup failed",
+            Ok(
+                ExitCause::PrepareFailed(_)
+                | ExitCause::StartFailed(_)
+                | ExitCause::InputMissing(_),
+            ) => "yours: the job cannot start as submitted",
+            Ok(_) | Err(_) => "yours: the code failed, or exceeded a limit",
+        },
         Ok(v1::Fault::Infra) => match ExitCause::try_from(cause) {
             Ok(cause) if cause.blames_machine() => "the node's",
-            Ok(_) | Err(_) => "the cluster's: it could not run the job, or lost it",
+            Ok(_) | Err(_) => "the cluster's: an infrastructure failure, not your code",
         },
         Ok(v1::Fault::Reclaim) => "none: the cluster reclaimed the resources",
         Ok(v1::Fault::Request) => "none: the job was stopped on request",

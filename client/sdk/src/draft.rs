@@ -385,6 +385,8 @@ impl UncheckedJob {
             spec = self.validated(&draft, features)?;
         }
         let warnings = found.iter().map(ToString::to_string);
+        // The `--` before a command is its origin, but not a flag worth naming.
+        let warnings = warnings.map(|text| text.trim_start_matches("--: ").to_string());
         Ok(PreparedJob {
             resolved: draft.print_resolved(&spec),
             spec,
@@ -441,7 +443,8 @@ fn invalid_job(found: &Problems, file: Option<&str>, text: Option<&str>) -> Erro
         0 => String::new(),
         left => format!("\nand {left} more, not shown\n"),
     };
-    let fix = "nothing was submitted; `yard schema` prints every field";
+    let fix =
+        "correct the job and try again (nothing was submitted); `yard schema` lists all fields";
     Error { problems, ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{more}"), fix) }
 }
 

@@ -221,8 +221,12 @@ pub fn report_warnings(
     let count = warnings.len();
     warnings.into_iter().map(Notice::Warning).for_each(notify);
     if strict && count > 0 {
-        let message = format!("{count} warnings, which --strict treats as errors");
-        return Err(Error::invalid(message, "nothing was submitted"));
+        let message = match count {
+            1 => "1 warning, which --strict treats as an error".to_string(),
+            _ => format!("{count} warnings, which --strict treats as errors"),
+        };
+        let fix = "correct the job, or omit --strict (nothing was submitted)";
+        return Err(Error::invalid(message, fix));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ fn a_job_that_is_too_big_waits_and_says_why() {
     let cluster = Cluster::start(2);
     let ran = cluster.yard(&["submit", "--cpus", "1000", "--", "hostname"]).ok();
     assert_eq!(ran.out, "0\n", "{ran}");
-    ran.says(&["warning: the job will stay queued: it needs 1 node with 1000 CPUs"]);
+    ran.says(&["warning: the job will stay queued: it needs 1 node with 1000 CPUs, and"]);
 
     let why = cluster.yard(&["why", "last"]).ok();
     assert!(!why.out.contains("at most 0 CPUs"), "both machines are idle: {why}");

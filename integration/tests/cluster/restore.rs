@@ -78,7 +78,7 @@ fn a_cluster_comes_back_from_its_backup() {
 fn save(cluster: &Cluster, backup: &str) {
     an_interrupted_save_leaves_nothing(cluster);
     let saved = cluster.yard(&["cluster", "snapshot", "save", backup]).ok();
-    saved.says(&["2 jobs, of which 1 are unfinished", "the cluster's CA keys"]);
+    saved.says(&["2 jobs, 1 unfinished", "the cluster's CA keys"]);
     let mode = fs::metadata(backup).expect("it is there").permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
     cluster.yard(&["cluster", "snapshot", "save", backup]).exits(1).says(&["already exists"]);
@@ -118,7 +118,7 @@ fn restore(cluster: &Cluster, backup: &str) {
     let folder = folder.display().to_string();
     let words = ["coordinator", "restore", backup, "--folder", &folder, "--address", &address];
     let asked = cluster.yard(&words).exits(64);
-    asked.says(&["1 live of 2 known", "1 jobs had running tasks", "will be lost", "add --yes"]);
+    asked.says(&["1 live of 2 known", "1 job had running tasks", "will be lost", "add --yes"]);
     assert!(!cluster.dev(COORDINATOR).exists());
     // Damaged, or cut short: nothing is made of it.
     let bytes = fs::read(backup).expect("it can be read");

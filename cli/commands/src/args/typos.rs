@@ -48,6 +48,12 @@ const FOREIGN: [(&str, &str); 29] = [
 ];
 /// Foreign flags that count per job or per process, while their equivalents count per node.
 const PER_NODE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
+/// Words that a command does not have: the command, the word, and what to use instead.
+const GUESSES: [(&str, &str, &str); 3] = [
+    ("node", "resume", "yard node undrain NODE"),
+    ("cluster", "backup", "yard cluster snapshot save FILE"),
+    ("logs", "--failed", "find failed tasks with yard results JOB, then: yard logs 'JOB[INDEX]'"),
+];
 
 /// What a word in front of `--` is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +165,7 @@ pub fn advice(
     error: &clap::Error,
     is_file: impl Fn(&str) -> bool,
 ) -> Option<Failure> {
-    if let Some(failure) = output_format(words, error) {
+    if let Some(failure) = output_format(words, error).or_else(|| guess(words, error)) {
         return Some(failure);
     }
     let (ErrorKind::UnknownArgument, Some(ContextValue::String(unknown))) =
@@ -210,6 +216,15 @@ pub fn advice(
     let mut meant = words.to_vec();
     meant.insert(begins, "--".into());
     Some(Failure::usage(format!("unexpected argument {unknown}: {message}"), line(&meant)))
+}
+
+/// The advice for a word in [`GUESSES`].
+fn guess(words: &[String], error: &clap::Error) -> Option<Failure> {
+    let unknown = error.get(ContextKind::InvalidSubcommand);
+    let unknown = unknown.or_else(|| error.get(ContextKind::InvalidArg))?.to_string();
+    let (parent, _, hint) = GUESSES.iter().find(|(_, word, _)| *word == unknown)?;
+    let message = format!("yard {parent} has no {unknown}");
+    (kinds(&whole(), words).1 == *parent).then(|| Failure::usage(message, *hint))
 }
 
 /// `--output model` was meant to declare an output, but the flag selects a format.
@@ -349,6 +364,10 @@ mod tests {
             ("yard run --requirements r.txt -- x", "yard run --python r.txt -- x"),
             ("yard run --inherit-env A x", "write --set inherit_env=VALUE"),
             ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
+            ("yard node resume n1", "yard node undrain NODE"),
+            ("yard cluster backup", "yard cluster snapshot save FILE"),
+            ("yard logs 8 --failed", GUESSES[2].2),
+            ("yard pool resume", "usage"),
             ("yard run --frobnicate A x", "usage"),
             // The parser itself suggests similar flags.
             ("yard submit --node 2 -- x", "usage"),

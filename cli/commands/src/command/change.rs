@@ -103,7 +103,8 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, F
             };
             tasks += session.client.cancel(request).await?.tasks;
         }
-        say(&format!("{one}: {}", affected(tasks)));
+        let outcome = if tasks == 0 { "" } else { " cancelled" };
+        say(&format!("{one}: {}{outcome}", affected(tasks)));
         Ok(0)
     })
     .await

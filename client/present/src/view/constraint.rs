@@ -125,7 +125,7 @@ pub fn missing_capability(missing: &MissingCapability<'_>) -> String {
             format!("{who}: {name} is not among volume_programs in {whose} agent.toml")
         }
         CapabilityCause::UnknownToAgent(version) => {
-            format!("{who}: {name} is not known to {whose} agent ({version})")
+            format!("{who}: {whose} agent ({version}) does not support {name}")
         }
         CapabilityCause::Volume(why) => format!("on {who}, {why}"),
         CapabilityCause::Prerequisite(why) if missing.is_everywhere => {
@@ -193,7 +193,30 @@ fn exceeded_limit(limit: &v1::LimitPassed) -> String {
     };
     let [held, asked, allowed] =
         [limit.held, limit.asked, limit.limit].map(|value| quantity(&limit.what, value));
-    format!("limit on {}{scope}: {held} in use, {asked} requested, {allowed} allowed", limit.what)
+    let what = &limit.what;
+    let line =
+        format!("limit on {what}{scope}: {held} in use, {asked} requested, {allowed} allowed");
+    if limit.asked <= limit.limit {
+        return line;
+    }
+    let raise = quota_command(limit).map(|command| format!(": {command}")).unwrap_or_default();
+    format!(
+        "{line}\nthe request alone exceeds the quota, so it can never start under it\n\
+         request less, or ask an administrator to raise the quota{raise}"
+    )
+}
+
+/// The command that changes a quota, if there is a flag for it.
+fn quota_command(limit: &v1::LimitPassed) -> Option<String> {
+    use v1::limit_scope::What as Scope;
+    let target = match limit.scope.as_ref()?.what.as_ref()? {
+        Scope::Queue(name) => format!("queue set {name}"),
+        Scope::Workspace(name) => format!("workspace set {name}"),
+        Scope::Owner(name) => format!("user set {name}"),
+        Scope::EachOwnerInQueue(name) => format!("queue set {name} --each-user"),
+    };
+    let what = limit.what.as_str();
+    matches!(what, "gpus" | "tasks").then(|| format!("yard {target} --{what}-max N"))
 }
 
 /// The amount of a limited resource, in its usual unit.
@@ -246,7 +269,10 @@ fn node_list(names: &[String]) -> String {
 
 /// The request of a group, how many nodes match it, and why the others do not.
 fn group(group: &v1::GroupNumbers) -> String {
-    let mut out = format!("{}: needs {}", group.name, request(group));
+    let mut out = match group.name.as_str() {
+        "main" => format!("the job needs {}", request(group)),
+        role => format!("role {role} needs {}", request(group)),
+    };
     if group.lacks_gpus {
         return out + ", and no node has a GPU";
     }

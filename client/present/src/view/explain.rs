@@ -15,7 +15,20 @@ pub fn render(answer: &v1::ExplainResponse) -> String {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
     let state = text::task_state(explanation.state);
-    format!("job {} ({}) is {state}\n{}", name(&job, &explanation), job.name, details(answer))
+    let (name, others) = (name(&job, &explanation), other_failures(&job, &explanation));
+    format!("job {name} ({}) is {state}\n{}{others}", job.name, details(answer))
+}
+
+/// A line about the other failed tasks of an array; empty if there are none.
+fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> String {
+    let failed = job.counts.as_ref().map_or(0, |counts| counts.failed);
+    let is_failed = explanation.state == v1::TaskState::Failed as i32;
+    let others = failed.saturating_sub(u32::from(is_failed));
+    if !job.is_array || others == 0 {
+        return String::new();
+    }
+    let (id, tasks) = (job.id, text::count(u64::from(others), "other task"));
+    format!("{tasks} failed; list all: yard results {id}; explain one: yard why '{id}[INDEX]'\n")
 }
 
 /// The job, or the task of it that is explained.
@@ -39,6 +52,13 @@ pub fn details(answer: &v1::ExplainResponse) -> String {
     }
     for remark in &explanation.remarks {
         bullet(&mut out, remark);
+    }
+    // After the remarks, which would otherwise read as changes.
+    if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
+        out.push_str("any of these would let it start immediately:\n");
+        for change in &explanation.changes {
+            bullet(&mut out, &change_text(change));
+        }
     }
     if let Some(progress) = &explanation.progress {
         progress_lines(&mut out, progress, now);
@@ -65,12 +85,6 @@ fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation, now: v1
     if job.spares > 0 && counts_spares {
         bullet(out, &format!("the requested nodes include spares: {}", job.spares));
     }
-    if !explanation.changes.is_empty() {
-        out.push_str("any of these would let it start immediately:\n");
-        for change in &explanation.changes {
-            bullet(out, &change_text(change));
-        }
-    }
 }
 
 /// A text of one or more lines, as a point of a list.
@@ -90,11 +104,13 @@ fn change_text(change: &v1::Change) -> String {
 }
 
 fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp) {
-    let since = |at: u64| text::duration(now.cluster_ms.saturating_sub(at));
     let state = text::attempt_state(progress.state).to_lowercase();
     let _ = write!(out, "attempt {} is {state}", progress.attempt);
     if let Some(at) = progress.granted_cluster_ms {
-        let _ = write!(out, ", granted {} ago", since(at));
+        let _ = match now.cluster_ms.saturating_sub(at) {
+            0..1_000 => write!(out, ", scheduled just now"),
+            ms => write!(out, ", scheduled {} ago", text::duration(ms)),
+        };
     }
     out.push('\n');
     if progress.ready < progress.shares {
@@ -360,14 +376,28 @@ mod tests {
                 what: None,
             }],
             changes: vec![v1::Change { text: "ask for 2 nodes".into(), what: None }],
+            remarks: vec!["n1 is drained".into()],
             ..v1::Explanation::default()
         };
         assert_eq!(
             render(&answer(explanation)),
             "job 812 (llama-ft) is Queued\npending reason: Unsatisfiable\n  - it needs 4 \
-             nodes\n    2 could ever run it\nany of these would let it start immediately:\n  \
-             - ask for 2 nodes\n"
+             nodes\n    2 could ever run it\n  - n1 is drained\nany of these would let it start \
+             immediately:\n  - ask for 2 nodes\n"
         );
+    }
+
+    #[test]
+    fn the_other_failed_tasks_of_an_array_are_counted() {
+        let state = v1::TaskState::Failed.into();
+        let explanation = v1::Explanation { state, ..v1::Explanation::default() };
+        let line = |failed| {
+            let counts = Some(v1::TaskCounts { failed, ..v1::TaskCounts::default() });
+            other_failures(&v1::Job { is_array: true, counts, ..sample() }, &explanation)
+        };
+        assert_eq!(line(1), "");
+        assert!(line(2).starts_with("1 other task failed; "));
+        assert!(line(4).starts_with("3 other tasks failed; list all: yard results 812; "));
     }
 
     #[test]
@@ -459,7 +489,7 @@ mod tests {
         }));
         assert_eq!(
             text,
-            "job 812 (llama-ft) is Preparing\nattempt 2 is preparing, granted 5s ago\n  1 of 4 \
+            "job 812 (llama-ft) is Preparing\nattempt 2 is preparing, scheduled 5s ago\n  1 of 4 \
              nodes are ready\n  preparing on n3: mounts, for 4s\n"
         );
     }

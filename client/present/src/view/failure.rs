@@ -110,6 +110,9 @@ impl Failure {
                 }
                 Cancellation::Requested { by, reason } => format!("cancelled by {by}: {reason}"),
             },
+            ExitCause::Signaled(signal) => {
+                format!("the process crashed: {}", crash_description(signal)?)
+            }
             ExitCause::TimedOut => {
                 format!("the job's time limit is {}", DurationMs::new(self.time_limit_ms?)?)
             }
@@ -156,6 +159,10 @@ impl Failure {
             (ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_), _) => {
                 format!("read the preparation log: {}", self.logs(" --prepare"))
             }
+            (ExitCause::Signaled(signal), _) if crash_description(signal).is_some() => {
+                let logs = self.logs(" --stderr");
+                format!("look for a bug in native code or a library; read stderr: {logs}")
+            }
             (_, Fault::User) if self.general_hint().is_empty() => {
                 format!("read the end of stderr: {}", self.logs(" --stderr"))
             }
@@ -176,7 +183,8 @@ impl Failure {
             (ExitCause::DiskFull, _) => "ask for more disk: resources.disk; or write less",
             (ExitCause::TimedOut, _) => "raise time_limit, or save checkpoints and resume",
             (ExitCause::StartFailed(2 | 20), _) if self.has_image => {
-                "name a program or a shell that the image has; for a local one, use --workdir ."
+                "name a program that the image has, or set shell if it has no bash; to run a \
+                 program from the current directory, add --workdir ."
             }
             (ExitCause::StartFailed(2 | 20), _) if has_launcher => {
                 "install Open MPI on the nodes, or name the directory of its mpirun in env.PATH"
@@ -190,14 +198,16 @@ impl Failure {
             (ExitCause::StartFailed(_), _) => "check the command on the node",
             (_, Fault::User | Fault::None) => "",
             (_, Fault::Infra) if is_retried => {
-                "wait: the job is not to blame, and is retried within retry.infra"
+                "no action is needed: the job is retried automatically, up to retry.infra times"
             }
-            (_, Fault::Infra) => "the job is not to blame: raise retry.infra, and submit it again",
+            (_, Fault::Infra) => {
+                "submit the job again; raise retry.infra for more automatic retries"
+            }
             (_, Fault::Reclaim) if is_retried => {
-                "the cluster reclaimed the resources; the job is queued again"
+                "no action is needed: the job is queued again automatically"
             }
             (_, Fault::Reclaim) => {
-                "the cluster reclaimed the resources: raise retry.preempted, and submit it again"
+                "submit the job again; raise retry.preempted for more automatic retries"
             }
             (ExitCause::Cancelled, _) if is_aborted => {
                 "see which tasks failed: yard show, yard why; or raise array.max_failures"
@@ -210,6 +220,18 @@ impl Failure {
     fn logs(&self, option: &str) -> String {
         let attempt = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
         format!("yard logs {}{option}{}", text::quoted(&self.task), attempt.unwrap_or_default())
+    }
+}
+
+/// The usual description of a Linux signal that reports a crash.
+fn crash_description(signal: i32) -> Option<&'static str> {
+    match signal {
+        4 => Some("illegal instruction"),
+        6 => Some("aborted"),
+        7 => Some("bus error"),
+        8 => Some("arithmetic exception"),
+        11 => Some("segmentation fault"),
+        _ => None,
     }
 }
 
@@ -231,6 +253,14 @@ mod tests {
             cancellation: None,
             dependency: Some(Dependency::Hidden),
         }
+    }
+
+    #[test]
+    fn a_crash_is_described_but_a_kill_is_not() {
+        let crash = failure(ExitCause::Signaled(11));
+        assert_eq!(crash.fact().unwrap(), "the process crashed: segmentation fault");
+        assert!(crash.hint().contains("native code"));
+        assert_eq!(failure(ExitCause::Signaled(9)).fact(), None);
     }
 
     #[test]

@@ -298,13 +298,13 @@ fn short(revision: &str) -> String {
 
 /// The files that travel with a job, for people.
 fn code(code: &v1::CodeRef) -> String {
-    let (files, bytes) = (code.files, text::bytes(code.bytes));
+    let (files, bytes) = (text::count(u64::from(code.files), "file"), text::bytes(code.bytes));
     let revision = match code.revision.as_str() {
         "" => String::new(),
         revision => format!(", git {}", short(revision)),
     };
     let hash: String = hash(code).chars().take(12).collect();
-    format!("{hash}: {files} files, {bytes}{revision}")
+    format!("{hash}: {files}, {bytes}{revision}")
 }
 
 /// The same as machines read it.

@@ -44,8 +44,19 @@ impl Api {
         let missing: Vec<String> =
             wanted.iter().filter_map(|id| upgrade_blocker(level, *id, &told)).collect();
         if !missing.is_empty() {
-            let message =
-                format!("cannot raise the feature level to {level} yet: {}", missing.join("; "));
+            let (current, missing) = (state.feature_level, missing.join("; "));
+            let is_highest = wanted.iter().all(|id| match told.get(id) {
+                Some(Ok(about)) => about.feature_level_max <= current.0,
+                Some(Err(_)) | None => false,
+            });
+            let message = if is_highest {
+                format!(
+                    "the cluster is already at feature level {current}, the highest that its \
+                     coordinators support; level {level} needs an upgrade first: {missing}"
+                )
+            } else {
+                format!("cannot raise the feature level to {level} yet: {missing}")
+            };
             return Err(too_old(message));
         }
         // Apply looks again: one that has joined meanwhile was not asked.

@@ -156,7 +156,8 @@ impl Api {
         let longest_ms = self.leases.longest().lease_ms();
         if change.lease_ms > longest_ms {
             let problem = format!(
-                "{} ms exceeds the longest lease that the coordinators allow, {longest_ms} ms",
+                "{} ms exceeds the longest lease that the coordinators allow, {longest_ms} ms; \
+                 first raise longest_lease_ms in the configuration of every coordinator",
                 change.lease_ms
             );
             return Err(Refusal::invalid("settings.lease_ms", &problem));

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_core::state::{Job, Share, State};
+use yard_proto::convert::error::Refused;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
 use yard_proto::{internal, v1};
@@ -85,10 +86,10 @@ impl Api {
                 (allocation, shares.collect())
             }
             None => {
-                let (allocation, kept) = self.attempts.find(id, task, wanted).ok_or_else(|| {
-                    let name = format!("{id}[{task}]#{wanted} in this coordinator's history");
-                    Refusal::no_such("attempt", name)
-                })?;
+                let (allocation, kept) = self
+                    .attempts
+                    .find(id, task, wanted)
+                    .ok_or_else(|| not_in_history(id, task, wanted, status.attempt))?;
                 (allocation, kept.shares)
             }
         };
@@ -97,6 +98,27 @@ impl Api {
             shares: share_locations(job, allocation, &shares, (id, task, wanted)),
         })
     }
+}
+
+/// The error for an attempt that this coordinator has no record of.
+fn not_in_history(
+    id: JobId,
+    task: TaskIndex,
+    wanted: AttemptNumber,
+    latest: AttemptNumber,
+) -> Refusal {
+    let name = format!("{id}[{task}]#{wanted}");
+    let message = if wanted.0 > latest.0 {
+        format!("there is no attempt {name}: the task's latest attempt is {latest}")
+    } else {
+        format!(
+            "there is no attempt {name} in this coordinator's history: it may predate this \
+             coordinator or a restore from a backup; look for its files on the nodes, under \
+             logs/{id}/ in the agent's data directory"
+        )
+    };
+    let refused = Refused::new(tonic::Code::NotFound, yard_common::ErrorCode::NotFound, message);
+    refused.with("object", format!("attempt {name} in this coordinator's history")).into()
 }
 
 /// The shares of an attempt in the order of the gang.

@@ -27,6 +27,7 @@ impl Api {
             let last = all.iter().find(|(_, kept)| kept.end_of(task).is_some());
             nodes.extend(last.iter().flat_map(|(_, kept)| &kept.shares).map(|(node, _)| *node));
         }
+        let mut undrain = None;
         let is_for_nodes =
             |one: &v1::Constraint| matches!(one.what, Some(v1::constraint::What::Nodes(_)));
         if explanation.constraints.iter().any(is_for_nodes) {
@@ -37,8 +38,12 @@ impl Api {
                     && fit::allowed(&job.plan.shape, pools, node).is_ok()
             };
             nodes.extend(view.state.nodes.iter().filter(|(_, node)| is_missed(node)).map(|n| n.0));
+            let mut all = view.state.nodes.iter().map(|(_, node)| node);
+            undrain = all.find(|node| node.drain.is_some() && is_missed(node)).map(|node| {
+                format!("an operator can end a drain: yard node undrain {}", node.name)
+            });
         }
-        of_nodes(view, nodes)
+        of_nodes(view, nodes).into_iter().chain(undrain).collect()
     }
 }
 

@@ -98,6 +98,6 @@ async fn it_gets_the_jobs_that_it_can_run_and_no_others() {
     let explained = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
     assert_eq!(explained.reason(), v1::PendingReason::Unsatisfiable);
     let told: Vec<&str> = explained.constraints.iter().map(|one| one.text.as_str()).collect();
-    assert!(told.contains(&"old: launch is not known to its agent (0.1.0)"), "{told:?}");
+    assert!(told.contains(&"old: its agent (0.1.0) does not support launch"), "{told:?}");
     cluster.stop().await;
 }

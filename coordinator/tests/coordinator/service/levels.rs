@@ -35,6 +35,7 @@ async fn a_level_that_a_member_does_not_understand_is_refused_by_name() {
     let version = Build::CURRENT.version;
     let text = format!("coordinator 1 (version {version}) supports levels up to {CURRENT}");
     assert!(refused.message().contains(&text), "{refused}");
+    assert!(refused.message().contains("is already at feature level"), "{refused}");
     // The one that there is is as good as done.
     admin.cluster.raise_feature_level(raise(CURRENT)).await.unwrap();
     cluster.stop().await;

@@ -20,14 +20,27 @@ fn node_counts_are_put_into_words() {
     };
     assert_eq!(
         group(&numbers),
-        "main: needs 2 nodes with 6 CPUs, 23.5GiB memory each\n0 of 3 nodes could ever run it, \
-         0 can now\nother nodes: 2 with too few CPUs, 1 without a matching GPU\nat most 4 CPUs, \
-         8GiB memory are free on any one node"
+        "the job needs 2 nodes with 6 CPUs, 23.5GiB memory each\n0 of 3 nodes could ever run \
+         it, 0 can now\nother nodes: 2 with too few CPUs, 1 without a matching GPU\nat most 4 \
+         CPUs, 8GiB memory are free on any one node"
     );
     (numbers.ever, numbers.gpu_parts, numbers.most_free_gpus) = (2, 80_000, 3);
     assert!(group(&numbers).ends_with("8GiB memory, 3 GPUs are free on one matching node"));
     numbers.memory_reserved_bytes = 8 << 30;
     assert!(group(&numbers).contains("reserves 8GiB of its memory for the system"));
+}
+
+#[test]
+fn a_request_above_the_whole_quota_says_how_to_raise_it() {
+    let what = Some(v1::limit_scope::What::Workspace("vision".into()));
+    let scope = Some(v1::LimitScope { what });
+    let mut limit = v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
+    let line = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
+    assert_eq!(exceeded_limit(&limit), line);
+    limit.asked = 4;
+    let shown = exceeded_limit(&limit);
+    assert!(shown.contains("it can never start"), "{shown}");
+    assert!(shown.ends_with(": yard workspace set vision --tasks-max N"), "{shown}");
 }
 
 #[test]
@@ -40,7 +53,7 @@ fn placeholder_amounts_are_left_out() {
         lacks_gpus: true,
         ..v1::GroupNumbers::default()
     };
-    assert_eq!(group(&numbers), "main: needs 1 node with 8 GPUs, and no node has a GPU");
+    assert_eq!(group(&numbers), "the job needs 1 node with 8 GPUs, and no node has a GPU");
 }
 
 #[test]
@@ -78,7 +91,7 @@ fn nodes_that_lack_the_same_capability_share_a_line() {
     };
     assert_eq!(
         line(&["a", "b"], UnknownToAgent("0.1.0"), true),
-        "2 nodes (a, b): launch is not known to their agent (0.1.0)"
+        "2 nodes (a, b): their agent (0.1.0) does not support launch"
     );
     assert_eq!(line(&["a"], Prerequisite("install it"), true), "no node has launch: install it");
     assert_eq!(line(&["a"], Prerequisite("install it"), false), "a lacks launch: install it");

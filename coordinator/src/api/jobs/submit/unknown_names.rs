@@ -42,7 +42,7 @@ impl ProblemCollector {
     /// Refuses if there is anything.
     pub(crate) fn check(self) -> Result<(), Refusal> {
         let Some(first) = self.0.first() else { return Ok(()) };
-        let message = format!("{}: {}", first.field, first.message);
+        let message = format!("cannot submit the job: unknown {} {}", first.field, first.value);
         let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);
         let problems = Some(v1::ProblemList { problems: self.0, left_out: 0 });
         Err(Refused { problems, ..refused }.into())

@@ -2,12 +2,13 @@
 
 use crate::api::jobs::explain::message;
 use std::collections::BTreeMap;
+use yard_common::gpu::GpuCount;
 use yard_common::id::{JobId, PoolId};
 use yard_common::state::NodeState;
 use yard_common::{Amounts, PendingReason};
 use yard_core::command::Submit;
 use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Group, Shape};
+use yard_core::job::{Group, RequestedAmount, Shape};
 use yard_core::state::{Node, Queue, State};
 use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
 use yard_proto::v1::Warning;
@@ -47,10 +48,18 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
     // Default amounts depend on the pool.
     let pool: Option<PoolId> = allowed().map(|node| node.pool).next().or(shape.pool);
     let pool = pool.and_then(|pool| state.pools.get(pool));
+    let mut amounts = pool.map_or(Amounts::ZERO, |pool| pool.amounts_of(group));
+    // Defaults that follow from another request are not the cause, so the warning omits them.
+    if group.memory == RequestedAmount::Auto {
+        amounts.memory_bytes = 0;
+    }
+    if group.cpus == RequestedAmount::Auto && group.gpus.count != GpuCount::None {
+        amounts.cpu_milli = 0;
+    }
     let numbers = GroupNumbers {
         name: group.name.clone(),
         wanted: group.nodes_min,
-        amounts: pool.map_or(Amounts::ZERO, |pool| pool.amounts_of(group)),
+        amounts,
         gpus: group.gpus.count,
         nodes: count(present()),
         ever,
