@@ -39,11 +39,11 @@ impl Build {
         commands: Vocabulary { requires, write, read },
     };
 
-    /// What `yard --version` prints after the program name. The first line is the version alone.
+    /// What `yard --version` prints after the program name.
     #[must_use]
     pub fn long_version(&self) -> String {
         let (version, level) = (self.version, self.feature_level_max);
-        format!("{version}\nfeature level {level}\ndata format {}", data_format(level))
+        format!("{version} (feature level {level}, data format {})", data_format(level))
     }
 }
 

@@ -29,7 +29,7 @@ fn a_disk_that_shrinks_below_what_is_held_bars_only_what_needs_disk() {
         let share = ShareChoice { node, group: 0, gpus: devices([]) };
         let tasks = vec![TaskRange::one(0)];
         let refused = lab.try_place(Placement { job: second, tasks, shares: vec![share] });
-        assert!(refused.unwrap_err().to_string().contains("Disk"));
+        assert!(refused.unwrap_err().to_string().contains("free disk"));
         lab.run_to_end(node, runs, ExitCause::Exited(0));
         lab.run_to_end(node, holds, ExitCause::Exited(0));
         assert!(lab.state.nodes[node].is_idle());
@@ -100,6 +100,6 @@ fn more_disk_than_can_be_counted_is_not_given_out() {
     let shares = nodes[600..].iter().map(share).collect();
     let placement = Placement { job: second, tasks: vec![TaskRange::one(0)], shares };
     let refused = lab.try_place(placement).unwrap_err().to_string();
-    assert!(refused.contains("bytes"), "{refused}");
+    assert!(refused.contains("would overflow"), "{refused}");
     assert!(lab.state.check().is_empty());
 }

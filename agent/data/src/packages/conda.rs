@@ -140,7 +140,7 @@ mod tests {
     fn a_file_that_conda_cannot_read_is_refused_with_its_line() {
         for (text, why) in [
             ("command: a", "e.yml is not a conda environment file"),
-            ("dependencies:\n  - npm: [a]", "e.yml line 2: npm: is unknown"),
+            ("dependencies:\n  - npm: [a]", "e.yml line 2: unknown key npm"),
             ("dependencies:\n  - pip: six", "e.yml line 2: expected a list"),
             ("dependencies:\n\t- a", "e.yml line 2: "),
         ] {

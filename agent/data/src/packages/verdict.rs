@@ -333,7 +333,7 @@ mod tests {
             ),
             (
                 "ERROR: No matching distribution found for torch==2.1.0+cu118\n",
-                "r.txt: No matching distribution found for torch==2.1.0+cu118; versions with +",
+                "r.txt: No matching distribution found for torch==2.1.0+cu118; versions with a +",
             ),
             ("", "r.txt: the installer failed without any output"),
         ] {

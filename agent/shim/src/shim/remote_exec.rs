@@ -403,6 +403,6 @@ mod tests {
         assert!(remote_exec.clients.is_empty());
         let mut wire = Wire::new(ours).unwrap();
         let reply = wire.receive::<RshReply>().unwrap().remove(0);
-        assert!(reply.problem.unwrap().ends_with("at most 131072"));
+        assert!(reply.problem.unwrap().ends_with("at most 131072 are allowed"));
     }
 }

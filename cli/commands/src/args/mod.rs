@@ -310,10 +310,10 @@ mod tests {
     fn the_version_is_that_of_the_program() {
         let printed = |flag: &str| {
             let words = ["yard", flag].map(OsString::from);
-            Cli::of("9.0.0", "9.0.0\nfeature level 12", words).unwrap_err().to_string()
+            Cli::of("9.0.0", "9.0.0 (feature level 12)", words).unwrap_err().to_string()
         };
         assert_eq!(printed("-V"), "yard 9.0.0\n");
-        assert_eq!(printed("--version"), "yard 9.0.0\nfeature level 12\n");
+        assert_eq!(printed("--version"), "yard 9.0.0 (feature level 12)\n");
     }
 
     #[test]

@@ -211,7 +211,7 @@ async fn a_gap_in_the_reports_ends_the_stream() {
     stream.welcome().await;
     stream.report_as(2, &Vec::new()).await;
     let reason = stream.goodbye().await;
-    assert_eq!(reason, "batch 2 came where 1 was due");
+    assert_eq!(reason, "received batch 2, expected batch 1");
     // A newer stream ends the one before.
     let mut first = agent.connect(&cluster).await;
     first.welcome().await;
