@@ -124,7 +124,10 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 Ok(Renewed::Removed) => {
                     tracing::warn!("certificate not renewed: this coordinator was removed");
                 }
-                Err(error) => tracing::error!(?error, "cannot renew the coordinator certificate"),
+                Err(error) => {
+                    let error: &dyn std::error::Error = &error;
+                    tracing::error!(error, "cannot renew the coordinator certificate");
+                }
             }
         }
         tokio::select! {

@@ -454,7 +454,7 @@ impl Service {
         tasks.spawn("server", serve(server, incoming, stop));
         go_on(&member, journal, &mut tasks);
         let handle = Handle { member: Arc::clone(&member), listen, asked };
-        tracing::info!(member = %own.member, cluster = %own.cluster, %listen, "serves");
+        tracing::info!(member = %own.member, cluster = %own.cluster, %listen, "API is listening");
         Ok(Service { handle, member, raft, tasks })
     }
 

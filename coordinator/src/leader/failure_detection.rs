@@ -11,8 +11,9 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, MemberId};
+use yard_convert::node_name;
 use yard_convert::wire::{Sweep, Swept};
-use yard_core::command::{Actor, Command};
+use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::lease::{FailureDetector, Verdict};
 use yard_core::state::State;
 
@@ -69,12 +70,14 @@ impl Watch {
         if !is_near && std::mem::replace(&mut self.undecided, undecided.len()) < undecided.len() {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
-            tracing::warn!(nodes = ?undecided, "most nodes are unreachable; {advice}");
+            let names: Vec<String> = undecided.iter().map(|id| node_name(&state, *id)).collect();
+            tracing::warn!(nodes = names.join(","), "most nodes are unreachable; {advice}");
         }
         let commands = commands.into_iter().map(Command::Node).chain(roll.map(Command::Cluster));
+        let state = &state;
         let proposals = commands.map(|command| async move {
             match member.raft.propose(Actor::Leader, None, &command).await {
-                Ok(Ok(_)) => tracing::info!(?command, "node liveness change committed"),
+                Ok(Ok(_)) => log_committed(state, &command),
                 Ok(Err(rejection)) => {
                     tracing::debug!(%rejection, ?command, "node liveness change is outdated")
                 }
@@ -118,4 +121,15 @@ impl Watch {
         }
         said
     }
+}
+
+/// Logs a committed verdict of the failure detector.
+fn log_committed(state: &State, command: &Command) {
+    let (id, event) = match command {
+        Command::Node(NodeCommand::Suspect { node, .. }) => (*node, "node is missing heartbeats"),
+        Command::Node(NodeCommand::Returned { node, .. }) => (*node, "node is reachable again"),
+        Command::Node(NodeCommand::Lost(lost)) => (lost.node, "node is unreachable; marked Lost"),
+        _ => return tracing::debug!(?command, "lease change committed"),
+    };
+    tracing::info!(node = node_name(state, id), "{event}");
 }

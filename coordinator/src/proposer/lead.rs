@@ -291,7 +291,7 @@ impl Running {
             // Refused, and yet there: an earlier try was not lost after all.
             Ok((barrier, _)) if started => {
                 lead.works = true;
-                tracing::info!(%leader, %barrier, "leads");
+                tracing::info!(%leader, %barrier, "this coordinator is now the leader");
                 self.announce(Some((leader, barrier)), None);
             }
             Ok(_) | Err(NotDone::Stopped) => (),

@@ -191,7 +191,8 @@ impl Fault {
         self.0.send_if_modified(|kept| {
             let first = kept.is_none();
             if first {
-                tracing::error!(error = ?error, "fatal");
+                let error_chain: &dyn std::error::Error = &error;
+                tracing::error!(error = error_chain, "fatal error; the coordinator stops");
                 *kept = Some(Arc::new(error));
             }
             first

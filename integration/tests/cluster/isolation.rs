@@ -18,7 +18,7 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
     };
     assert_eq!(of(&[]), json!(["Fenced", 3_600_000]));
     cluster.yard(&["pool", "set", "default", "--isolation", "tolerant", "--fence", "20s"]).ok();
-    shows(&cluster.yard(&["pool", "show", "default"]).ok(), &["are tolerant", "end within 20s"]);
+    shows(&cluster.yard(&["pool", "show", "default"]).ok(), &["are tolerant", "killed within 20s"]);
     assert_eq!(of(&[]), json!(["Tolerant", 6 * 3_600_000]));
     assert_eq!(of(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
     assert_eq!(of(&["--set", "isolation.lease=13s"]), json!(["Tolerant", 6 * 3_600_000 + 10_000]));

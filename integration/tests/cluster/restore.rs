@@ -232,7 +232,7 @@ fn one_disk_of_three_is_enough() {
     cluster
         .yard(&["coordinator", "address", "--folder", &left])
         .ok()
-        .says(&["coordinator 2, this"]);
+        .says(&["coordinator 2 (this one)"]);
 }
 
 /// The block of commands below a heading of a page.

@@ -141,7 +141,7 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         format!("image: {{ref: '{reference}', login: guess}}"),
     ];
     for other in &others {
-        jobs.fails(&jobs.submit(other, "true"), REFUSED, "login");
+        jobs.fails(&jobs.submit(other, "true"), REFUSED, "credentials");
     }
     let never = jobs.submit(&format!("image: {{ref: '{pinned}', pull: never}}"), "true");
     jobs.fails(&never, REFUSED, "image.pull is never");

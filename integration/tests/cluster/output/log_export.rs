@@ -10,7 +10,7 @@ const MAX: u64 = 1 << 20;
 
 #[test]
 fn all_of_it_is_there_though_its_node_keeps_less_and_its_agent_dies() {
-    let cluster = Cluster::start_with_short_lease(1);
+    let cluster = Cluster::start(1);
     let share = cluster.home.path("share");
     let dir = format!("logs.dir={}", share.display());
     let there = |job: u64, name: &str| {
@@ -133,5 +133,5 @@ fn what_was_written_before_the_ranks_is_shown() {
     cluster.yard(&["wait", &job, "--timeout", "1m"]).exits(125);
     let shown = cluster.json(&["show", &job]);
     assert_eq!(shown["cause"]["text"], "PrepareFailed(LogDir)", "{shown}");
-    cluster.yard(&["logs", &job]).ok().says(&["on node n1: Not a directory", "make "]);
+    cluster.yard(&["logs", &job]).ok().says(&["on node n1: Not a directory", "writable by user"]);
 }

@@ -5,13 +5,16 @@ use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-/// Mounts memory, and leaves in it what it was told.
+/// Mounts a tmpfs that lists the settings it received. The list is complete before the mount
+/// appears, because jobs start as soon as it does.
 const PROGRAM: &str = r#"#!/bin/sh
 [ "$YARD_VOLUME_SOURCE" != slow ] || sleep 15
 [ "$YARD_VOLUME_SOURCE" != broken ] || { echo "no such thing: $YARD_VOLUME_SOURCE" >&2; exit 1; }
-mount -t tmpfs -o nosuid,nodev tmpfs "$1" || exit 1
-env | grep ^YARD_VOLUME_ | grep -v SECRET_FILE | sort >"$1/told"
-cat "$YARD_VOLUME_SECRET_FILE" >>"$1/told"
+staged="$(dirname "$0")/staged"
+mkdir -p "$staged" && mount -t tmpfs -o nosuid,nodev tmpfs "$staged" || exit 1
+env | grep ^YARD_VOLUME_ | grep -v SECRET_FILE | sort >"$staged/told"
+cat "$YARD_VOLUME_SECRET_FILE" >>"$staged/told"
+mount --bind "$staged" "$1" && umount "$staged"
 "#;
 
 #[test]

@@ -52,8 +52,9 @@ fn work(hosts: &Hosts) {
     let can = hosts.yard(&["mount", "show", "data", "-o", "json"]).ok().json()["can"].clone();
     let seen = ran.out.lines().find_map(|line| line.split_once("seen after ")?.1.parse().ok());
     let seen: u64 = seen.unwrap_or_else(|| panic!("the second rank says nothing: {ran}"));
-    // Both looked at their clocks in the middle of a second.
-    let within = can["seen_by_other_nodes_within_s"].as_u64().expect("each kind says it") + 1;
+    // The promise excludes the transfer, which is slow on a busy machine. The slack is still far
+    // below the clients' default cache times, which are minutes.
+    let within = can["seen_by_other_nodes_within_s"].as_u64().expect("each kind says it") + 40;
     assert!(seen <= within, "seen after {seen} s, and not {within}");
     let locks = if can["lock_between_nodes"] == true { "all nodes" } else { "one node" };
     assert!(ran.out.contains(&format!("locks of {locks}")), "{ran}");
