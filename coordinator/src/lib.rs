@@ -28,6 +28,7 @@
 //! | `atomic_dir` | a directory that is complete or not there |
 //! | `config`, `certificate`, `metrics` | settings; the member's certificate; metrics |
 //! | `volumes` | volumes that jobs describe themselves |
+//! | [`limits`] | the limits that this crate enforces |
 //! | `version` | the version of the program, and the commands that it knows |
 //!
 //! **Invariant:** openraft types stay inside the module `raft`; every decision is made by
@@ -43,7 +44,6 @@ mod config;
 mod consistency;
 mod data_dir;
 mod disk_space;
-pub mod env;
 mod join;
 mod leader;
 pub mod limits;
@@ -60,7 +60,6 @@ mod restore;
 mod secrets;
 mod service;
 mod sessions;
-pub mod storage;
 mod timeouts;
 mod version;
 mod volumes;
@@ -78,3 +77,4 @@ pub use service::{
 };
 pub use version::{Build, Commands, Vocabulary};
 pub use volumes::AllowedServers;
+pub use yard_coordinator_storage::{env, storage};

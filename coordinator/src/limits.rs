@@ -1,6 +1,7 @@
 //! Limits that only this crate enforces, and those of `yard-common`, which crates share.
 
 pub use yard_common::limits::*;
+pub use yard_coordinator_storage::limits::*;
 
 // --- Replicated log --------------------------------------------------------------------------
 
@@ -18,33 +19,19 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 pub const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Reads that wait for one confirmation of the leader; beyond it callers are told to come back.
 pub const READS_WAITING_MAX: usize = 65_536;
-/// Writes of the log that wait for the disk; beyond it whoever writes waits.
-pub const LOG_JOBS_MAX: usize = 1_024;
-/// Bytes of entries that share a flush; the rest goes with the next.
-pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
-/// Bytes of one file of the log; then the next one begins.
-pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
-/// Bytes by which a file of the log grows ahead of what is written.
-pub const LOG_GROW_BYTES: u64 = 1 << 20;
 /// Bytes of a file that is kept for the log of a member whose disk is full; then the member takes
 /// nothing any more.
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Bytes of the last file of the log that a member with a full disk keeps for its votes.
 pub const LOG_LAST_BYTES: u64 = 256 << 10;
-/// Bytes of the latest entries kept in memory; older ones are read from the disk.
-pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Bytes of the log after which a snapshot is taken, unless the last snapshot is larger.
 pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// Entries kept behind a snapshot, for members that are a little late.
 pub const LOG_KEPT_ENTRIES: u64 = 1_000;
 /// Bytes of entries read at a time, and sent in one message, unless a single one is larger.
 pub const ENTRIES_READ_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a snapshot that are written, checked and sent as one piece.
-pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Bytes of one message between members.
 pub const MEMBER_MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of the file of promises beyond those that it begins with; then it is written anew.
-pub const PROMISES_ROOM_BYTES: u64 = 64 << 10;
 /// Entries of which a member remembers what came of them, to compare it with the others.
 pub const OPINIONS_KEPT_MAX: usize = 16_384;
 /// Slices of the state that are hashed in one go; the rest is hashed in turn.

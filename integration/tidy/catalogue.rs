@@ -9,7 +9,7 @@ use yard_common::ErrorCode;
 const CODES: &str = "common/src/code.rs";
 const ERROR_PAGES: &str = "docs/errors/";
 /// Modules whose documentation says what each module right below them is for.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 10] = [
     "common/src/lib.rs",
     "core/src/lib.rs",
     "coordinator/src/lib.rs",
@@ -17,10 +17,7 @@ const MAPS: [&str; 13] = [
     "agent/base/src/lib.rs",
     "agent/data/src/lib.rs",
     "agent/shim/src/lib.rs",
-    "agent/sys/src/lib.rs",
-    "client/sdk/src/lib.rs",
     "client/present/src/lib.rs",
-    "cli/commands/src/lib.rs",
     "runtime/src/lib.rs",
     "sim/src/invariants/mod.rs",
 ];

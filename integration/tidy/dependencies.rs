@@ -12,7 +12,8 @@ const LAYERS: [(&str, &[&str]); 15] = [
     ("core", &["common"]),
     ("core/scheduler", &["common", "core"]),
     ("proto", &["common"]),
-    ("proto/convert", &["common", "core", "proto"]),
+    // Only its tests use the scheduler: the agent links it.
+    ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
     ("client/present", &["common", "proto"]),
     ("client", &["common", "proto", "runtime", "client/present"]),
@@ -43,8 +44,8 @@ const PURE: [(&str, &[&str]); 3] = [
 ];
 /// The crate that selects the features of all third-party packages.
 const SELECTOR: &str = "integration/dependencies";
-/// Packages that only generated code names.
-const GENERATED: [&str; 2] = ["tonic-prost", "prost-types"];
+/// Packages that only generated code names, or the example that `integration` builds from the SDK.
+const USED_ELSEWHERE: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
 
 /// Every dependency of a manifest, of any kind, with its settings.
 fn dependencies(manifest: &File) -> Vec<(String, toml::Value)> {
@@ -89,7 +90,7 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     let words: BTreeSet<&str> = sources.iter().flat_map(|file| repo::words(&file.text)).collect();
     let is_used = |name: &str| words.contains(name.replace('-', "_").as_str());
     let names = dependencies(manifest).into_iter().map(|(name, _)| name);
-    let unused = names.filter(|name| !is_used(name) && !GENERATED.contains(&name.as_str()));
+    let unused = names.filter(|name| !is_used(name) && !USED_ELSEWHERE.contains(&name.as_str()));
     unused.map(|name| Finding::new(&manifest.path, 1, format!("{name} is not used"))).collect()
 }
 

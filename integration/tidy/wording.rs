@@ -26,6 +26,8 @@ const NEVER: [(&[&str], &str); 15] = [
 /// the frozen keys of the replicated hash.
 const EXEMPT: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
+/// Crates that no user runs.
+const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
 
 /// Banned words in one line of text. Back quotes mark names, and braces mark format arguments.
 fn banned_words(path: &str, line: usize, text: &str) -> Vec<Finding> {
@@ -54,7 +56,7 @@ fn in_file(file: &File) -> Vec<Finding> {
     let mut texts: Vec<(usize, String)> = Vec::new();
     if file.has_extension("md") {
         texts.extend(crate::documents::prose(file).into_iter().map(|(at, text)| (at, text.into())));
-    } else if is_product(file) && !file.path.starts_with("sim/") {
+    } else if is_product(file) && !TEST_CRATES.iter().any(|name| file.path.starts_with(name)) {
         let layers = layers(without_tests(file));
         texts.extend(layers.strings);
         if file.path.contains("/args/") {

@@ -128,13 +128,12 @@ fn what_was_published_stays() {
     let added = additions(&published(), &present).unwrap_or_else(|gone| {
         panic!("these were published and must stay as they are:\n{}", gone.join("\n"))
     });
-    if added.is_empty() {
-        return;
+    if !added.is_empty() {
+        let update = std::env::var_os("UPDATE").is_some();
+        assert!(update, "new; record them with UPDATE=1:\n{}", added.join("\n"));
+        let lines: Vec<String> = present.into_iter().collect();
+        std::fs::write(FILE, lines.join("\n") + "\n").unwrap();
     }
-    let update = std::env::var_os("UPDATE").is_some();
-    assert!(update, "new, to be written down with UPDATE=1:\n{}", added.join("\n"));
-    let lines: Vec<String> = present.into_iter().collect();
-    std::fs::write(FILE, lines.join("\n") + "\n").unwrap();
 }
 
 #[test]

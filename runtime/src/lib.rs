@@ -9,6 +9,7 @@
 //! | [`atomic_file`] | a file that has no name before it is whole |
 //! | [`archive`] | directories as one stream of bytes |
 //! | [`download`] | merges the directories of several nodes into one local tree |
+//! | `limits` | the limits that this crate enforces |
 //! | [`digest`] | SHA-256 over what comes piece by piece |
 //! | [`config`] | configuration files that tell every problem at once |
 //! | [`fd_limit`] | how many files may be open |

@@ -4,8 +4,8 @@
 //! - Durable state: `store` (assignments), `node_files` (the node's own files), `lease_file` (the
 //!   deadlines that all shims read), `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
-//! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`), `account`,
-//!   `search_path`, `elf`.
+//! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
+//!   `account`, `search_path`, `elf`.
 //! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`.
 //! - Disk use: `tree` walks and removes directories of users (docs/adr/0033), `disk` measures them,
 //!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.

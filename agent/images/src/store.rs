@@ -1,5 +1,5 @@
-//! Layers and documents on the disk of the node: entries of `yard_agent_base::cache`, whose keeper removes
-//! those that were used longest ago.
+//! Layers and documents on the disk of the node: entries of `yard_agent_base::cache`, whose keeper
+//! removes those that were used longest ago.
 //!
 //! ```text
 //! cache/images/0/<key>/   root's alone: layers have programs that are setuid

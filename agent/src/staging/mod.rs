@@ -2,8 +2,8 @@
 //! after its last rank.
 //!
 //! They run in the agent, since they speak to coordinators and outlive shims, and they may wait.
-//! What is quick, or a program of the job's user, is a step of `yard_agent_shim::prepare`: it finds what
-//! its stage has brought.
+//! What is quick, or a program of the job's user, is a step of `yard_agent_shim::prepare`: it finds
+//! what its stage has brought.
 //!
 //! **A stage** is a file of this directory and its line in [`STAGES`].
 

@@ -2,8 +2,9 @@
 //! reaping them, starting a process with everything set up between fork and exec, filters for the
 //! devices and the addresses of a control group, and the libraries that are loaded at run time.
 //!
-//! **Invariant:** this is the only crate of the agent with `unsafe`. Between the start of a child and its
-//! program nothing is allocated and nothing is locked: all that it needs is laid out before.
+//! **Invariant:** this is the only crate of the agent with `unsafe`. Between the start of a child
+//! and its program nothing is allocated and nothing is locked: all that it needs is laid out
+//! before.
 #![allow(unsafe_code)]
 
 mod addresses;

@@ -20,8 +20,8 @@ pub(super) struct UnitPaths<'a> {
 }
 
 const HEAD: &str = "\
-# Written by yard, which writes it anew when it is installed again. What is to be different on this
-# machine goes into a file of its own: systemctl edit ";
+# Written by yard, and overwritten by the next install. To change a setting on this machine, use a
+# drop-in file: systemctl edit ";
 
 /// Refuses a path that would mean something else in a unit.
 pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ pub(super) fn agent(words: UnitPaths<'_>) -> String {
 Description=Trainyard agent: runs jobs on this machine
 Wants=network-online.target
 After=network-online.target nss-user-lookup.target time-sync.target remote-fs.target
-# If there is one here: it is to hear that the machine goes down, and what became of its jobs.
+# If there is one here: it must learn of a shutdown, and of the final state of the jobs.
 After=yard-coordinator.service
 # A machine that is no node yet has nothing to run: yard agent join.
 ConditionPathExists={node}
@@ -63,20 +63,20 @@ Type=notify
 NotifyAccess=main
 ExecStart={program} agent run --config {settings}
 ExecReload=/bin/kill -HUP $MAINPID
-# Jobs outlive the agent. Their control groups lie outside of this unit.
+# Jobs outlive the agent. Their cgroups are outside this unit.
 KillMode=process
 OOMPolicy=continue
 Restart=always
-# Before the lease of what runs is over.
+# Restart before the lease of running jobs expires.
 RestartSec=500ms
-# Its directory is not that of a node: to start it again does not help.
+# A restart does not fix a directory that belongs to no node.
 RestartPreventExitStatus=65
 TimeoutStartSec=5min
 TimeoutStopSec=30s
 WatchdogSec=2min
 OOMScoreAdjust=-900
 UMask=0022
-# What jobs may have at most.
+# Upper limits for jobs.
 LimitNOFILE=1048576
 LimitNPROC=infinity
 LimitMEMLOCK=infinity
@@ -128,7 +128,7 @@ User={user}
 Group={user}
 Restart=always
 RestartSec=500ms
-# Its folder cannot be relied on, or its program is too old: to start it again does not help.
+# A restart does not fix a damaged data directory or a binary that is too old.
 RestartPreventExitStatus=65 78
 TimeoutStartSec=5min
 TimeoutStopSec=30s
@@ -136,7 +136,7 @@ WatchdogSec=1min
 OOMScoreAdjust=-800
 UMask=0077
 LimitNOFILE=1048576
-# A core would hold the keys of the cluster.
+# A core dump would contain the cluster's keys.
 LimitCORE=0
 ReadWritePaths={folder}{keys}
 {capabilities}

@@ -1,6 +1,6 @@
 //! Python environments of jobs. Dependencies are installed once for an account and cached for its
-//! next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed for each job,
-//! into an overlay in its scratch directory (docs/adr/0056).
+//! next jobs (`yard_agent_base::cache`). Projects that are part of the job's code are installed for
+//! each job, into an overlay in its scratch directory (docs/adr/0056).
 //!
 //! The program `yard python-packages` does this as the job's user and where the ranks will run,
 //! because installing runs code of the packages.

@@ -1,7 +1,7 @@
 //! The record of a shim: an append-only file that the agent reads when the shim is gone.
 //!
-//! Format 1: see `yard_agent_base::frames`; magic `yardshim`; the kind of a frame is the number of its
-//! [`Entry`]. Numbers are never used again, new ones are skipped by older readers.
+//! Format 1: see `yard_agent_base::frames`; magic `yardshim`; the kind of a frame is the number of
+//! its [`Entry`]. Numbers are never used again, new ones are skipped by older readers.
 //!
 //! Order: `Starting` before a fork, `Started` with the processes after it, `RankEnded` and `Ended`
 //! before anything is reaped.

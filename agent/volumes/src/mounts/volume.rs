@@ -62,8 +62,8 @@ pub enum Task {
         #[n(0)]
         is_forced: bool,
     },
-    /// Whether its server answers, and which room it tells of: a [`Capacity`] on standard output, if it
-    /// is mounted.
+    /// Whether its server answers, and which room it tells of: a [`Capacity`] on standard output,
+    /// if it is mounted.
     #[n(2)]
     Look,
     /// All that was written is handed to its server.

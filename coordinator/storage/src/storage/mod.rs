@@ -37,5 +37,5 @@ pub use open::Store;
 pub use promises::Promises;
 pub use record::{Entry, Identity, Members, Payload, Peer, Position, SnapshotMeta, Vote};
 pub use reserved_space::Reserve;
-pub(crate) use seed::seed;
+pub use seed::seed;
 pub use snapshot::{Snapshot, SnapshotWriter, Snapshots};

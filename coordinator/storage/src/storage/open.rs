@@ -66,7 +66,8 @@ impl Store {
     }
 
     /// Whether a folder has been made: [`Store::open`] makes one that has not.
-    pub(crate) fn is_made(path: &Path) -> bool {
+    #[must_use]
+    pub fn is_made(path: &Path) -> bool {
         path.join(META).is_file()
     }
 

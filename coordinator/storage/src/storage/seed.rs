@@ -14,7 +14,7 @@ use yard_common::id::{LeaderId, LogIndex};
 ///
 /// # Errors
 /// Those of the file system, or if the folder has anything in it.
-pub(crate) async fn seed(
+pub async fn seed(
     env: &Arc<dyn Env>,
     path: &Path,
     identity: Identity,

@@ -172,7 +172,7 @@ async fn time_goes_on_while_nothing_happens() {
             let listed = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap();
             let now_ms = listed.into_inner().page.unwrap().now.unwrap().cluster_ms;
             if last > 0 && now_ms > last {
-                return;
+                break;
             }
             last = now_ms.max(1);
         }

@@ -59,7 +59,8 @@ ends "$flood" 0
 [ "$(yard logs "$flood" --tail 1)" = 3000000 ] || fail "its output cannot be read on the node"
 scene "it is told, and nobody else is in its way"
 says "output does not arrive from head: $dir: the file system does not respond" yard why "$tick"
-says "logs are not being delivered: job $flood, $dir: the file system does not respond" yard node show head
+says "logs are not being delivered: job $flood, $dir: the file system does not respond" \
+  yard node show head
 says "cannot write logs to $dir: the file system does not respond" yard logs "$flood" --prepare
 [ "$(yard run --workdir /tmp --cpus 1 -- echo ran)" = ran ] || fail "no other job runs"
 [ "$(yard exec "$tick" -- echo visited)" = visited ] || fail "no job can be visited"
