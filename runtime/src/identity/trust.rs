@@ -1,8 +1,8 @@
 //! What a cluster trusts: the certificates of its three CAs, and their fingerprint.
 
+use super::IdentityError;
 use super::peer::{self, Peer, PeerError, PrincipalKind, SCHEME};
 use super::token::unhex;
-use super::IdentityError;
 use crate::tls;
 use data_encoding::HEXLOWER;
 use rustls::RootCertStore;
