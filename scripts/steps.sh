@@ -19,6 +19,7 @@ touch "$YARD_STEPS/times" "$YARD_STEPS/failures"
 step() {
   local minutes="$1" name="$2" began=$SECONDS what TIMEFORMAT="%6.0R %6.0U %6.0S  $2"
   shift 2
+  minutes=$((minutes + ${waiting_minutes:-0}))
   say "$name"
   status=0
   { time timeout --foreground --kill-after=10s "${minutes}m" bash -euo pipefail -c '"$@"' step "$@" \
@@ -36,6 +37,8 @@ step() {
 in_background() {
   (
     renice 19 "$BASHPID" >/dev/null
+    # These steps can get almost no CPU time until the build and the tests are over.
+    waiting_minutes=60
     "$1"
   ) >"$YARD_STEPS/$1.log" 2>&1 &
   background+=("$!:$1")

@@ -180,7 +180,7 @@ pub const STREAM_QUEUE_LEN_MAX: usize = 8;
 pub const DATA_CALLS_MAX: usize = 128;
 /// Questions that an agent refuses at a time; of further ones it says nothing.
 pub const DATA_REFUSALS_MAX: usize = 64;
-/// See [`SAMPLE_NODES_MAX`].
+/// Samples in one response.
 pub const SAMPLES_MAX: usize = 10_000;
 /// Words of one such program, and the bytes of all of them.
 pub const EXEC_WORDS_MAX: usize = 1_024;

@@ -59,7 +59,7 @@ pub const LOG_REPLICAS_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
-/// Machines that are asked for samples at once, and samples of one answer.
+/// Nodes that are asked for samples concurrently.
 pub const SAMPLE_NODES_MAX: usize = 256;
 /// Jobs that are named when samples are asked for.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;

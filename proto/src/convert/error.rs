@@ -2,7 +2,7 @@
 //!
 //! A status carries, beside code and message, an `ErrorInfo` with the stable code (`Y2001`) as its
 //! reason, and, for a job file, its problems as a `ProblemList`. All of it travels in the headers
-//! of a response, of which clients take little: what does not fit [`STATUS_BYTES_MAX`] is left out.
+//! of a response, of which clients take little: what does not fit `STATUS_BYTES_MAX` is left out.
 
 use super::ConvertError;
 use crate::limits::STATUS_BYTES_MAX;

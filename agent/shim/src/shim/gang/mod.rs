@@ -6,7 +6,7 @@
 //!
 //! The agent of a node connects it to its parent in the tree, and takes in its children; it carries
 //! bytes, and knows nothing of them (`yard_agent::peers`). So agents may come and go while a gang
-//! starts. Where all nodes are on one machine, shims connect by themselves ([`crate::gang`]).
+//! starts. Where all nodes are on one machine, shims connect by themselves (`crate::gang`).
 //!
 //! **Invariant:** who is at the other end of a connection is said by the agent of this node, which
 //! has seen the certificate, and never by the other end.
