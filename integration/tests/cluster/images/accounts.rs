@@ -123,8 +123,15 @@ fn a_closed_directory_of_another_user_of_the_image_is_not_in_the_way() {
 fn the_file_of_an_image_may_lie_on_a_volume() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let at = |name: &str| folder.path().join(name).display().to_string();
-    let program = "#!/bin/sh\nmount -t tmpfs -o nosuid,nodev tmpfs \"$1\" && \
-                   cp -r \"$YARD_VOLUME_SOURCE\" \"$1\"\n";
+    // Jobs start as soon as the mount appears, so the files are copied before that.
+    let program = r#"#!/bin/sh -e
+staged="$(dirname "$0")/staged"
+mkdir -p "$staged"
+mount -t tmpfs -o nosuid,nodev tmpfs "$staged"
+cp -r "$YARD_VOLUME_SOURCE" "$staged"
+mount --bind "$staged" "$1"
+umount "$staged"
+"#;
     fs::write(at("copy"), program).expect("a file can be written");
     set_mode(at("copy").as_ref(), 0o755);
     Image::named("layout").write_layout(at("images/layout").as_ref());
