@@ -90,7 +90,11 @@ fn jobs_go_where_a_copy_is_while_there_is_room() {
 
 /// A program of a node that mounts a volume: memory with what lies at its source.
 const COPIES: &str = r#"#!/bin/sh
-mount -t tmpfs -o nosuid,nodev,mode=755 tmpfs "$1" && cp -a "$YARD_VOLUME_SOURCE/." "$1"
+# Jobs start as soon as the mount appears, so the files are copied before that.
+staged="$(mktemp -d -p "$(dirname "$0")")"
+mount -t tmpfs -o nosuid,nodev,mode=755 tmpfs "$staged" &&
+  cp -a "$YARD_VOLUME_SOURCE/." "$staged" &&
+  mount --bind "$staged" "$1" && umount "$staged"
 "#;
 
 #[test]
