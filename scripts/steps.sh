@@ -17,7 +17,7 @@ touch "$YARD_STEPS/times" "$YARD_STEPS/failures"
 # step MINUTES NAME COMMAND...: runs a command or an exported function without input, and records
 # its time and whether it failed. The time limit only catches hangs. Sets $status.
 step() {
-  local minutes="$1" name="$2" began=$SECONDS what TIMEFORMAT="%6.0R %6.0U %6.0S  $2"
+  local minutes="$1" name="$2" began=$SECONDS what TIMEFORMAT="%0R %0U %0S $2"
   shift 2
   minutes=$((minutes + ${waiting_minutes:-0}))
   say "$name"
@@ -48,7 +48,7 @@ background=()
 # finish: waits for the background steps and prints their output. The outermost script then prints
 # the time of every step, and fails if any of them did.
 finish() {
-  local job
+  local job wall user system name
   for job in "${background[@]}"; do
     say "waiting for the ${job#*:} steps"
     wait "${job%:*}" || echo "  ${job#*:}: stopped early" >>"$YARD_STEPS/failures"
@@ -56,7 +56,9 @@ finish() {
   done
   if [ -z "${owns_steps:-}" ]; then return; fi
   printf '%6s %6s %6s  %s\n' wall user system "step (seconds; $SECONDS in all)" >&2
-  cat "$YARD_STEPS/times" >&2
+  while read -r wall user system name; do
+    printf '%6s %6s %6s  %s\n' "$wall" "$user" "$system" "$name" >&2
+  done <"$YARD_STEPS/times"
   if [ -s "$YARD_STEPS/failures" ]; then
     die "these steps failed:"$'\n'"$(cat "$YARD_STEPS/failures")"
   fi
