@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         return yard_program::main(Build::CURRENT);
     }
     let build = Build {
-        version: concat!(env!("CARGO_PKG_VERSION"), "-next"),
+        version: concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".999.0"),
         feature_level_max: LEVEL,
         commands: Vocabulary { requires, write, read },
     };

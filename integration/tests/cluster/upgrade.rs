@@ -196,8 +196,8 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains("`yard cluster raise-level`"), "{status}");
     follow(cluster, "Raising the level", &cluster.home.next_version(), &|| ());
-    cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok();
     cluster.yard(&["config", "set", "next", "set by the new command"]).ok();
+    the_old_agent_is_named(cluster);
     let settings = cluster.yard(&["config", "ls"]).ok().out;
     assert!(settings.contains("set by the new command"), "{settings}");
     too_old(&trio);
@@ -214,6 +214,14 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     gate.open(5);
     assert_eq!(cluster.wait(job), 5);
     assert_eq!(cluster.job(job)["attempt"], 1);
+}
+
+fn the_old_agent_is_named(cluster: &Cluster) {
+    let next = version(&cluster.home.next_version(), cluster);
+    let finding = format!("is older than {next}, on 1 node: n1");
+    cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok().says(&[&finding]);
+    let doctor = cluster.yard(&["doctor"]).run();
+    assert!(doctor.out.contains(&finding), "{doctor}");
 }
 
 /// A gang over both nodes, by agents of whatever versions there are.

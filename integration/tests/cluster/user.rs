@@ -165,6 +165,10 @@ fn what_people_may_have_is_said_and_can_be_raised() {
         cluster.yard(&[&set[..], &["--jobs-max", "0"]].concat()).ok();
         ann.yard(&hold).exits(1).says(&["Y2005", "limit of 0", raise]);
         ann.yard(&[&set[..], &["--jobs-max", "9"]].concat()).exits(77);
+        let shown = cluster.yard(&[set[0], "show", set[2]]).ok();
+        assert!(shown.out.contains("quota: unfinished jobs 0"), "{shown}");
+        let listed = cluster.yard(&[set[0], "ls", "-o", "wide"]).ok();
+        assert!(listed.out.contains("jobs=") && listed.out.contains("/0"), "{listed}");
         cluster.yard(&[&set[..], &["--jobs-max", "none"]].concat()).ok();
         ann.yard(&hold).ok();
     }

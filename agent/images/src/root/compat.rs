@@ -103,9 +103,25 @@ mod tests {
     const JSON: &str = r#"{"format":1,"CUDA version":"12.9","driver":[535,550,560,565,570,575],
         "device":[1,2,7,8,9,10,11,12,13,14]}"#;
 
+    /// An image with the layout of NVIDIA's, whose library is an ELF file with this note.
+    fn find_in_image(note: &[u8]) -> Library {
+        let image = tempfile::tempdir().unwrap();
+        let local = image.path().join("usr/local");
+        std::fs::create_dir_all(local.join("cuda-12.9/compat")).unwrap();
+        std::os::unix::fs::symlink("/usr/local/cuda-12.9", local.join("cuda")).unwrap();
+        std::fs::write(local.join("note"), note).unwrap();
+        let copied = std::process::Command::new("objcopy")
+            .args(["--add-section", &format!("{NOTE}=note"), "/bin/sh"])
+            .arg("cuda-12.9/compat/libcuda.so.575.57.08")
+            .current_dir(local)
+            .status();
+        assert!(copied.unwrap().success());
+        Library::find(&Tree::of_directory(image.path())).unwrap()
+    }
+
     fn choice(json: &str, version: &str, model: &str) -> Choice {
         let note = [&[b'{'; 12][..], b"NVIDIA Corporation\0\0", json.as_bytes(), b"\0\0"].concat();
-        let library = Library { directory: "/compat", branch: 575, drivers: drivers(&note) };
+        let library = find_in_image(&note);
         let driver = format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {version}  Tue");
         library.choose(&driver, &[model])
     }
@@ -113,7 +129,7 @@ mod tests {
     #[test]
     fn the_compat_library_is_used_only_on_older_drivers_that_it_lists() {
         let on = |version| choice(JSON, version, "NVIDIA H100");
-        assert_eq!(on("550.54.15"), Choice::Image("/compat"));
+        assert_eq!(on("550.54.15"), Choice::Image(DIRECTORIES[0]));
         assert_eq!([on("575.51.03"), on("580.65.06"), on("")], [const { Choice::Node }; 3]);
         for version in ["525.60.13", "545.23.06", "555.42.06"] {
             let Choice::Unsupported(why) = on(version) else { panic!("{version}") };
@@ -125,7 +141,7 @@ mod tests {
     #[test]
     fn a_library_without_a_list_is_used_on_any_older_driver() {
         for json in ["", "{", r#"{"format":1,"CUDA version":"13.2"}"#] {
-            assert_eq!(choice(json, "555.42.06", "NVIDIA H100"), Choice::Image("/compat"));
+            assert_eq!(choice(json, "555.42.06", "NVIDIA H100"), Choice::Image(DIRECTORIES[0]));
         }
     }
 }

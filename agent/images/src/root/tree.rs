@@ -139,6 +139,12 @@ fn open_layers(order: &Order, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, F
 }
 
 impl Tree {
+    /// A plain directory in place of a mounted image.
+    #[cfg(test)]
+    pub(super) fn of_directory(path: &Path) -> Tree {
+        Tree { path: path.into(), root: open(path, DIRECTORY, Mode::empty()).unwrap(), owner: None }
+    }
+
     /// Mounts the layers, with an empty one on top.
     ///
     /// `users`: as whom their files appear. `is_rootless`: this process is in a user namespace

@@ -159,12 +159,22 @@ impl Failure {
     /// A note if the job may have failed because of an old agent, rather than by its own fault.
     pub fn old_agent_note(&self) -> Option<String> {
         let version = self.old_image_agent.as_ref()?;
-        matches!(self.cause, ExitCause::Exited(_) | ExitCause::StartFailed(_)).then(|| {
-            format!(
-                "the node's agent ({version}) gives jobs no access to the private files of an \
-                 image's USER; if the job needs them, ask an operator to upgrade that agent"
-            )
-        })
+        let limitation = match self.cause {
+            ExitCause::Exited(_)
+            | ExitCause::StartFailed(_)
+            | ExitCause::PrepareFailed(PrepareStep::Workdir) => {
+                "gives jobs no access to the private files of an image's USER"
+            }
+            ExitCause::PrepareFailed(PrepareStep::ImageRefused) => {
+                "does not retry after expired registry credentials, or if only this node lacks an \
+                 image's path"
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "the node's agent ({version}) {limitation}; if that is the cause, ask an operator to \
+             upgrade the agent"
+        ))
     }
 
     /// What to try; empty if there is no advice.
@@ -317,6 +327,17 @@ mod tests {
         let of_pool = Failure { pool_image, ..own };
         assert!(of_pool.fact().unwrap().contains("base:7, is the default image of pool gpu"));
         assert!(of_pool.hint().contains("yard pool set gpu --image"));
+    }
+
+    #[test]
+    fn an_old_agent_is_named_for_the_failures_that_it_can_cause() {
+        let note = |step| {
+            let failure = failure(ExitCause::PrepareFailed(step));
+            Failure { old_image_agent: Some("0.4.0".into()), ..failure }.old_agent_note()
+        };
+        assert!(note(PrepareStep::Workdir).unwrap().contains("(0.4.0) gives jobs no access"));
+        assert!(note(PrepareStep::ImageRefused).unwrap().contains("expired registry credentials"));
+        assert_eq!(note(PrepareStep::Secret), None);
     }
 
     #[test]

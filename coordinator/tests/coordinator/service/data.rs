@@ -171,6 +171,8 @@ async fn without_its_agent_there_is_a_clear_answer() {
     let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
     let refused = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    let names = |node| refused.message().contains(&format!("node {node} is unreachable"));
+    assert!(names("n1") || names("n2"), "{refused}");
     cluster.stop().await;
 }
 

@@ -93,6 +93,10 @@ fn quotas_are_shown_and_warned_about(cluster: &Cluster) {
 fn removals_name_what_they_affect(cluster: &Cluster, running: u64) {
     let later = ["--set", "not_before=+1h", "--secret", "T=speech-hub", "--", "true"];
     let queued = submit(cluster, "ben", &later);
+    for (owner, owns) in [("ben", true), ("ann", false)] {
+        let listed = cluster.yard(&["ls", "--owner", owner, "-o", "name"]).ok();
+        assert_eq!(listed.out.lines().any(|id| id == queued.to_string()), owns, "{listed}");
+    }
     let volume = ["mount", "create", "bucket", "s3", "data", "--secret", "speech-hub"];
     cluster.yard(&[&volume[..], &["--workspace", "speech"]].concat()).ok();
     as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).ok().says(&[

@@ -246,6 +246,11 @@ impl Site {
         self.await_replicated();
         self.yard(&["node", "drain", "n1", "--wait"]).ok();
         self.yard(&["node", "rm", "n1"]).ok();
+        self.read_all();
+    }
+
+    /// Reads the code, outputs and logs of all jobs.
+    pub(super) fn read_all(&self) {
         for Job { id, text, result, .. } in &self.jobs {
             let read = |path: &str| self.yard(&["files", "cat", &format!("{id}:{path}")]).ok().out;
             assert_eq!(read("code/id.txt"), *text);

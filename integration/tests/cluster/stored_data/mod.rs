@@ -72,6 +72,7 @@ fn a_forced_removal_names_what_it_loses(site: &mut Site, leaving: u64) {
     let kinds = &status["replication"]["kinds"];
     assert_eq!(kinds["keys"]["lost"]["secret_names"][0], "default/s1", "{status}");
     assert_eq!(kinds["outputs"]["items"], 3, "everything else was moved: {status}");
+    site.read_all();
 }
 
 #[test]

@@ -114,6 +114,13 @@ impl Schedule {
         assert_eq!(self.began(attempt).1, self.saved, "the trainer resumes from its checkpoint");
         self.site.yard(&["cancel", &self.trainer.to_string()]).ok();
         self.site.verify();
+        // The node could have sent lost copies again. Now that it is gone, only replication can
+        // bring the data to the one coordinator that remains.
+        for _ in 0..2 {
+            let id = self.any_coordinator();
+            self.remove(id);
+        }
+        self.site.read_all();
     }
 
     fn any_coordinator(&mut self) -> u64 {
@@ -229,9 +236,17 @@ impl Schedule {
     fn corrupt(&mut self) {
         let id = self.victim();
         let coordinator = &self.site.coordinators[&id];
-        let stores = [coordinator.packs("packs"), coordinator.packs("outputs")];
-        let file = self.chance.of(&[stores.concat(), files_in(&coordinator.keys())].concat());
-        let (file, random) = (file.unwrap(), self.chance.next() as usize);
+        let mut files = [
+            coordinator.packs("packs"),
+            coordinator.packs("outputs"),
+            files_in(&coordinator.keys()),
+            files_in(&coordinator.directory.join("copies")),
+            files_in(&coordinator.directory.join("attempts")),
+        ]
+        .concat();
+        files.retain(|file| file.metadata().is_ok_and(|it| it.is_file() && it.len() > 0));
+        let file = self.chance.of(&files).unwrap();
+        let random = self.chance.next() as usize;
         println!("    {}", file.display());
         assert!(corrupt(&file, |bytes| Some(random % bytes.len())));
         self.damaged = Some(id);
