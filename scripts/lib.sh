@@ -121,7 +121,6 @@ need_micromamba() {
 
 # need_training: PyTorch 2 for CPUs with the Hugging Face Trainer and Lightning, in $YARD_TRAINING.
 need_training() {
-  export YARD_TRAINING="${YARD_TRAINING:-$PWD/target/training}"
   if "$YARD_TRAINING/bin/python3" -c 'import accelerate, lightning, transformers' 2>/dev/null; then
     return
   fi

@@ -69,13 +69,13 @@ finish() {
 # no build of its own. Lints do not stop the build; `lints` reports them.
 lint_while_building() {
   if ! clippy-driver --version >/dev/null 2>&1; then return; fi
-  export RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=--cap-lints=warn
+  export RUSTC_WORKSPACE_WRAPPER="$PWD/scripts/rustc-for-tests" CLIPPY_ARGS=--cap-lints=warn
 }
 
 # lints CARGO_BUILD_ARGUMENT...: fails on any warning of clippy or rustc. Cargo repeats the warnings
 # of crates that are already built.
 lints() {
-  [ "${RUSTC_WORKSPACE_WRAPPER:-}" = clippy-driver ] ||
+  [[ "${RUSTC_WORKSPACE_WRAPPER:-}" = */rustc-for-tests ]] ||
     die "clippy is missing; run: rustup component add clippy"
   local output
   output="$(cargo build --quiet "$@" 2>&1)" || output+=$'\nthe build failed'

@@ -124,12 +124,17 @@ fn is_torn(bytes: &[u8], at: usize) -> bool {
     while from < at + len {
         let sector = (from / SECTOR + 1) * SECTOR;
         let to = if whole { bytes.len() } else { at + len }.min(sector);
-        if bytes[from..to].iter().all(|byte| *byte == 0) {
+        if is_zero(&bytes[from..to]) {
             return true;
         }
         from = sector;
     }
     false
+}
+
+/// Compares whole sectors, because most of a preallocated file is zero.
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.chunks(SECTOR).all(|chunk| chunk == &[0; SECTOR][..chunk.len()])
 }
 
 /// Whether a frame that adds up begins anywhere in these bytes.
@@ -159,7 +164,7 @@ pub(super) fn scan(name: &str, bytes: &[u8], previous: Option<u32>) -> Result<Sc
     loop {
         let at = scan.end;
         let rest = &bytes[at..];
-        if rest.iter().all(|byte| *byte == 0) {
+        if is_zero(rest) {
             return Ok(scan);
         }
         match frame(rest) {
