@@ -7,7 +7,7 @@ use super::ReplicationError;
 use super::inventory::{Entry, LogExtent};
 use super::item::{EVACUATED, Item, Kind};
 use super::source::{self, Archive, Head, Pins, address};
-use super::survey::{Row, Survey};
+use super::survey::{Presence, Row, Survey};
 use crate::limits::REPAIR_CALL_FAILURES_MAX;
 use crate::log_replicas::{Piece, StreamId};
 use crate::member::Member;
@@ -186,6 +186,20 @@ async fn attempt(
         pass.merged.insert(from);
     }
     Ok(())
+}
+
+/// Fetches the names of removed nodes that the attempt records lack. The version of a record does
+/// not count names, because coordinators of all releases must compute the same one.
+pub(super) async fn node_names(member: &Member, survey: &Survey) {
+    let Some(unnamed) = member.attempts.unnamed() else { return };
+    let mut is_complete = true;
+    for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
+        let is_reachable = !matches!(site.presence, Presence::Unreachable { .. });
+        is_complete &= is_reachable && merge_attempts(member, *id).await.is_ok();
+    }
+    if is_complete {
+        member.attempts.names_were_fetched(unnamed);
+    }
 }
 
 /// Merges all attempt records of another coordinator into those of this one.

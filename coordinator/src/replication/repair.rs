@@ -148,7 +148,8 @@ async fn pull_share(
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
     let lanes = Kind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
-    join_all(lanes).await.into_iter().collect()
+    let (results, ()) = join(join_all(lanes), pull::node_names(member, survey)).await;
+    results.into_iter().collect()
 }
 
 async fn pull_kind(

@@ -62,6 +62,10 @@ impl NodeNames {
         }
     }
 
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -42,6 +42,8 @@ struct Books {
     /// Node names from the journal, of allocations that the log has yet to replay. The nodes may be
     /// gone from the state by then.
     replayed_names: BTreeMap<AllocationId, NodeNames>,
+    /// The latest allocation with a node that had left the state before its name was recorded.
+    unnamed: Option<AllocationId>,
 }
 
 /// A part of what a member remembers, in the order of the allocations.
@@ -148,9 +150,24 @@ impl Attempts {
 
     /// Records the names of an allocation's nodes.
     pub fn name_nodes(&self, id: AllocationId, state: &State) {
-        if let Some(kept) = self.lock().kept.get_mut(&id) {
-            kept.names.learn(state, &kept.shares);
+        let mut books = self.lock();
+        let Some(kept) = books.kept.get_mut(&id) else { return };
+        kept.names.learn(state, &kept.shares);
+        if !kept.shares.iter().all(|(node, _)| kept.names.contains(*node)) {
+            books.unnamed = Some(id);
+            self.gaps.send_modify(|gaps| *gaps += 1);
         }
+    }
+
+    /// The latest allocation whose node names only other coordinators can have. This happens when a
+    /// coordinator catches up on a log in which the nodes were removed.
+    pub fn unnamed(&self) -> Option<AllocationId> {
+        self.lock().unnamed
+    }
+
+    /// Notes that the other coordinators were queried after [`Attempts::unnamed`] returned `id`.
+    pub fn names_were_fetched(&self, id: AllocationId) {
+        self.lock().unnamed.take_if(|latest| *latest == id);
     }
 
     /// Records the network of a multi-node allocation. Its nodes may change or be removed later.
