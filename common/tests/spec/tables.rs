@@ -182,7 +182,7 @@ fn numbers_with_an_exponent_are_read_in_job_files() {
     assert_eq!(spec("5E-01", "2.5e-1", "1e0"), spec("0.5", "0.25", "1"));
     assert_eq!(spec("1.6E+1", "8E0", "1e1"), spec("16", "8", "10"));
     let file = br#"{"command": "a", "nodes": 1e0, "resources": {"cpus": 5E-01, "gpus": 8E0}}"#;
-    let read = Draft::read(file, Some("job.json")).validate(&Features::all());
+    let read = Draft::read(file, Some("a.json")).validate(&Features::all());
     let read = read.map_err(|found| found.list().to_vec()).unwrap();
     assert_eq!(read.to_json(), spec("0.5", "8", "1"));
 }

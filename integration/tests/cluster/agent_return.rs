@@ -83,9 +83,12 @@ fn what_runs_on_a_machine_that_is_switched_off_runs_elsewhere_at_once() {
     assert_eq!(cluster.wait(job), 0);
 }
 
+/// Copies a running agent's directory. A try fails if the agent removes a file meanwhile.
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").args([from, to]).status().expect("cp can be run");
-    assert!(copied.success());
+    await_true("the directory is copied", || {
+        let _ = fs::remove_dir_all(to);
+        Command::new("cp").arg("-a").args([from, to]).status().expect("cp can be run").success()
+    });
 }
 
 #[test]

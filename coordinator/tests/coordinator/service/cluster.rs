@@ -118,9 +118,13 @@ impl Cluster {
     pub(crate) async fn copy_of_now(&self) -> Cluster {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("member");
-        let copied =
-            std::process::Command::new("cp").arg("-a").args([&self.folder, &folder]).status();
-        assert!(copied.unwrap().success());
+        // The copy fails if the running coordinator renames a temporary file meanwhile.
+        let copy = |_| {
+            let _ = std::fs::remove_dir_all(&folder);
+            let mut cp = std::process::Command::new("cp");
+            cp.arg("-a").args([&self.folder, &folder]).status().unwrap().success()
+        };
+        assert!((0..10).any(copy));
         let listen = reserve_address();
         let (handle, running) = Cluster::run(&folder, listen, Build::CURRENT).await;
         let made = self.made.clone();
