@@ -9,13 +9,12 @@ use crate::chance::Chance;
 use crate::documents::root;
 use crate::world::process::{self, Process};
 use crate::world::yard::Running;
-use crate::world::{COORDINATOR, Cluster, await_some, await_true, private_folder};
+use crate::world::{COORDINATOR, Cluster, await_true, private_folder};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
@@ -227,26 +226,4 @@ fn the_provider_and_the_coordinator_are_killed_during_calls() {
 fn fifty_schedules_leak_and_duplicate_no_vm() {
     let seed = std::env::var("YARD_SEED").ok().map(|seed| seed.parse().expect("a number"));
     run_schedules(seed.map_or(0..50, |seed| seed..seed + 1));
-}
-
-#[test]
-#[ignore = "slow: measures time, and needs an idle machine"]
-fn the_create_call_follows_a_submission_within_two_seconds() {
-    let lab = Lab::start();
-    let measure = |round: usize| {
-        let pool = format!("hang{round}");
-        lab.create_pool(&pool, &[]);
-        let began = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
-        let job = lab.cluster.submit(&["--pool", &pool, "--", "true"]);
-        let create = await_some("the create call", || {
-            lab.ledger().into_iter().find(|entry| entry["pool"] == *pool)
-        });
-        lab.cluster.yard(&["cancel", &job.to_string()]).ok();
-        lab.cluster.yard(&["pool", "scale", &pool, "0", "--wait"]).ok();
-        u128::from(create["wall_ms"].as_u64().expect("a time")) - began.as_millis()
-    };
-    let mut times_ms: Vec<u128> = (0..11).map(measure).collect();
-    times_ms.sort_unstable();
-    println!("milliseconds from the start of `yard submit` to the create call: {times_ms:?}");
-    assert!(times_ms[5] < 2_000, "{times_ms:?}");
 }

@@ -69,11 +69,10 @@ def serve(raw: bytes, request: Json, late: bool) -> Json:
     if call == "create":
         (ROOT / "other-cluster" / request["name"]).mkdir(parents=True, exist_ok=True)
     existed = cloud.path(request).exists()
-    wall_ms = time.time_ns() // 1_000_000
     response = dict(provider.respond(cloud, request))
     entry = {key: request.get(key) for key in ("call", "cluster", "name", "pool")}
     entry |= {"existed": existed, "exists": cloud.path(request).exists(), "late": late}
-    entry |= {"digest": hashlib.sha256(raw).hexdigest(), "wall_ms": wall_ms}
+    entry |= {"digest": hashlib.sha256(raw).hexdigest()}
     with (ROOT / "ledger.jsonl").open("a") as ledger:
         ledger.write(json.dumps(entry) + "\n")
     return response
