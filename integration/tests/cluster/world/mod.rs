@@ -28,12 +28,12 @@ use std::time::{Duration, Instant};
 use yard::{Ran, Yard};
 use yard_integration::NEXT_VERSION_MARK;
 
-/// Only catches hangs: with six tests on two cores, a `pip install` alone can take a minute.
+/// Only catches hangs: with five tests on two cores, a `pip install` alone can take a minute.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(240);
 /// Between two looks at a condition.
 const LOOK: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
-const LOOK_MAX: Duration = Duration::from_millis(200);
+const LOOK_MAX: Duration = Duration::from_millis(250);
 /// Only system directories, so that no test depends on the developer's pyenv or conda.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// What `yard dev` calls the first process.
@@ -82,7 +82,7 @@ pub(crate) fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
         }
         assert!(Instant::now() < end, "after {PATIENCE:?} still not: {what}");
         // A check that starts `yard` is expensive: leave most of the CPU to what is awaited.
-        std::thread::sleep((3 * began.elapsed()).clamp(LOOK, LOOK_MAX));
+        std::thread::sleep((8 * began.elapsed()).clamp(LOOK, LOOK_MAX));
     }
 }
 
