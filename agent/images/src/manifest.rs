@@ -292,7 +292,10 @@ impl Saved {
     pub(crate) fn config(&self) -> Result<Blob, Failure> {
         let digest = digest_in(&self.config);
         let digest = digest.ok_or_else(|| {
-            Failure::of_job("archives from Docker versions before 1.10 are not supported")
+            Failure::of_job(
+                "the Config file in the archive's manifest.json is not named after its SHA-256 \
+                 digest; create the archive with `docker save` 1.10 or later",
+            )
         })?;
         Ok(Blob { digest, size: None, member: Some(self.config.clone()) })
     }

@@ -176,6 +176,11 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     findings.extend(of_health(&nodes));
     findings.extend(of_detours(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
+    // Coordinators of earlier versions do not have this call.
+    if let Ok(machines) = super::scale::list(&leader, "", false).await {
+        let kept = machines.rows.iter().filter_map(view::vm::kept);
+        findings.extend(kept.map(|(problem, fix)| finding(problem, fix)));
+    }
     // Only operators see who there is.
     if let Ok(users) = super::users::all(&client).await {
         let left = ends.saturating_sub(now_wall_ms());

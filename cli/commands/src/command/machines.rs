@@ -16,7 +16,8 @@ use yard_proto::v1::{self, MachineState};
 pub(crate) async fn machine(session: &Session, command: &MachineCommand) -> Result<u8, Failure> {
     match command {
         MachineCommand::Ls { pool, all } => {
-            let found = scale::list(session, pool.as_deref().unwrap_or_default(), *all).await?;
+            let found =
+                scale::list(&session.client, pool.as_deref().unwrap_or_default(), *all).await?;
             session.list(&vm::listing(&found.rows, &found.now))?;
         }
         MachineCommand::Show { machine } => {

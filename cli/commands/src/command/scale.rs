@@ -9,6 +9,7 @@ use crate::session::{Session, all_pages};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_client::Client;
 use yard_present::text;
 use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
@@ -39,11 +40,12 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     let running = provisioning::running(args.running).into();
     let settings = v1::Provisioning { min: count, max: count, running, ..old.clone() };
     configure(session, name, &settings, 0).await?;
-    let (min, max) = if old.min < old.max { (old.min, old.max) } else { (0, count.max(old.max)) };
+    // A pool that already had a fixed size has no range to return to.
+    let (min, max) =
+        if old.min < old.max { (old.min, old.max.to_string()) } else { (0, "COUNT".into()) };
     say(&format!(
-        "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {}",
-        managed_pool::size(&settings),
-        max.max(1)
+        "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {max}",
+        managed_pool::size(&settings)
     ));
     report_removals(session, name, &settings, &before).await?;
     if args.wait.wait {
@@ -73,20 +75,20 @@ pub(super) async fn removable(
     if managed_pool::count(pool, is_open) <= max {
         return Ok(Vec::new());
     }
-    let mut machines = list(session, name, false).await?.rows;
+    let mut machines = list(&session.client, name, false).await?.rows;
     machines.retain(|machine| is_open(machine.state()));
     Ok(machines)
 }
 
 /// The machines of a pool, or of all pools if `pool` is empty, with the cluster's time.
 pub(super) async fn list(
-    session: &Session,
+    client: &Client,
     pool: &str,
     deleted: bool,
 ) -> Result<yard_sdk::pages::Rows<v1::Machine>, Failure> {
     all_pages(|page| async move {
         let request = v1::ListMachinesRequest { page: Some(page), pool: pool.into(), deleted };
-        let answer = session.client.machines(request).await?;
+        let answer = client.machines(request).await?;
         Ok((answer.machines, answer.page))
     })
     .await
@@ -105,7 +107,7 @@ pub(super) async fn report_removals(
     }
     let deadline = Instant::now() + CHOICE_TIMEOUT;
     let (after, is_decided) = loop {
-        let after = list(session, pool, false).await?.rows;
+        let after = list(&session.client, pool, false).await?.rows;
         let staying = after.iter().filter(|it| !vm::is_leaving(it.state())).count();
         let is_decided = staying <= settings.max as usize;
         if is_decided || Instant::now() >= deadline {

@@ -14,7 +14,7 @@ use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
 /// Attempts, tasks or nodes that a warning lists; the rest are counted.
-const LISTED_MAX: usize = 3;
+pub(super) const LISTED_MAX: usize = 3;
 
 /// All warnings, for the end of `yard run`; empty: there are none.
 pub fn render(job: &v1::Job, spec: &JobSpec, found: &v1::ListOutputsResponse) -> String {

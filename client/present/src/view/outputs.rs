@@ -1,6 +1,6 @@
 //! The outputs of a job in `yard show`: their size, location, expiry and download command.
 
-use super::output_warnings::{problems, undeclared};
+use super::output_warnings::{LISTED_MAX, problems, undeclared};
 use crate::text;
 use crate::view::state::has_ended;
 use serde_json::{Value, json};
@@ -53,7 +53,13 @@ fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -
     let (id, has_ended) = (job.id, has_ended(job));
     if job.is_array {
         let command = format!("of all tasks: yard files get {id}:{name}");
-        return [vec![command], problems(job, (name, output), &rows, all)].concat();
+        let mut unanswered = all.iter().filter(|row| row.name.is_empty());
+        let mut lines = [vec![command], problems(job, (name, output), &rows, all)].concat();
+        lines.extend(unanswered.by_ref().take(LISTED_MAX).map(not_known));
+        if let more @ 1.. = unanswered.count() as u64 {
+            lines.push(format!("status unknown on {}", text::count(more, "more node")));
+        }
+        return lines;
     }
     let is_empty = rows.iter().all(|row| row.files == 0);
     if let Output::Workdir(path) = output
@@ -203,6 +209,17 @@ mod tests {
             copies_until_wall_ms,
             ..v1::JobOutput::default()
         }
+    }
+
+    #[test]
+    fn an_array_names_the_nodes_whose_outputs_may_be_lost() {
+        let spec = JobSpec::from_yaml("command: x\noutputs: [model]").unwrap();
+        let job = v1::Job { is_array: true, ..v1::Job::default() };
+        let removed = v1::JobOutput { problem: "the node was removed".into(), ..output("", 0, 0) };
+        let found = v1::ListOutputsResponse { outputs: vec![removed; 5], ..Default::default() };
+        let shown = render(&job, &spec, &found, 0);
+        assert!(shown.contains("status on n3 unknown: the node was removed"), "{shown}");
+        assert!(shown.contains("status unknown on 2 more nodes"), "{shown}");
     }
 
     #[test]

@@ -259,6 +259,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     });
     let jobs = format!("of jobs {} {}:", later[0], later[1]);
     assert!(shown.contains(&jobs) && shown.contains("/logs on the machine"), "{shown}");
+    let doctor = yard(&cluster, "doctor").run();
+    assert!(doctor.out.contains(&format!("machine {kept} is kept")), "{doctor}");
     let machine = yard(&cluster, &format!("machine show {kept} -o json")).ok().json();
     assert!(machine["unsaved"]["bytes"].as_u64() > Some(48_894), "{machine}");
     yard(&cluster, &format!("machine rm {kept} --force --yes --wait")).ok();

@@ -75,7 +75,7 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
 }
 
 #[test]
-fn a_job_that_would_miss_its_directory_on_a_vm_is_pointed_to_code() {
+fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     let cluster = Cluster::start(1);
     let warns = |flags: &[&str]| {
         let words = [&["submit", "--hold"][..], &SMALL, flags, &["--", "true"]].concat();
@@ -95,4 +95,18 @@ fn a_job_that_would_miss_its_directory_on_a_vm_is_pointed_to_code() {
     assert!(!warns(&["--pool", "vms", "--code", "."]));
     cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).ok();
     assert!(!warns(&["--workdir", "/home/ann"]));
+
+    for (pool, field, is_lost) in [
+        ("vms", "outputs={m: {path: /data/m}}", true),
+        ("vms", "outputs={m: {under: /data}}", true),
+        ("vms", "logs.dir=/data/logs", true),
+        ("vms", "checkpoint.dir=/data/saved", true),
+        ("vms", "outputs={m: {path: m}}", false),
+        ("vms", "outputs={m: {path: /home/ann/m}}", false),
+        ("here", "outputs={m: {path: /data/m}}", false),
+    ] {
+        let submit = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
+        let ran = cluster.yard(&submit).ok();
+        assert_eq!(ran.err.contains("deleted with the VMs"), is_lost, "{ran}");
+    }
 }

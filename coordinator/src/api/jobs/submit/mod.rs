@@ -3,11 +3,11 @@
 mod default_workspace;
 mod image_defaults;
 mod input_binding;
-mod missing_workdir;
 mod old_agents;
 mod quota_warning;
 mod unknown_names;
 pub(super) mod unsatisfiable;
+mod vm_paths;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -498,7 +498,8 @@ fn answer_to(
 ) -> SubmitResponse {
     let mut warnings = warnings_of(state, submit, &read.spec);
     warnings.extend(quota_warning::warning(state, owner, submit));
-    warnings.extend(missing_workdir::warning(state, submit, &read.spec, read.names_workdir));
+    warnings.extend(vm_paths::missing_workdir(state, submit, &read.spec, read.names_workdir));
+    warnings.extend(vm_paths::ephemeral_results(state, submit, &read.spec));
     let (has_image, is_named) = (submit.plan.has_image(), read.names_workdir);
     warnings
         .extend(super::checkpoint_notes::outside_image_workdir(&read.spec, has_image, is_named));
