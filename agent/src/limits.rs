@@ -5,7 +5,11 @@ pub use yard_common::limits::*;
 // --- Machines --------------------------------------------------------------------------------
 
 /// Processes that stand by on a node to be the shims of its next assignments.
-pub const STANDBY_SHIMS: usize = 4;
+/// With one CPU, starting more than one would only delay the node's first job.
+#[must_use]
+pub fn standby_shims() -> usize {
+    if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
+}
 /// Requests to an agent's driver that wait; the sender waits beyond it.
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
 /// Accounts with the rights of root that a node may name for its jobs.

@@ -4,7 +4,7 @@
 //! Each is in groups of version 1 of its own, which get the name of the assignment when there is
 //! one. Ranks are born in the group of version 2, which therefore need not exist before.
 
-use crate::limits::STANDBY_SHIMS;
+use crate::limits::standby_shims;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -63,6 +63,8 @@ pub(super) struct StandbyShims {
     program: PathBuf,
     cgroups: Support,
     waiting: Vec<StandbyShim>,
+    /// How many should wait.
+    wanted: usize,
     /// When the next is started, if one is missing.
     next_ms: u64,
     /// For names.
@@ -79,6 +81,7 @@ impl StandbyShims {
             program: program.to_path_buf(),
             cgroups: cgroups.clone(),
             waiting: Vec::new(),
+            wanted: standby_shims(),
             next_ms: 0,
             count: 0,
             ending: Vec::new(),
@@ -92,7 +95,7 @@ impl StandbyShims {
 
     /// When there is something to do by itself.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        (self.waiting.len() < STANDBY_SHIMS).then_some(self.next_ms)
+        (self.waiting.len() < self.wanted).then_some(self.next_ms)
     }
 
     /// Starts one if one is missing, and it is time.

@@ -5,7 +5,7 @@ use crate::machine::world::{
     set, shim_directory, wanted,
 };
 use std::path::{Path, PathBuf};
-use yard_agent::limits::STANDBY_SHIMS;
+use yard_agent::limits::standby_shims;
 use yard_agent_base::cgroup::GroupLimits;
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
@@ -26,7 +26,7 @@ fn standing_by(agent: &Agent) -> Vec<i32> {
     eventually("all stand by", || {
         found = children(agent.pid());
         found.retain(|pid| lives(*pid));
-        found.len() == STANDBY_SHIMS
+        found.len() == standby_shims()
     });
     found
 }
@@ -99,7 +99,7 @@ fn they_end_with_their_agent_as_root() {
     let agent = Agent::start(root.path());
     standing_by(&agent);
     let each = need_cgroups(root.path(), &[]).v1.len();
-    assert_eq!(groups(root.path()), STANDBY_SHIMS * each, "those of the first agent are removed");
+    assert_eq!(groups(root.path()), standby_shims() * each, "those of the first agent are removed");
     agent.leave();
     assert_eq!(groups(root.path()), 0);
 }

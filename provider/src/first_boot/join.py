@@ -24,6 +24,7 @@ from urllib.error import HTTPError
 
 T = TypeVar("T")
 ROOT = Path(sys.argv[1])
+RELAY_DELAY_S = int(sys.argv[2])
 SETTINGS = ROOT / "run/yard-first-boot/settings.json"
 PROGRAM = ROOT / "usr/local/bin/yard"
 CONFIG = ROOT / "etc/yard/agent.toml"
@@ -265,6 +266,8 @@ def main() -> None:
         say(f"error: {error}")
         sys.exit(78)
     retry(lambda: run("systemctl", "start", "--no-block", "yard-agent"))
+    # On a small VM, journalctl would delay the first job. It also prints the earlier lines.
+    time.sleep(RELAY_DELAY_S)
     relay_agent_log()
 
 

@@ -35,7 +35,7 @@ Description=Trainyard: join the cluster
 Wants=network-online.target
 After=network-online.target cloud-final.service
 [Service]
-ExecStart=$python -I /run/yard-first-boot/join.py /
+ExecStart=$python -I /run/yard-first-boot/join.py / 10
 StandardOutput=journal+console
 SyslogIdentifier=first-boot
 Restart=on-failure

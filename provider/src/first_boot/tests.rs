@@ -80,7 +80,7 @@ impl Guest {
     /// The script's exit code and console output.
     fn boot(&self) -> (Option<i32>, String) {
         let mut command = Command::new("timeout");
-        command.args(["60", "python3", "-I"]).arg(self.path("join.py")).arg(self.0.path());
+        command.args(["60", "python3", "-I"]).arg(self.path("join.py")).arg(self.0.path()).arg("0");
         command.env_clear().env("CALLS", self.path("calls")).stderr(Stdio::inherit());
         command.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
         let output = command.output().unwrap();
