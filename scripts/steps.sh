@@ -33,10 +33,10 @@ step() {
   if [ "$status" != 0 ]; then echo "  $name: $what" >>"$YARD_STEPS/failures"; fi
 }
 
-# in_background FUNCTION: runs steps at the lowest priority, on the CPU time that the others leave.
+# in_background FUNCTION: runs steps on the CPU time that the others leave, or at $niceness.
 in_background() {
   (
-    renice 19 "$BASHPID" >/dev/null
+    renice "${niceness:-19}" "$BASHPID" >/dev/null
     # These steps can get almost no CPU time until the build and the tests are over.
     waiting_minutes=60
     "$1"
