@@ -7,17 +7,19 @@ use std::path::PathBuf;
 /// Where the files lie.
 const ROOT: &str = "proto";
 /// What everybody may see, and what reflection tells of.
-const PUBLIC: [&str; 16] = [
+const PUBLIC: [&str; 18] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
     "yard/v1/events.proto",
     "yard/v1/explain.proto",
+    "yard/v1/history.proto",
     "yard/v1/holders.proto",
     "yard/v1/images.proto",
     "yard/v1/interactive.proto",
     "yard/v1/jobs.proto",
     "yard/v1/machines.proto",
+    "yard/v1/metrics.proto",
     "yard/v1/nodes.proto",
     "yard/v1/samples.proto",
     "yard/v1/secrets.proto",
@@ -26,9 +28,10 @@ const PUBLIC: [&str; 16] = [
     "yard/v1/volumes.proto",
 ];
 /// What agents and members say to each other.
-const INTERNAL: [&str; 7] = [
+const INTERNAL: [&str; 8] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/copies.proto",
+    "yard/internal/v1/history.proto",
     "yard/internal/v1/images.proto",
     "yard/internal/v1/inputs.proto",
     "yard/internal/v1/instance.proto",
@@ -50,6 +53,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("all.bin"), bare.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".yard.internal.v1.JobRecord.details")
         // What must not be shown writes its own Debug.
         .skip_debug([".yard.v1.Secret", ".yard.v1.SecretValue"])
         .emit_rerun_if_changed(false)

@@ -102,9 +102,9 @@ need_torch() {
 # target/frameworks/today, and ChainerMN in target/frameworks/chainer.
 need_frameworks() {
   local place="$PWD/target/frameworks"
-  if ! "$place/today/bin/python" -c 'import jax, tensorflow' 2>/dev/null; then
+  if ! "$place/today/bin/python" -c 'import jax, tensorboard, tensorflow' 2>/dev/null; then
     /usr/bin/python3 -m venv "$place/today"
-    "$place/today/bin/pip" install --quiet jax==0.10.2 tensorflow-cpu==2.22.0
+    "$place/today/bin/pip" install --quiet jax==0.10.2 tensorflow-cpu==2.22.0 tensorboard
   fi
   if ! "$place/chainer/bin/python" -c 'import chainermn' 2>/dev/null; then
     /usr/bin/python3 -m venv --system-site-packages "$place/chainer"
@@ -121,12 +121,21 @@ need_micromamba() {
 
 # need_training: PyTorch 2 for CPUs with the Hugging Face Trainer and Lightning, in $YARD_TRAINING.
 need_training() {
-  if "$YARD_TRAINING/bin/python3" -c 'import accelerate, lightning, transformers' 2>/dev/null; then
-    return
-  fi
+  local modules=accelerate,lightning,tensorboard,transformers
+  if "$YARD_TRAINING/bin/python3" -c "import $modules" 2>/dev/null; then return; fi
   need_micromamba
   micromamba create --quiet --yes --prefix "$YARD_TRAINING" --channel conda-forge \
-    python=3.12 pytorch-cpu=2.13 transformers=5.17 accelerate=1.13 lightning=2.6
+    python=3.12 pytorch-cpu=2.13 transformers=5.17 accelerate=1.13 lightning=2.6 pip ||
+    die "cannot install PyTorch from conda-forge"
+  # That of conda-forge needs another protobuf than its PyTorch.
+  "$YARD_TRAINING/bin/pip" install --quiet --root-user-action=ignore tensorboard
+}
+
+# need_trackers: MLflow with its server, and the client of Weights & Biases, in target/trackers.
+need_trackers() {
+  if [ -x target/trackers/bin/mlflow ]; then return; fi
+  /usr/bin/python3 -m venv target/trackers
+  target/uv/bin/uv pip install --quiet --python target/trackers 'mlflow==3.19.*' 'wandb==0.32.*'
 }
 
 # need_uv: the installer of Python packages that nodes may have, in target/uv.
@@ -204,6 +213,8 @@ need_test_tools() {
   command -v ganesha.nfsd >/dev/null && command -v nfs-ls >/dev/null ||
     need_packages "file servers of the tests" nfs-ganesha nfs-ganesha-vfs libnfs-utils
   has_python ensurepip || need_packages "Python packages of the tests" python3-venv
+  command -v prometheus >/dev/null && command -v curl >/dev/null ||
+    need_packages "the alert rules" prometheus curl
   command -v strace >/dev/null || need_packages "failing flushes of the tests" strace
   has_python grpc google.protobuf && command -v grpc_python_plugin >/dev/null ||
     need_packages "the API example" python3-grpcio python3-protobuf protobuf-compiler \

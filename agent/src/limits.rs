@@ -145,3 +145,14 @@ const _: () = assert!(DATA_CALLS_FEW >= 2 && DATA_CALLS_FEW < DATA_CALLS_KEPT);
 const _: () = assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES);
 // What an agent can do is told too.
 const _: () = assert!(2 * VOLUMES_AWAY_MAX < CAPABILITIES_MAX);
+
+/// Spooled bytes after which an upload of metrics ends. The rest follows in the next one.
+pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
+/// Spooled files in one upload of metrics.
+pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
+/// Attempts whose samples wait for a coordinator. Further attempts have a gap in their series.
+pub const SYSTEM_RECORDINGS_MAX: usize = 1_024;
+/// Samples of a series that wait for a coordinator. More are downsampled.
+pub const SYSTEM_POINTS_UNSENT_MAX: usize = 64;
+/// Rounds of samples that wait while an upload is in progress. Further ones are dropped.
+pub const SAMPLE_ROUNDS_MAX: usize = 32;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use yard_agent_base::{helper, secret_files, tree};
 use yard_agent_data::{code, inputs, outputs, packages, path_checks};
 use yard_agent_images as images;
-use yard_agent_shim::{checkpoints, log_export, network_check, pmix, shim};
+use yard_agent_shim::{checkpoints, log_export, metric_reader, network_check, pmix, shim};
 use yard_agent_volumes::mounts;
 
 /// Runs the sub-program with this name and returns its exit code, or `None` if there is none.
@@ -37,6 +37,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "pack" => code::pack_main(args),
         "pmix-server" => pmix::main(args),
         "python-packages" => packages::main(),
+        "read-metrics" => metric_reader::main(args),
         "secret-files" => secret_files::main(args),
         "shim-dial" => helper::call::dial(args),
         "sweep" => tree::main(args),

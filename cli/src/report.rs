@@ -1,13 +1,22 @@
-//! `report`: what a job says of itself. It speaks to the socket of its own attempt, and to no
-//! coordinator: a job needs no token.
+//! `report`: a job's metrics and checkpoints. They go to the sockets of its own attempt, so a job
+//! needs no credentials.
 
 use yard_agent_base::helper::call::{self, Refusal, Report};
+use yard_agent_base::helper::metrics;
 use yard_cli::args::ReportArgs;
 use yard_cli::failure::Failure;
 
 pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
-    let checkpoint = args.checkpoint.as_deref().zip(args.step);
-    let reported = call::report(Report { checkpoint, progress: args.progress, waits: args.wait });
+    let mut reported = Ok(());
+    if !args.values.is_empty() || args.total_steps.is_some() {
+        reported = metrics::report(&args.values, args.step, args.total_steps);
+    }
+    // A rejected value must not cost the job its checkpoint.
+    if args.checkpoint.is_some() || args.progress {
+        let checkpoint = args.checkpoint.as_deref().zip(args.step);
+        reported = call::report(Report { checkpoint, progress: args.progress, waits: args.wait })
+            .and(reported);
+    }
     let failure = |Refusal { exit, message, hint }| Failure::new(exit, message, hint);
     reported.map(|()| 0).map_err(failure)
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use tonic::{Request, Streaming};
 use yard_proto::convert;
 use yard_proto::v1::{self, cluster_service_client, holder_service_client, job_service_client};
+use yard_proto::v1::{history_service_client, metric_service_client};
 use yard_proto::v1::{image_service_client, interactive_service_client, node_service_client};
 use yard_proto::v1::{machine_service_client, service_service_client, volume_service_client};
 use yard_proto::v1::{sample_service_client, secret_service_client, user_service_client};
@@ -138,6 +139,26 @@ calls! {
     sample_service_client::SampleServiceClient {
         /// What running jobs use.
         read samples = latest(LatestSamplesRequest) -> LatestSamplesResponse;
+    }
+}
+
+calls! {
+    metric_service_client::MetricServiceClient {
+        /// A page of a job's metric series.
+        read metrics = read(ReadMetricsRequest) -> ReadMetricsResponse;
+        /// A page of the last values of tasks.
+        read latest_metrics = latest(LatestMetricsRequest) -> LatestMetricsResponse;
+    }
+}
+
+calls! {
+    history_service_client::HistoryServiceClient {
+        /// A page of audit records.
+        read audit = list_audit(AuditRequest) -> AuditResponse;
+        /// GPU-hours, CPU-hours and cost.
+        read usage_report = usage(UsageReportRequest) -> UsageReportResponse;
+        /// A page of the experiments of current and past jobs.
+        read experiment_summaries = list_experiments(ExperimentsRequest) -> ExperimentsResponse;
     }
 }
 

@@ -91,6 +91,9 @@ capabilities! {
         "the volume options cache_time, client and part_size",
     /// A job in an image requires it only while old agents remain, and enough nodes report it.
     IMAGE_USER "images.user" "0.5.0" Always "access to the files of an image's USER",
+
+    /// Only jobs with `metrics` or `tracker` require it.
+    METRICS "metrics" "0.6.0" Always "training metrics and trackers",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

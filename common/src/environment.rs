@@ -62,7 +62,7 @@ pub const JOB: &[Group] = &[
                 "PATH",
                 "The agent's `job_path`, preceded by an active [virtual \
                  environment](../job-runtime.md#directories). A job with `checkpoint` finds \
-                 `yard` first.",
+                 `yard` first, and any other job last.",
             ),
             (
                 "TMPDIR",
@@ -155,6 +155,11 @@ pub const JOB: &[Group] = &[
                 "YARD_LOG_DIR",
                 "The directory with the attempt's logs on this node. Only the job's user can \
                  read it; others use `yard logs`.",
+            ),
+            ("YARD_METRICS_SOCKET", "The Unix socket that accepts [metrics](../metrics.md)."),
+            (
+                "YARD_RUN_ID YARD_RUN_NAME",
+                "With `tracker`, a unique id and a name that all attempts of a task share.",
             ),
             (
                 "YARD_JOB_MOUNT_ROOT",

@@ -1,6 +1,7 @@
 //! The file of a member's settings: addresses and paths. What concerns the whole cluster is
 //! replicated, and not here.
 
+use crate::HistoryOptions;
 use crate::limits::EVACUATED_BYTES;
 use crate::proposer::{DiskOptions, ROUND_TRIP_MS};
 use crate::secrets::keys_beside;
@@ -74,7 +75,16 @@ impl Options {
             root.number("round_trip_ms", ROUND_TRIP_MS, ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX);
         let lease = times(lease_ms);
         let own = Options { evacuated_bytes: evacuated_mib << 20, ..Options::new(folder, listen) };
-        Some(Options { keys, user, lease, inline_mounts, disk, round_trip_ms, ..own })
+        Some(Options {
+            history: history(root),
+            keys,
+            user,
+            lease,
+            inline_mounts,
+            disk,
+            round_trip_ms,
+            ..own
+        })
     }
 }
 
@@ -93,6 +103,18 @@ fn disk(root: &mut Section<'_>) -> DiskOptions {
 /// The times of a lease of this length, within its bounds: renewed six times, as the default one.
 fn times(lease_ms: u64) -> LeaseTimes {
     LeaseTimes::new(lease_ms, lease_ms / 6, 200).expect("the range of the setting is valid")
+}
+
+fn history(root: &mut Section<'_>) -> HistoryOptions {
+    let default = HistoryOptions::default();
+    root.about("Days for which finished jobs, metrics, usage and audit records are kept");
+    let days = root.number("history_days", default.days, 30..=36_600);
+    root.about("Size, in MiB, at which the history database stores nothing new");
+    let mib = root.number("history_mib", default.bytes_max >> 20, 1..=DISK_MIB_MAX);
+    root.about("Disk space, in MiB, for each user's metrics; above it, old series are downsampled");
+    let user_mib =
+        root.number("user_metrics_mib", default.user_metric_bytes >> 20, 1..=DISK_MIB_MAX);
+    HistoryOptions { days, bytes_max: mib << 20, user_metric_bytes: user_mib << 20 }
 }
 
 #[cfg(test)]

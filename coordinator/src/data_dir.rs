@@ -54,6 +54,7 @@ pub(crate) struct DataDir {
     pub(crate) packs: PathBuf,
     pub(crate) outputs: PathBuf,
     pub(crate) attempts: PathBuf,
+    pub(crate) history: PathBuf,
     pub(crate) incarnation: PathBuf,
     pub(crate) moved: PathBuf,
 }
@@ -68,6 +69,7 @@ impl DataDir {
             packs: folder.join("packs"),
             outputs: folder.join("outputs"),
             attempts: folder.join("attempts"),
+            history: folder.join("history"),
             incarnation: folder.join("life"),
             moved: folder.join("moved"),
         }

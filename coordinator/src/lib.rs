@@ -27,6 +27,7 @@
 //! | `join`, `reset` | how a machine becomes a member (docs/adr/0011), and the end of its data |
 //! | `config`, `certificate`, `metrics` | settings; the member's certificate; metrics |
 //! | `volumes` | volumes that jobs describe themselves |
+//! | `history` | runs the database of finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |
 //!
 //! **Invariant:** every decision is made by `yard-core`, and this crate only carries it out.
@@ -38,6 +39,7 @@ pub mod backup;
 mod certificate;
 mod config;
 mod data_dir;
+mod history;
 mod instances;
 mod join;
 mod leader;
@@ -62,6 +64,7 @@ use yard_coordinator_storage::atomic_dir;
 pub use atomic_dir::AtomicDirError;
 pub use certificate::ReplaceError;
 pub use data_dir::{IncarnationError, InitError, InitOptions, Initialised, init, user_identity};
+pub use history::HistoryOptions;
 pub use join::{JoinError, JoinOptions, Joined, join};
 pub use offline::{Addresses, OfflineError, contents_of, readdress};
 pub use reset::{ResetError, Resident, reset, resident};

@@ -173,3 +173,22 @@ const _: () = assert!(USER_CALLS_MAX * PUBLIC_BYTES_MAX < 100 << 20);
 const _: () = assert!(2 * PUBLIC_BYTES_MAX + WAITING_CALL_BYTES < USER_WAITING_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX < PROPOSALS_MAX / 8, "a user leaves room for others");
 const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_BYTES_MAX);
+
+/// The default retention period of the history.
+pub const HISTORY_DAYS: u64 = 366;
+/// The default size at which the history database stores nothing new, and reports that.
+pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
+/// Free disk space that the history database leaves to the Raft log.
+pub const HISTORY_SPARED_BYTES: u64 = 256 << 20;
+/// Records that wait while the database cannot be written. More are dropped, with a warning.
+pub const HISTORY_PENDING_MAX: usize = 20_000;
+/// Bytes of a job's attempts in the history. The oldest attempts are left out.
+pub const HISTORY_JOB_BYTES_MAX: usize = 256 << 10;
+/// Ranges of tasks with the same result that the history keeps of a job.
+pub const HISTORY_TASK_RUNS_MAX: usize = 100_000;
+/// Bytes of one batch of metrics. A shim's largest is smaller.
+pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
+/// Jobs in one request for latest values.
+pub const METRIC_JOBS_MAX: usize = 1_000;
+/// Labels in one filter for jobs.
+pub const FILTER_LABELS_MAX: usize = 64;

@@ -38,6 +38,7 @@ use yard_proto::internal::{
     ReadOutputResponse, RecallRequest, RepairRequest, RepairResponse, SealingKeyRequest,
     SealingKeyResponse, SweepRequest, forward_response, read_index_response,
 };
+use yard_proto::internal::{HistoryCursor, HistoryPage};
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect, channel_over};
 
@@ -337,6 +338,18 @@ impl Peers {
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.read_output(self.said(request));
+        self.within(to, PULL, call).await
+    }
+
+    /// Reads the changes of a coordinator's history database.
+    pub(crate) async fn history(
+        &self,
+        to: MemberId,
+        address: &str,
+        after: HistoryCursor,
+    ) -> Result<HistoryPage, PeerError> {
+        let mut client = self.client(to, address, Purpose::Code)?;
+        let call = client.read_history(self.said(after));
         self.within(to, PULL, call).await
     }
 

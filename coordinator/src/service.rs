@@ -5,6 +5,7 @@ use crate::api::{self, AuthLayer};
 use crate::certificate::{self, Certificate, ReplaceError};
 use crate::data_dir::{DataDir, IncarnationError, certify, owner, read_incarnation};
 use crate::env::{Env, Listener, Socket};
+use crate::history::{self, History, HistoryOptions};
 use crate::leader;
 use crate::limits::{BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
 use crate::log_replicas::LogReplicas;
@@ -84,6 +85,8 @@ pub struct Options {
     pub disk: DiskOptions,
     /// The space for the outputs and logs of deleted machines, in bytes.
     pub evacuated_bytes: u64,
+    /// The history database.
+    pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all members.
     pub lease: LeaseTimes,
     /// The longest usual round trip to another member, in milliseconds; the same on all members.
@@ -108,6 +111,7 @@ impl Options {
             inline_mounts: Vec::new(),
             disk,
             evacuated_bytes: crate::limits::EVACUATED_BYTES,
+            history: HistoryOptions::default(),
             lease,
             round_trip_ms,
             build,
@@ -157,6 +161,7 @@ pub fn features() -> Features {
         Feature::Images,
         Feature::Mig,
         Feature::GpuViews,
+        Feature::Metrics,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -355,6 +360,7 @@ fn remembered(dir: &DataDir, env: &Arc<dyn Env>, peers: &Peers) -> (AttemptJourn
 fn go_on(member: &Arc<Member>, folder: PathBuf, journal: AttemptJournal, tasks: &mut Tasks) {
     let stop = || member.stop.clone();
     tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(member), journal, stop()));
+    tasks.spawn("history", history::run(Arc::clone(member), stop()));
     tasks.spawn("leases", leases::live(Arc::clone(member), stop()));
     tasks.spawn("catching up", catch_up::run(Arc::clone(member), stop()));
     tasks.spawn("leader", leader::run(Arc::clone(member), stop()));
@@ -422,7 +428,9 @@ impl Service {
         let (folder, disk) = (dir.data.clone(), options.disk);
         let (round_trip_ms, build) = (options.round_trip_ms, options.build);
         let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
-        let raft = proposer::Service::start(data, Arc::clone(&env), peers.clone()).await?;
+        let (raft, replay) =
+            proposer::Service::start_subscribed(data, Arc::clone(&env), peers.clone()).await?;
+        let history = History::new(dir.history.clone(), Arc::clone(&env), options.history, replay);
         let handle = raft.handle();
         let (index, state, updates) = handle.subscribe();
         let (leases, promiser) =
@@ -445,6 +453,7 @@ impl Service {
             leases,
             recent: Recent::new(index),
             attempts,
+            history,
             dry_runs: Default::default(),
             user_limits: Default::default(),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
@@ -725,6 +734,7 @@ mod tests {
             Feature::Inputs => Some("command: a\ninputs: {a: /a}".into()),
             Feature::Images => Some("command: a\nimage: a".into()),
             Feature::Packages => Some("command: a\ncode: .\npython: uv.lock".into()),
+            Feature::Metrics => Some("command: a\ntracker: wandb".into()),
             other => panic!("write down a job with {}, or why nodes need nothing", other.name()),
         }
     }

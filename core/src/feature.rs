@@ -45,6 +45,7 @@ levels! {
     10 RESULTS "0.3.0" "Stricter rules for success; fields that protect outputs and checkpoints.",
     11 PROVISIONING "0.4.0" "Managed pools, provider services, and spot machines.",
     12 OPERATIONS "0.5.0" "Checkpoints and attempt numbers that survive a restore; access control.",
+    13 METRICS "0.6.0" "Jobs with metric sources or an external tracker.",
 }
 
 /// The highest feature level that this version supports.

@@ -45,7 +45,7 @@ const LAYERS: [(&str, &[&str]); 17] = [
 /// Third-party packages of the crates that do no I/O. A new one is a decision.
 const PURE: [(&str, &[&str]); 4] = [
     ("core/autoscaler", &["proptest"]),
-    ("common", &["minicbor", "saphyr-parser", "thiserror", "proptest"]),
+    ("common", &["minicbor", "regex-lite", "saphyr-parser", "thiserror", "proptest"]),
     ("core", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),
     ("core/scheduler", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),
 ];

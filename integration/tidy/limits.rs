@@ -42,7 +42,7 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
             let users: Vec<&str> = users.get(name).into_iter().flatten().copied().collect();
             let what = match users[..] {
                 _ if !enforced.contains(name) => format!("{name} is enforced nowhere"),
-                [user] if user != "common" && file.path.starts_with("common/") => {
+                [user] if user != "common" && file.path.starts_with("common/src/") => {
                     format!("only {user} uses {name}: move it to {user}/src/limits.rs")
                 }
                 _ => continue,

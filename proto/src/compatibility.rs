@@ -43,7 +43,7 @@ const READING: [&str; 15] = [
     "Latest",
     "Logs",
     "SetupLog",
-    "ReadFile",
+    "Read",
     "WhoAmI",
     "Status",
     "ReplicationStatus",

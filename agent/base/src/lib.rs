@@ -1,6 +1,7 @@
 //! What all parts of the agent share: its directory, cgroups, processes, logs and caches.
 //!
 //! - Layout on disk: `paths`, `shim_dir`, `task_files`.
+//! - `metric_spool`: the files in which shims leave metrics for the agent.
 //! - Durable state: `store` (assignments), `node_files` (the node's own files), `lease_file` (the
 //!   deadlines that all shims read), `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
@@ -26,6 +27,7 @@ pub mod lease_file;
 mod limits;
 pub mod listening_ports;
 pub mod logs;
+pub mod metric_spool;
 pub mod node_files;
 pub mod output_record;
 pub mod output_size;

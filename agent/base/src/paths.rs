@@ -95,6 +95,18 @@ impl Paths {
         self.root.join("copy-queue")
     }
 
+    /// Metrics that no coordinator has stored yet.
+    #[must_use]
+    pub fn metric_spool(&self) -> PathBuf {
+        self.root.join("metrics")
+    }
+
+    /// Has a link named `yard`, and is last on the `PATH` of jobs.
+    #[must_use]
+    pub fn programs(&self) -> PathBuf {
+        self.root.join("bin")
+    }
+
     /// What is being removed.
     #[must_use]
     pub fn trash(&self) -> PathBuf {

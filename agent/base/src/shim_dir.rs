@@ -17,6 +17,9 @@ pub const EXEC_SOCKET: &str = "visit.sock";
 /// The socket through which the agent connects the shim with others of its gang.
 pub const GANG: &str = "gang.sock";
 
+/// The socket to which the job writes its metrics.
+pub const METRICS_SOCKET: &str = "metrics";
+
 /// Locked for as long as the shim runs.
 pub const LOCK: &str = "lock";
 

@@ -7,6 +7,7 @@
 //!   `network_check` tests whether their nodes reach each other.
 //! - `pmi` serves ranks of MPICH and Intel MPI, and `pmix` those of Open MPI.
 //! - `checkpoints` selects the checkpoint to resume from, and reports new ones (docs/adr/0054).
+//! - `metric_reader` finds training metrics in a job's logs and files (docs/adr/0072).
 //! - `log_export` writes logs to a directory of the user, as that user (docs/adr/0022).
 //! - For the agent: `exec_client` connects `yard exec` to a shim, and `samples` measures the
 //!   resources that assignments use.
@@ -20,6 +21,7 @@ pub mod gang_tree;
 pub mod launch;
 mod limits;
 pub mod log_export;
+pub mod metric_reader;
 pub mod network_check;
 mod pmi;
 pub mod pmix;

@@ -73,3 +73,8 @@ pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
 const _: () = assert!(SHIM_HOLD_MS < SHIM_FLUSH_MS);
+
+/// Open connections to the metrics socket of an assignment. Further ones are rejected.
+pub(crate) const METRIC_CLIENTS_MAX: usize = 256;
+/// Entries that are searched below `metrics.tensorboard`. Above it, the job gets a warning.
+pub(crate) const METRIC_DIRECTORY_ENTRIES_MAX: usize = 10_000;

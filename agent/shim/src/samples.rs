@@ -3,7 +3,7 @@
 //! nothing.
 //!
 //! A sample is taken every few seconds while something runs, and kept beside the one before it
-//! until the assignment is gone. Nothing of it is written down. What is silent is decided by
+//! until the assignment is gone. What is silent is decided by
 //! [`yard_core::stall`]; connections are looked at only while nothing else is seen of an
 //! assignment, or while somebody asks.
 
@@ -110,6 +110,7 @@ struct AssignmentInfo {
     group: Group,
     /// The variable that all of its processes have, where there is no group.
     mark: String,
+    first_rank: u32,
     ranks: u32,
     /// UUIDs of its GPUs, and whether it has them for itself.
     gpus: Vec<String>,
@@ -147,6 +148,12 @@ pub struct GpuUse {
 /// What is told of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageReport {
+    /// The job.
+    pub job: JobId,
+    /// The first rank on this node.
+    pub first_rank: u32,
+    /// The UUIDs of the GPUs that only this attempt has, and whose utilization is zero.
+    pub idle_gpus: Vec<String>,
     /// The running task.
     pub task: TaskIndex,
     /// Its attempt.
@@ -214,6 +221,21 @@ impl Samples {
         let now_ms = boot_ms();
         self.0.asked_ms.store(now_ms, Ordering::Relaxed);
         self.lock().get(&id)?.told(now_ms)
+    }
+
+    /// The latest samples of all assignments.
+    pub fn all(&self, gpus: &Gpus) -> Vec<UsageReport> {
+        let now_ms = boot_ms();
+        let is_idle =
+            |uuid: &&String| gpus.get(*uuid).is_some_and(|it| !it.is_part && it.busy_percent == 0);
+        let report = |history: &SampleHistory| {
+            let whole = history.known.gpus.iter().filter(|_| history.known.has_whole_gpus);
+            Some(UsageReport {
+                idle_gpus: whole.filter(is_idle).cloned().collect(),
+                ..history.told(now_ms)?
+            })
+        };
+        self.lock().values().filter_map(report).collect()
     }
 
     fn is_asked(&self, now_ms: u64) -> bool {
@@ -326,6 +348,9 @@ impl SampleHistory {
     fn told(&self, now_ms: u64) -> Option<UsageReport> {
         let (task, attempt) = *self.known.tasks.get(self.now.position as usize)?;
         Some(UsageReport {
+            job: self.known.job,
+            first_rank: self.known.first_rank,
+            idle_gpus: Vec::new(),
             task,
             attempt,
             age_ms: now_ms.saturating_sub(self.now.at_ms),
@@ -363,6 +388,7 @@ fn known_of(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     let assignment = &orders.assignment;
     Some(AssignmentInfo {
         job: assignment.job,
+        first_rank: assignment.first_rank(),
         tasks: orders.chain.tasks().collect(),
         group: orders.settings.cgroups().find(&tag(id)),
         mark: mark(&orders.settings, &tag(id)),

@@ -2,9 +2,11 @@
 //! a kill, or are slow to prepare.
 
 use crate::driver::AssignmentStatus;
+use crate::session::metrics::Sampled;
 use crate::session::{Delays, Shared};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use yard_agent_shim::samples::{Gpu, Gpus, Running};
 use yard_common::limits::STUCK_TOLD_MAX;
@@ -17,7 +19,11 @@ use yard_runtime::shutdown::CancellationToken;
 /// Before the first sample, and after one that could not be taken.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    series: mpsc::Sender<Sampled>,
+    stop: CancellationToken,
+) {
     let mut next = RETRY_DELAY;
     loop {
         tokio::select! {
@@ -34,8 +40,10 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         let running: Vec<Running> = shares.iter().filter_map(running).collect();
         let gpus = gpus(&shared.facts.borrow());
         let (paths, samples) = (shared.paths.clone(), shared.samples.clone());
-        let taken = tokio::task::spawn_blocking(move || samples.take(&paths, &running, &gpus));
-        let taken = match taken.await {
+        let taken = tokio::task::spawn_blocking(move || {
+            (samples.take(&paths, &running, &gpus), samples.all(&gpus))
+        });
+        let (taken, reports) = match taken.await {
             Ok(taken) => taken,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
@@ -43,6 +51,7 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
                 continue;
             }
         };
+        let _ = series.try_send(Sampled { reports, wall_ms: yard_agent_sys::wall_ms() });
         for (id, position, report) in taken.news {
             match report {
                 StallReport::Silent(for_ms) => {

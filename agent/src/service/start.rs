@@ -10,11 +10,13 @@ use crate::fatal::Fatal;
 use crate::file_server::{self, FileServer};
 use crate::health::command::Command;
 use crate::health::xids::Xids;
+use crate::limits::SAMPLE_ROUNDS_MAX;
 use crate::peers::{Arbiter, Links, Listener};
 use crate::pool_images::PoolImages;
 use crate::session::certificate::Renewer;
 use crate::session::health::{Findings, Observer, conditions_of, judged, with_setup};
 use crate::session::lease::{LeaseRenewer, NewLease, times_of};
+use crate::session::metrics;
 use crate::session::node_facts::{self, MachineInfo};
 use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
 use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
@@ -93,6 +95,9 @@ impl Service {
             .inspect_machine(&options, &setup_file, &status, check_requests, self_check.subscribe())
             .await?;
         let paths = Paths::new(&options.directory);
+        if let Err(error) = metrics::prepare(&paths, &options.program) {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
+        }
         let trees = Arc::new(Trees::new(&paths));
         let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
         let shared = Arc::new(Shared {
@@ -153,7 +158,9 @@ impl Service {
         startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
         startup.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
         startup.spawn_cache_tasks(&shared, status.pool_images);
-        startup.tasks.spawn("samples", samples::run(shared.clone(), stop.clone()));
+        let (sampled, rounds) = mpsc::channel(SAMPLE_ROUNDS_MAX);
+        startup.tasks.spawn("samples", samples::run(shared.clone(), sampled, stop.clone()));
+        startup.tasks.spawn("metrics", metrics::run(shared.clone(), rounds, stop.clone()));
         let generation = startup.certificates.clone();
         let renewer = Renewer { shared: shared.clone(), identity, generation };
         startup.spawn_fallible("certificate", renewer.run(stop));

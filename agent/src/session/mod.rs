@@ -26,6 +26,7 @@ pub(crate) mod health;
 pub(crate) mod inventory_report;
 pub(crate) mod lease;
 mod lease_connection;
+pub(crate) mod metrics;
 pub(crate) mod node_facts;
 pub(crate) mod output;
 mod stream;

@@ -27,6 +27,7 @@ use yard_proto::internal::{
     RenewAgentCertificateRequest, RenewRequest, RenewResponse, SecretsRequest, SecretsResponse,
     TreePiece, Welcome, renew_response,
 };
+use yard_proto::internal::{PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::node_service_server::NodeService;
 use yard_runtime::identity::{Authority, Principal, Secret, key_sha256};
@@ -415,6 +416,13 @@ impl AgentService for Member {
         _: Request<RegistryLoginRequest>,
     ) -> Result<Response<RegistryLoginResponse>, Status> {
         Err(Status::unimplemented("no test has an image"))
+    }
+
+    async fn put_metrics(
+        &self,
+        _: Request<PutMetricsRequest>,
+    ) -> Result<Response<PutMetricsResponse>, Status> {
+        Ok(Response::new(PutMetricsResponse::default()))
     }
 
     async fn copy_logs(

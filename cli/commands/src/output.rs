@@ -22,3 +22,8 @@ pub fn put(text: &str) -> Result<(), Failure> {
 pub fn say(text: &str) {
     let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
 }
+
+/// Prints each text as a warning.
+pub(crate) fn warn<'a>(texts: impl IntoIterator<Item = &'a String>) {
+    texts.into_iter().for_each(|text| say(&format!("warning: {text}")));
+}

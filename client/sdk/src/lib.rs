@@ -28,6 +28,7 @@ pub mod hints;
 pub mod input;
 mod job;
 mod members;
+pub mod metrics;
 mod notice;
 pub mod pages;
 pub mod select;

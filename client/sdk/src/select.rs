@@ -218,11 +218,12 @@ async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
 
 async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     // One's own job goes before one of somebody else.
-    for mine in [true, false] {
+    for (history, mine) in [(false, true), (false, false), (true, true), (true, false)] {
         let request = v1::ListJobsRequest {
             page: Some(v1::Page { size: 1, ..v1::Page::default() }),
             name: name.to_string(),
             mine,
+            history,
             newest_first: true,
             ..v1::ListJobsRequest::default()
         };

@@ -181,6 +181,9 @@ features! {
     /// Watching for silence.
     Stalls = "stall limits" ["stall.warn", "stall.kill"],
         "leave the field out, and set a time_limit";
+    /// Metrics from logs and files, and external trackers.
+    Metrics = "metric sources and trackers" ["metrics", "tracker"],
+        "leave the field out, and read the values with `yard logs JOB`";
     /// Messages to webhooks.
     Notifications = "notifications" ["notify"],
         "leave the field out, and send the notification from a script after `yard wait JOB`";

@@ -4,6 +4,7 @@ use super::array::{Array, Sweep};
 use super::declare::record;
 use super::gang::{Alternative, NodeSelector, Nodes, RanksPerNode, Resources, Role};
 use super::json::Json;
+use super::metrics::{Metrics, Tracker};
 use super::policy::{After, Checkpoint, Isolation, Notify, Priority, Stall, Stop};
 use super::python::Python;
 use super::retry::Retry;
@@ -135,6 +136,11 @@ record! {
         outputs: Outputs = Outputs::default(),
         /// Size limit, retention and export of stdout and stderr.
         logs: Logs = Logs::DEFAULT,
+        /// Logs and files from which training metrics are read. `yard report` needs no setting. A
+        /// single value is short for `metrics.format`.
+        metrics: Option<Metrics> = None,
+        /// External experiment tracker in which all attempts of a task continue one run.
+        tracker: Option<Tracker> = None,
         /// Where the job stores checkpoints, and how they are requested. A single path is short for
         /// `checkpoint.dir`.
         checkpoint: Option<Checkpoint> = None,

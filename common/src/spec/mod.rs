@@ -46,6 +46,7 @@ pub mod gang;
 pub mod gpus;
 pub mod interpreter;
 pub mod job;
+pub mod metrics;
 pub mod placeholder;
 pub mod policy;
 pub mod problem;

@@ -47,6 +47,8 @@ mounts: []
 inputs: {}
 outputs: {}
 logs: { dir: null, max_per_rank: 1GiB, keep: 14d, mask_secrets: false }
+metrics: null
+tracker: null
 checkpoint: null
 isolation: fenced
 retry: { infra: 20, user: 0, preempted: unlimited, backoff: 10s..5m, on: {} }

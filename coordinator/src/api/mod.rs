@@ -9,6 +9,7 @@ mod agents;
 mod auth;
 mod cluster;
 mod code;
+mod history;
 mod holders;
 mod images;
 mod interactive;
@@ -24,6 +25,7 @@ mod users;
 mod volumes;
 
 pub(crate) use auth::AuthLayer;
+pub(crate) use jobs::{ended_attempts, job_details, job_labels};
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_BYTES_MAX};
 use crate::member::Member;
@@ -35,11 +37,13 @@ use yard_proto::internal::instance_service_server::InstanceServiceServer;
 use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;
 use yard_proto::v1::code_service_server::CodeServiceServer;
+use yard_proto::v1::history_service_server::HistoryServiceServer;
 use yard_proto::v1::holder_service_server::HolderServiceServer;
 use yard_proto::v1::image_service_server::ImageServiceServer;
 use yard_proto::v1::interactive_service_server::InteractiveServiceServer;
 use yard_proto::v1::job_service_server::JobServiceServer;
 use yard_proto::v1::machine_service_server::MachineServiceServer;
+use yard_proto::v1::metric_service_server::MetricServiceServer;
 use yard_proto::v1::node_service_server::NodeServiceServer;
 use yard_proto::v1::sample_service_server::SampleServiceServer;
 use yard_proto::v1::secret_service_server::SecretServiceServer;
@@ -78,6 +82,8 @@ pub(crate) fn routes(member: &Arc<Member>) -> Routes {
         .add_service(public!(NodeServiceServer))
         .add_service(public!(MachineServiceServer))
         .add_service(public!(SampleServiceServer))
+        .add_service(public!(MetricServiceServer))
+        .add_service(public!(HistoryServiceServer))
         .add_service(public!(ImageServiceServer))
         .add_service(public!(SecretServiceServer))
         .add_service(public!(HolderServiceServer))

@@ -66,8 +66,18 @@ pub(crate) async fn plan(
         if let Err(error) = replication::merge_attempts(member, *id).await {
             tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
         }
+        if let Err(error) = crate::history::pull(member, *id).await {
+            tracing::debug!(%id, error, "cannot fetch the job history for a backup");
+        }
     }
     plan.history = history(member, state);
+    crate::history::flush(member).await;
+    plan.database = Some(crate::history::backup::pages(&member.history));
+    member
+        .history
+        .problems()
+        .iter()
+        .for_each(|why| plan.summary.omitted.add(Data::Unknown, why, []));
     match scope.copies {
         true => add_copies(&mut plan, member, state, &survey).await?,
         false => omit_copies(&mut plan.summary, state, &survey.rows),

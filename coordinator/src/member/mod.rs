@@ -22,6 +22,7 @@ use self::recent_events::Recent;
 use self::user_limits::UserLimits;
 use crate::certificate::Certificate;
 use crate::env::Env;
+use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
 use crate::metrics::Metrics;
@@ -69,6 +70,8 @@ pub(crate) struct Member {
     pub(crate) recent: Recent,
     /// What is remembered of attempts.
     pub(crate) attempts: Attempts,
+    /// Finished jobs, metrics, usage and audit records.
+    pub(crate) history: History,
     /// Dry runs of the scheduler, for people who ask.
     pub(crate) dry_runs: DryRuns,
     /// What users do here at present.

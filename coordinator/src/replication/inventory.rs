@@ -254,7 +254,8 @@ async fn list(
     let entries = run_blocking(&*member.env, convert).await?;
     let problems = lock(&member.replication.problems).clone();
     let problems = problems.into_iter().map(|(kind, why)| (kind.name().to_string(), why));
-    Ok(Inventory { entries, problems: problems.collect(), is_legacy: false })
+    let history = member.history.problems().into_iter().take(1).map(|why| ("history".into(), why));
+    Ok(Inventory { entries, problems: problems.chain(history).collect(), is_legacy: false })
 }
 
 /// Each entry is encoded separately, so that a later version can add kinds.

@@ -6,6 +6,7 @@ use super::RestoreOptions;
 use crate::backup::{BackupError, Data, Directory, Evidence, Report, Source, code_of};
 use crate::data_dir::DataDir;
 use crate::env::Env;
+use crate::history::backup::{offline_pages, sink};
 use crate::log_replicas::LogReplicas;
 use crate::member::attempts::journal::{self, AttemptJournal};
 use crate::member::forgotten::LostJobs;
@@ -51,6 +52,7 @@ pub(super) async fn restore(
         logs: LogReplicas::new(dir.copies.clone(), Arc::clone(env)),
         wall_ms: env.wall_ms(),
     });
+    receiver.database = Some(sink(dir.history.clone(), &**env));
     let mut folders = options.copies_from.clone();
     let evidence = match source {
         Source::File(items) => {
@@ -68,6 +70,7 @@ pub(super) async fn restore(
         directory.send_code(&mut receiver, &trees).await;
         let is_wanted = |job| state.jobs.contains(job) || lost.contains(job);
         directory.send_copies(&mut receiver, is_wanted).await;
+        offline_pages(&DataDir::of(folder).history).for_each(|page| receiver.database_page(page));
         let path = DataDir::of(folder).attempts;
         match journal::read_offline(&path) {
             Ok(noted) => evidence.history.told(noted),

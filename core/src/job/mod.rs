@@ -182,6 +182,7 @@ impl JobPlan {
     /// of it is left on the node, which cannot be told apart within one allocation. Where the end
     /// of a task waits until its output is saved, the next one would wait too. Tasks with
     /// checkpoints are long, and each resumes from its own. Each task finds its image as it is.
+    /// The reader of metric sources serves one task.
     #[must_use]
     pub fn chains(&self) -> bool {
         self.shape.is_single_node()
@@ -189,6 +190,7 @@ impl JobPlan {
             && !self.saves()
             && self.checkpoint.is_none()
             && !self.has_image()
+            && !self.shape.place.needs.iter().flatten().any(|name| **name == *capability::METRICS)
     }
 }
 

@@ -7,12 +7,13 @@ use super::spec::{
     Bound, Checkpoint, GpuView, LaunchSpec, Limits, Output, Prepare, Program, RankPort, Starts,
     Stop, Variable,
 };
-use super::{Gang, Network, Wiring, launcher, shared};
+use super::{Gang, Network, Tracker, Wiring, launcher, shared};
 use crate::retry::CausePattern;
 use thiserror::Error;
 use yard_common::spec::JobSpec;
 use yard_common::spec::gang::{GpuIds, Visible};
 use yard_common::spec::interpreter::Interpreter;
+use yard_common::spec::metrics;
 use yard_common::spec::policy::{self, SignalName, StopTo};
 use yard_common::spec::run::{self, Launch};
 use yard_common::spec::scalar::Limit;
@@ -108,6 +109,8 @@ pub fn compile(
         image: spec.container().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
         gang_devices: network.map(Network::devices),
+        metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
+        tracker: spec.tracker.map(tracker),
     })
 }
 
@@ -175,6 +178,11 @@ fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
         checks_sharing: false,
         restored: false,
     }
+}
+
+fn tracker(tracker: metrics::Tracker) -> Box<Tracker> {
+    // The state knows the cluster.
+    Box::new(Tracker { name: tracker.as_str().into(), cluster: "".into() })
 }
 
 fn output(spec: &JobSpec) -> Output {

@@ -35,6 +35,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
+        (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (

@@ -114,6 +114,12 @@ pub struct LaunchSpec {
     /// If the command starts the ranks: the network devices of the whole gang, as UCX names them.
     #[n(31)]
     pub gang_devices: Option<Vec<Box<str>>>,
+    /// The logs and files that have the job's metrics.
+    #[n(32)]
+    pub metrics: Option<Box<super::MetricSources>>,
+    /// The job's external tracker.
+    #[n(33)]
+    pub tracker: Option<Box<super::Tracker>>,
 }
 
 /// A program that adds something to the words that it is called with, and runs the next one of its

@@ -66,6 +66,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::RESULTS, 40),
     (feature::PROVISIONING, 45),
     (feature::OPERATIONS, 45),
+    (feature::METRICS, 45),
 ];
 
 /// How the state is hashed at a feature level.

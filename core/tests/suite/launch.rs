@@ -104,6 +104,8 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         // The variables show the same network.
         interface: _,
         gang_devices: _,
+        metrics: _,
+        tracker: _,
     } = launch;
     let mut what = starts_of(starts);
     what += &format!("  program\n{}", program_of(program));

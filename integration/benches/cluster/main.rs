@@ -10,8 +10,10 @@ mod flushes;
 mod follow;
 mod greedy;
 mod ha;
+mod history;
 mod idle;
 mod latency;
+mod metrics;
 mod node;
 mod recovery;
 mod remove;
@@ -30,17 +32,20 @@ fn main() {
         ["greedy"] => greedy::run(),
         ["idle"] => idle::run(),
         ["ha"] => ha::run(),
+        ["history"] => history::run(),
+        ["metrics"] => metrics::run(),
         ["node"] => node::run(),
         ["recovery"] => recovery::run(),
         ["remove"] => remove::run(),
-        // This very program is what the jobs of `latency` and of `follow` run.
+        // This very program is what the jobs of `latency`, `follow` and `metrics` run.
         ["stamp", folder] => latency::stamp(now, folder.as_ref()),
         ["flood", folder] => follow::flood(folder.as_ref()),
+        ["report"] => metrics::report(),
         // Whoever runs all benchmarks of the workspace starts no clusters by that.
         _ => {
             println!(
-                "# give one of: code, follow, greedy, ha, idle, latency, node, recovery, remove, \
-                 throughput"
+                "# give one of: code, follow, greedy, ha, history, idle, latency, metrics, node, \
+                 recovery, remove, throughput"
             )
         }
     }

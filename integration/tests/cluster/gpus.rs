@@ -595,3 +595,22 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     assert!(String::from_utf8_lossy(&ran.stderr).contains("nothing was verified"), "{ran:?}");
     assert_eq!(ran.status.code(), Some(1));
 }
+
+#[test]
+fn idle_gpus_show_in_the_series_and_in_the_usage() {
+    let Lab { cluster, .. } = &Lab::new(2, "");
+    // A short stall warning makes the agent sample every second.
+    let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
+    let row = await_some("idle time is recorded", || {
+        Some(cluster.json(&["usage"])["items"][0].take())
+            .filter(|it| it["idle_gpu_hours"].as_f64() > Some(0.0))
+    });
+    let hours = |key: &str| row[key].as_f64().unwrap();
+    assert!(row["gpu_model"] != "" && hours("idle_gpu_hours") < hours("gpu_hours"), "{row}");
+    assert!((hours("gpu_hours") / hours("cpu_hours") - 20.0).abs() < 1e-6, "{row}");
+    let names = cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).ok().out;
+    assert!(
+        names.starts_with("system/cpus\nsystem/gpu_memory_bytes\nsystem/gpu_percent\n"),
+        "{names}"
+    );
+}

@@ -42,6 +42,7 @@ mod launch_warnings;
 mod manual;
 mod manual_setup;
 mod members;
+mod metrics;
 mod missing_paths;
 mod mounts;
 mod mpi;

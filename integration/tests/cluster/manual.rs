@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 28] = [
+const PAGES: [&str; 31] = [
     "README.md",
     "docs/README.md",
     "docs/checkpoints.md",
@@ -33,14 +33,17 @@ const PAGES: [&str; 28] = [
     "docs/concepts.md",
     "docs/downloads.md",
     "docs/elastic-jobs.md",
+    "docs/experiments.md",
     "docs/huggingface-lightning.md",
     "docs/interactive.md",
     "docs/jax.md",
     "docs/job-runtime.md",
     "docs/launchers.md",
+    "docs/metrics.md",
     "docs/nccl.md",
     "docs/operating/autoscaling.md",
     "docs/operating/teams.md",
+    "docs/operating/usage.md",
     "docs/outputs.md",
     "docs/pipelines.md",
     "docs/python.md",
@@ -207,9 +210,11 @@ guides! {
     concepts: "docs/concepts.md",
     downloads: "docs/downloads.md",
     elastic_jobs: "docs/elastic-jobs.md",
+    experiments: "docs/experiments.md",
     interactive: "docs/interactive.md",
     job_runtime: "docs/job-runtime.md",
     launchers: "docs/launchers.md",
+    metrics: "docs/metrics.md",
     nccl: "docs/nccl.md",
     outputs: "docs/outputs.md",
     pipelines: "docs/pipelines.md",
@@ -218,6 +223,7 @@ guides! {
     storage: "docs/storage.md",
     sweeps: "docs/sweeps.md",
     troubleshooting: "docs/troubleshooting.md",
+    usage: "docs/operating/usage.md",
 }
 
 #[test]

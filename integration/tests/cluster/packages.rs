@@ -72,6 +72,9 @@ fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {
     let made = fs::metadata(place.trim()).expect("it stays").modified().expect("a time");
     assert_eq!(run(), first);
     assert_eq!(fs::metadata(place.trim()).unwrap().modified().unwrap(), made, "it is made once");
+    let plain = cluster.submit(&["--hold", "--", "true"]).to_string();
+    let differences = cluster.yard(&["diff", "@2", &plain, "-o", "csv"]).ok().out;
+    assert!(differences.contains("\npackages.greet,1.0,\n"), "{differences}");
 }
 
 #[test]

@@ -28,13 +28,16 @@ pub(super) fn latest(job: &Job) -> Option<v1::Checkpoint> {
     task_checkpoint(job, *task)
 }
 
-/// Adds what the state knows of an attempt's checkpoints to its launch spec.
+/// Adds what the state knows of an attempt's checkpoints and tracker to its launch spec.
 pub(super) fn with_state(
     mut launch: LaunchSpec,
     state: &State,
     job: &Job,
     allocation: &Allocation,
 ) -> LaunchSpec {
+    if let Some((tracker, cluster)) = launch.tracker.as_mut().zip(state.cluster) {
+        tracker.cluster = cluster.to_string().chars().take(12).collect();
+    }
     let Some(own) = &mut launch.checkpoint else { return launch };
     own.reports = job.plan.checkpoint.is_some();
     let mut needs = job.plan.shape.place.needs.iter().flatten();

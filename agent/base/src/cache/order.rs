@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Bytes of an answer: far more than it takes to name an entry for each input.
-const ANSWER_BYTES_MAX: u64 = 64 * 1024;
+const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes an order into the directory of a shim. Returns what the program gets as its input.
 pub fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {

@@ -52,6 +52,15 @@ impl Refusal {
     pub const UNREACHABLE: u8 = 69;
     /// The shim does not take it.
     pub const REFUSED: u8 = 1;
+
+    pub(super) fn unreachable(socket: &Path, error: &io::Error) -> Refusal {
+        Refusal {
+            exit: Refusal::UNREACHABLE,
+            message: format!("cannot reach the attempt at {}: {error}", socket.display()),
+            hint: "the attempt may have finished, or this process runs as a different user \
+                   than the job",
+        }
+    }
 }
 
 /// Stands in for `ssh`, with the arguments `HOST WORD...`, and ends as the program on the other
@@ -87,7 +96,9 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
     else {
         return Err(Refusal {
             exit: Refusal::USAGE,
-            message: "yard report works only inside a rank of a job with checkpoints".into(),
+            message:
+                "--checkpoint and --progress work only inside a rank of a job with checkpoints"
+                    .into(),
             hint: "call it in the command of a job that has checkpoint: { dir: /path }",
         });
     };
@@ -107,12 +118,7 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
             Ok(())
         }
         Ok((_, Some(message))) => Err(Refusal { exit: Refusal::REFUSED, message, hint: "" }),
-        Err(error) => Err(Refusal {
-            exit: Refusal::UNREACHABLE,
-            message: format!("cannot reach the attempt at {}: {error}", socket.display()),
-            hint: "the attempt may have finished, or this process runs as a different user \
-                 than the job",
-        }),
+        Err(error) => Err(Refusal::unreachable(&socket, &error)),
     }
 }
 
@@ -183,14 +189,19 @@ fn reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
 }
 
 fn ask(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
+    exchange(connect(path)?, request)
+}
+
+/// Connects to a socket of the shim.
+pub fn connect(path: &Path) -> io::Result<UnixStream> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::other("YARD_SOCKET is not a valid socket path"));
+        return Err(io::Error::other("not a valid socket path"));
     };
     // An address holds 108 bytes; a directory may be deeper.
     // The job's user may pass through it, and not read it.
     let directory = OpenOptions::new().read(true).custom_flags(O_PATH).open(directory)?;
     let short = format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), name.display());
-    exchange(UnixStream::connect(short)?, request)
+    UnixStream::connect(short)
 }
 
 pub(crate) fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<(u8, Option<String>)> {

@@ -7,6 +7,7 @@
 
 pub mod call;
 pub mod message;
+pub mod metrics;
 pub mod record;
 
 /// That program; empty: the machine that built this one could not link it.

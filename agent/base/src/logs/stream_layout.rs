@@ -80,7 +80,8 @@ impl StreamLayout {
         change: impl FnOnce(StreamLayout) -> Option<StreamLayout>,
     ) -> io::Result<StreamLayout> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        // It holds only offsets, which the job's reader of metrics needs.
+        options.read(true).write(true).create(true).truncate(false).mode(0o644);
         let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(beside(stream))?;
         // Dropped with the file.
         file.lock()?;

@@ -16,18 +16,21 @@ pub struct Activation {
     pub variables: Vec<(String, String)>,
     /// How the environment differs from what the job asked for.
     pub warnings: Vec<String>,
+    /// The installed distributions, as `name-version`.
+    pub packages: Vec<String>,
 }
 
 impl Activation {
     /// The line in which the installing program reports it.
     pub(crate) fn line(&self) -> String {
-        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings]).to_string()
+        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings, self.packages])
+            .to_string()
     }
 
     /// Reads the report for the environment in a directory.
     pub fn read(directory: PathBuf, line: &str) -> Option<Activation> {
-        let (is_conda, paths, variables, warnings) = serde_json::from_str(line).ok()?;
-        Some(Activation { directory, is_conda, paths, variables, warnings })
+        let (is_conda, paths, variables, warnings, packages) = serde_json::from_str(line).ok()?;
+        Some(Activation { directory, is_conda, paths, variables, warnings, packages })
     }
 
     /// The warnings for the standard error of the first rank, where `yard run` shows them.

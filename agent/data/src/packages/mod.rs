@@ -160,6 +160,8 @@ fn make(order: &Order, answer: &mut Answer) -> Result<(), Failure> {
         None => Default::default(),
     };
     activation.warnings.extend(warning.into_iter().chain(ready.warnings));
+    activation.packages = overlay::distributions(&ready.directory);
+    activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
     let overlay = overlay::Overlay::beside(&code);
     overlay.activate(&ready.directory, uv.as_deref(), &order.options, &mut activation)?;
     let failed = |error| Failure::of_node(format!("cannot report the environment: {error}"));

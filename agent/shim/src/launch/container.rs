@@ -78,7 +78,10 @@ impl Sandbox {
     pub(super) fn rank_words(&self, variables: &Variables) -> Vec<String> {
         let is_asked = self.launch.image.as_ref().is_some_and(|image| image.entrypoint);
         let front = self.container.iter().filter(|_| is_asked).flat_map(|it| &it.config.entrypoint);
-        let words = front.cloned().chain(self.words(self.program(), variables));
+        let words = front
+            .cloned()
+            .chain(self.tracker_wrapper())
+            .chain(self.words(self.program(), variables));
         words.chain(self.resume_arguments().into_iter().flatten()).collect()
     }
 }

@@ -8,6 +8,7 @@ use super::{checkpoint, virtual_env};
 use std::collections::BTreeMap;
 use std::path::Path;
 use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_core::launch::Variable;
 
 /// The variables of one process.
@@ -31,6 +32,7 @@ impl Sandbox {
         self.set_account(&mut all);
         self.set_image(&mut all);
         self.set_job(task, &mut all);
+        self.set_tracker(task.task, &mut all);
         self.set_gang(&mut all);
         self.set_gpus(local_rank, &mut all);
         if let Some(local_rank) = local_rank {
@@ -56,6 +58,10 @@ impl Sandbox {
             }
         }
         self.set_libraries(&mut all);
+        // For `yard report`. It comes last, so that it hides no program of the job.
+        if let Some(path) = all.get_mut("PATH") {
+            path.push_str(&format!(":{}", self.programs().display()));
+        }
         if let Some(first) = self.wrappers() {
             let others = all.get("PATH").map_or("", String::as_str);
             let path = format!("{}:{others}", first.display());
@@ -104,6 +110,7 @@ impl Sandbox {
         set(all, "YARD_ROLE", &assignment.group_name);
         let logs = task.files.directory.display();
         set(all, "YARD_LOG_DIR", &logs);
+        set(all, "YARD_METRICS_SOCKET", self.home.join(METRICS_SOCKET).display());
         set(all, "AZ_BATCHAI_STDOUTERR_DIR", &logs);
         if let Some(checkpoint) = &self.launch.checkpoint {
             let directory = self.checkpoint_directory(checkpoint, task.task, task.attempt);

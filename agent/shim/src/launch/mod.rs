@@ -16,6 +16,7 @@ mod cpus;
 mod environment;
 mod interface;
 mod job_text;
+mod metrics;
 mod mpi;
 pub(crate) mod mpi_kind;
 mod offer;
@@ -24,6 +25,7 @@ mod orders;
 mod port;
 mod sandbox;
 mod task;
+mod tracker;
 mod virtual_env;
 
 pub use assignment::{Assignment, GangNode, ShownTasks, TaskParams};

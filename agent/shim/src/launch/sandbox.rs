@@ -248,6 +248,14 @@ impl Sandbox {
         has_any.then(|| self.home.join(WRAPPERS))
     }
 
+    /// A directory in which the job finds a program named `yard`.
+    pub(super) fn programs(&self) -> PathBuf {
+        match self.launch.image {
+            Some(_) => self.home.join(WRAPPERS),
+            None => Paths::new(&self.orders.settings.root).programs(),
+        }
+    }
+
     /// `yard` as the job's processes can run it: in an image, a small one that needs no library.
     pub(crate) fn own_program(&self) -> PathBuf {
         match self.launch.image {

@@ -57,6 +57,8 @@ pub(crate) struct Process {
     pub(crate) is_privileged: bool,
     /// Whether it is the node's own program, which no image has.
     pub(crate) is_of_node: bool,
+    /// Whether it gets the root directory of the job's image as its extra file descriptor.
+    pub(crate) reads_image: bool,
 }
 
 /// A pipe by which a process that a launcher starts finds its own output.
@@ -523,6 +525,7 @@ pub(super) fn process(
         directory: None,
         is_privileged: false,
         is_of_node: false,
+        reads_image: false,
     })
 }
 

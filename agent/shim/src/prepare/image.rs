@@ -34,9 +34,7 @@ impl Step for Mount {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
-        if sandbox.socket().is_some() {
-            scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
-        }
+        scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
         let order = order(sandbox, &image, brought(sandbox)?)?;
         let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
         let path = sandbox.home.join(ORDER);

@@ -17,6 +17,7 @@ mod gang;
 mod image;
 mod inputs;
 mod limits;
+mod metrics;
 mod mounts;
 mod namespaces;
 mod network_check;
@@ -74,6 +75,7 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &command::Command,
     &checkpoints::ChooseResume,
     &checkpoints::AdoptResume,
+    &metrics::Baseline,
     &network_check::TorchProbe,
     &network_check::NetworkCheck,
     &network_check::AllReduce,

@@ -8,6 +8,7 @@ fn sample(at_ms: u64, position: u32, cpu_us: u64, log_bytes: u64) -> Sample {
 
 fn known() -> AssignmentInfo {
     AssignmentInfo {
+        first_rank: 0,
         job: JobId(1),
         tasks: (3..6).map(|task| (task, AttemptNumber(1))).collect(),
         group: yard_agent_base::cgroup::Support::none().find("x"),

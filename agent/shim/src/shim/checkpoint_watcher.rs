@@ -19,13 +19,13 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
 /// How long the watcher has for its last scan after the ranks have exited.
-const FINISH_MS: u64 = 3_000;
+pub(super) const FINISH_MS: u64 = 3_000;
 /// How often it is signalled meanwhile. It misses a signal that arrives while it starts.
 const SIGNAL_EVERY_MS: u64 = 20;
 
-/// The state of the watcher. A task with checkpoints has an assignment to itself.
+/// The state of a process that scans files next to the ranks. Its task has an assignment to itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum CheckpointWatcher {
+pub(super) enum Watcher {
     #[default]
     NotStarted,
     Running(i32),
@@ -36,24 +36,24 @@ pub(super) enum CheckpointWatcher {
     Ended,
 }
 
-impl CheckpointWatcher {
+impl Watcher {
     /// Whether this is its process.
     pub(super) fn is(self, other: i32) -> bool {
         matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == other)
     }
 
     /// The ranks have exited. Returns whether the end of the task has to wait for the last scan.
-    pub(super) fn finish(&mut self) -> bool {
+    pub(super) fn finish(&mut self, timeout_ms: u64) -> bool {
         let now_ms = sys::boot_ms();
         if let Self::Running(pid) = *self {
-            *self = Self::Finishing { pid, until_ms: now_ms + FINISH_MS };
+            *self = Self::Finishing { pid, until_ms: now_ms + timeout_ms };
         }
         let Self::Finishing { pid, until_ms } = *self else { return false };
         process::send(pid, FINISH_SIGNAL as i32);
         now_ms < until_ms
     }
 
-    /// When [`CheckpointWatcher::finish`] has to be called again.
+    /// When [`Watcher::finish`] has to be called again.
     pub(super) fn due_ms(self) -> Option<u64> {
         matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + SIGNAL_EVERY_MS)
     }
@@ -63,14 +63,14 @@ impl Shim {
     /// Starts the watcher once the ranks run, if the job needs one on this node.
     pub(super) fn start_checkpoint_watcher(&mut self) {
         let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running) else { return };
-        if self.reports.watcher != CheckpointWatcher::NotStarted {
+        if self.reports.watcher != Watcher::NotStarted {
             return;
         }
         let started = start(sandbox, running.plan.processes.first()).unwrap_or_else(|error| {
             log(format_args!("cannot start the checkpoint watcher: {error}"));
             None
         });
-        self.reports.watcher = started.map_or(CheckpointWatcher::Ended, CheckpointWatcher::Running);
+        self.reports.watcher = started.map_or(Watcher::Ended, Watcher::Running);
     }
 
     /// A process was reaped. Returns whether it is the watcher, which may fail the attempt.
@@ -78,7 +78,7 @@ impl Shim {
         if !self.reports.watcher.is(pid) {
             return false;
         }
-        self.reports.watcher = CheckpointWatcher::Ended;
+        self.reports.watcher = Watcher::Ended;
         let failures = [(EXIT_JOB_ERROR, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
         for (code, step) in failures {
             if status == WaitStatus::Exited(code.into()) {

@@ -28,6 +28,7 @@ pub mod gang;
 mod journal;
 mod kill_timer;
 pub mod message;
+mod metrics;
 mod mpi_watch;
 mod output;
 mod pipes;

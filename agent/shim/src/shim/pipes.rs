@@ -241,6 +241,12 @@ impl Pipes {
         count > 0
     }
 
+    /// Writes all that the pipes hold to the logs.
+    pub(super) fn drain(&mut self) {
+        let mut reads = 0..READS_LAST;
+        while reads.next().is_some() && self.pump() {}
+    }
+
     /// Reads from pipes in turn, as far as there is room.
     fn read(&mut self) {
         let mut bytes = [0; READ_BYTES];
@@ -272,8 +278,7 @@ impl Pipes {
 
     /// Writes down what is left of ranks that have ended, and lets go of their pipes.
     pub(super) fn finish(&mut self) {
-        let mut reads = 0..READS_LAST;
-        while reads.next().is_some() && self.pump() {}
+        self.drain();
         let Pipes { news, watches, order, .. } = std::mem::take(self);
         // One that is watched stays in the kernel's memory.
         for watch in watches {

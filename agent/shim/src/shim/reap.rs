@@ -2,6 +2,7 @@
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
+use super::checkpoint_watcher::FINISH_MS;
 use super::message::FromShim;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason};
@@ -73,6 +74,7 @@ impl Shim {
     fn other_ended(&mut self, pid: i32, status: WaitStatus) {
         if self.mpi_watch_ended(pid, status)
             || self.checkpoint_watcher_ended(pid, status)
+            || self.metric_reader_ended(pid, status)
             || self.rank_server_ended(pid, status)
         {
             return;
@@ -130,6 +132,7 @@ impl Shim {
         looks
             || serves
             || self.reports.watcher.is(pid)
+            || self.metrics.reader.is(pid)
             || process::stat(pid).is_some_and(|fact| self.exec_sessions.has_session(fact.session))
     }
 
@@ -152,7 +155,10 @@ impl Shim {
             return Ok(());
         }
         running.mpi_watch.end();
-        if !self.is_killing && self.reports.watcher.finish() {
+        if !self.is_killing
+            && (self.reports.watcher.finish(FINISH_MS)
+                | self.metrics.finish_reader(&mut self.pipes))
+        {
             return Ok(());
         }
         if self.rank_server.as_mut().is_some_and(RankServer::dismiss) {
@@ -161,6 +167,9 @@ impl Shim {
         }
         if self.is_empty() {
             // Under a kill, the last word is still to be said.
+            if self.finish_metrics() {
+                return Ok(());
+            }
             self.is_killing = self.journal.history.killing.is_some();
             return self.task_over();
         }

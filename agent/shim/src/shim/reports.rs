@@ -5,7 +5,7 @@
 //! after this shim has died.
 
 use super::CHECKPOINT;
-use super::checkpoint_watcher::CheckpointWatcher;
+use super::checkpoint_watcher::Watcher;
 use super::message::FromShim;
 use super::run::Shim;
 use crate::limits::{
@@ -42,7 +42,7 @@ pub(super) struct Reports {
     /// Reports that wait for a write-back volume, in the order of their arrival.
     uploading: Vec<Uploading>,
     /// The process that reports for a job with `checkpoint.format`.
-    pub(super) watcher: CheckpointWatcher,
+    pub(super) watcher: Watcher,
 }
 
 /// A report that is accepted once the files written before it are uploaded. Its process waits

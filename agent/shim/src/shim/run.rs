@@ -7,6 +7,7 @@ use super::gang::{Barrier, Gang};
 use super::journal::Journal;
 use super::kill_timer::KillTimer;
 use super::message::FromShim;
+use super::metrics::Metrics;
 use super::pipes::Pipes;
 use super::preparation::Preparation;
 use super::rank_server::RankServer;
@@ -73,6 +74,7 @@ pub(super) struct Shim {
     pub(super) signal_by_ms: Option<u64>,
     /// What the job has reported of its checkpoints.
     pub(super) reports: Reports,
+    pub(super) metrics: Metrics,
     /// A start waits for the lease.
     pub(super) waits_for_lease: bool,
     /// Processes are being killed, and looked at again.
@@ -117,6 +119,7 @@ impl Shim {
             time_limit_ms: None,
             signal_by_ms: None,
             reports: Reports::default(),
+            metrics: Metrics::default(),
             waits_for_lease: false,
             is_killing: false,
             kill_timer: KillTimer::default(),
@@ -128,7 +131,8 @@ impl Shim {
 
     /// The orders can be carried out.
     pub(super) fn on_assigned(&mut self, assigned: Assigned) -> Result<(), ShimError> {
-        let Assigned { sandbox, jobs, gang, exec_sessions } = assigned;
+        let Assigned { sandbox, jobs, gang, exec_sessions, metrics } = assigned;
+        self.metrics = Metrics::new(metrics);
         self.remote_exec = RemoteExec::new(jobs);
         self.gang = gang;
         self.exec_sessions = ExecSessions::new(exec_sessions);
@@ -165,12 +169,15 @@ impl Shim {
             self.serve_reports();
             self.go_on()?;
             self.start_checkpoint_watcher();
+            self.start_metric_reader();
+            self.serve_metrics();
             self.look_at_output();
             self.make_durable()?;
             self.journal.tell_events(self.running.is_some() || self.may_start());
             self.settle();
         }
         self.remote_exec.close();
+        self.finish_metrics();
         self.gang.iter_mut().for_each(Gang::close);
         Ok(())
     }
@@ -210,13 +217,14 @@ impl Shim {
         let mut due_ms = self.due_ms();
         while self.is_only_written_to(due_ms)? {
             self.pump_output();
+            self.serve_metrics();
             if self.answer_ranks() {
                 break;
             }
             // A rank that has come to a barrier meanwhile would wait there until something else
             // happens. Never later than before: ranks that write all the time would put it off.
             let of_ranks = self.rank_server.as_ref().and_then(RankServer::due_ms);
-            due_ms = due_ms.into_iter().chain(of_ranks).min();
+            due_ms = due_ms.into_iter().chain(of_ranks).chain(self.metrics.due_ms()).min();
         }
         self.pump_output();
         Ok(())
@@ -244,6 +252,7 @@ impl Shim {
         }
         let others = fds.len();
         self.pipes.add_to(&mut fds);
+        self.metrics.add_to(&mut fds);
         if let Some(server) = &self.rank_server {
             server.add_to(&mut fds);
         }
@@ -298,6 +307,7 @@ impl Shim {
             exec_sessions,
             checkpoint,
             self.reports_due_ms(),
+            self.metrics.due_ms(),
             limit,
             background,
         ];

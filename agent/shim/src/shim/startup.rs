@@ -21,7 +21,7 @@ use yard_agent_base::cgroup::CgroupError;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::{DETAIL, EXEC_SOCKET, GANG, RECORD, SOCKET};
+use yard_agent_base::shim_dir::{DETAIL, EXEC_SOCKET, GANG, METRICS_SOCKET, RECORD, SOCKET};
 use yard_agent_base::task_files::explain;
 use yard_agent_base::wire::{self, Wire, short_path};
 use yard_agent_sys as sys;
@@ -121,6 +121,7 @@ pub(super) struct Assigned {
     pub(super) jobs: Option<UnixListener>,
     pub(super) gang: Option<Gang>,
     pub(super) exec_sessions: UnixListener,
+    pub(super) metrics: UnixListener,
 }
 
 fn read_orders(directory: &Path) -> Result<Orders, PrepareError> {
@@ -164,7 +165,11 @@ fn assign_parts(orders: Orders, directory: &Path, home: &File) -> Result<Assigne
     let gang = is_linked.then(|| join_gang(orders, home, directory)).transpose()?;
     let failed = |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
     let exec_sessions = listen(home, directory, EXEC_SOCKET).map_err(failed)?;
-    Ok(Assigned { sandbox, jobs, gang, exec_sessions })
+    let path = directory.join(METRICS_SOCKET);
+    let failed = |source| PrepareError::Scratch { path: path.clone(), source };
+    let metrics = listen(home, directory, METRICS_SOCKET).map_err(failed)?;
+    sandbox.account.give(&path)?;
+    Ok(Assigned { sandbox, jobs, gang, exec_sessions, metrics })
 }
 
 /// Where the other nodes of the gang find this shim: on one machine by themselves, else through

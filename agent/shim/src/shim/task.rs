@@ -491,6 +491,8 @@ pub(super) fn start_on(
     let directory = if is_outside { c"/" } else { &sandbox.directory };
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
     let mounts = root.map(|root| &root.mounts).or(sandbox.mounts.as_ref()).map(AsFd::as_fd);
+    let image = sandbox.container.as_ref().filter(|_| process.reads_image);
+    let keeps = image.map(|it| it.root.directory.as_fd()).or(keeps);
     // Root's helpers start outside of the job's mounts: see `sys::JobMounts`.
     let (mounts, keeps) = if process.is_privileged { (None, mounts) } else { (mounts, keeps) };
     sys::start(&Program {

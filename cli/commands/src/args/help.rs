@@ -9,9 +9,12 @@ pub(super) const GROUPS: [(&str, &str); 6] = [
         "run submit wait cancel retry set hold release suspend resume requeue checkpoint report \
          exec forward rm",
     ),
-    ("Inspect jobs", "ls show why logs top results events"),
+    ("Inspect jobs", "ls show why logs top metrics results diff experiment tensorboard events"),
     ("Manage data", "files mount fileserver secret image"),
-    ("Administer the cluster", "node pool machine queue workspace user service cluster"),
+    (
+        "Administer the cluster",
+        "node pool machine queue workspace user service cluster usage audit",
+    ),
     ("Run daemons", "dev coordinator agent provider"),
     ("Set up and get help", "login config init schema completion doctor explain help"),
 ];

@@ -1,5 +1,6 @@
 //! Commands about jobs.
 
+use super::{PastTime, SortArgs};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use std::num::NonZeroUsize;
@@ -295,15 +296,29 @@ pub struct LsArgs {
     /// Include the jobs of all users
     #[arg(long, short)]
     pub all_users: bool,
-    /// Include all finished jobs that the cluster still retains
+    /// Include all finished jobs in the history
     #[arg(long)]
     pub all: bool,
     /// List only jobs in these states, e.g. queued,running
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub state: Vec<String>,
-    /// Include jobs that finished within this period
-    #[arg(long, value_name = "DURATION", default_value = "1d", conflicts_with = "all")]
-    pub since: DurationMs,
+    /// Include jobs that finished since a date in UTC (2027-01-31), or within a duration [default:
+    /// 1d, unless --all or --until is given]
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<PastTime>,
+    /// List only jobs that finished before this date, or longer ago than this duration
+    #[arg(long, value_name = "TIME", conflicts_with = "jobs")]
+    pub until: Option<PastTime>,
+    /// List only jobs with this label; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", conflicts_with = "jobs")]
+    pub label: Vec<String>,
+    /// List only jobs of this experiment
+    #[arg(long, conflicts_with = "jobs", value_parser = NonEmptyStringValueParser::new())]
+    pub experiment: Option<String>,
+    /// List only this many of the newest matching jobs
+    #[arg(long, value_name = "N", conflicts_with = "jobs")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub limit: Option<u32>,
     /// List only jobs in this queue
     #[arg(long)]
     pub queue: Option<String>,
@@ -390,14 +405,22 @@ pub struct JobsArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("news").required(true).args(["checkpoint", "progress"]))]
+#[command(group = clap::ArgGroup::new("news").required(true).multiple(true)
+    .args(["values", "total_steps", "checkpoint", "progress"]))]
 pub struct ReportArgs {
+    /// Metrics to record, e.g. loss=0.31
+    #[arg(value_name = "NAME=VALUE")]
+    pub values: Vec<String>,
     /// Location of a complete checkpoint: a URI, or a path relative to $YARD_CHECKPOINT_DIR
-    #[arg(long, value_name = "URI", requires = "step")]
+    #[arg(long, value_name = "URI", requires = "step", conflicts_with = "progress")]
     pub checkpoint: Option<String>,
-    /// Training step of the checkpoint; must not decrease during an attempt
+    /// Training step. A checkpoint's must not decrease during an attempt [default for a metric: its
+    /// previous step plus 1]
     #[arg(long, value_name = "N")]
     pub step: Option<u64>,
+    /// Step at which the training will finish, for the progress in `yard show`
+    #[arg(long, value_name = "N")]
+    pub total_steps: Option<u64>,
     /// Wait until the checkpoint is published, so that older ones can be deleted. With --progress,
     /// wait until this node's volumes have uploaded all closed files
     #[arg(long)]
@@ -484,6 +507,8 @@ pub struct ResultsArgs {
     /// Job id, name, `last` or `@N`
     #[arg(value_name = "JOB")]
     pub job: String,
+    #[command(flatten)]
+    pub sort: SortArgs,
 }
 
 #[derive(Debug, Args)]

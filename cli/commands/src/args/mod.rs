@@ -8,6 +8,7 @@ mod admin;
 mod daemon;
 mod files;
 mod help;
+mod history;
 mod images;
 mod job;
 mod machines;
@@ -20,6 +21,7 @@ mod users;
 pub use admin::*;
 pub use daemon::*;
 pub use files::*;
+pub use history::*;
 pub use images::*;
 pub use job::*;
 pub use machines::*;
@@ -114,7 +116,7 @@ pub enum Command {
     Forward(ForwardArgs),
     /// Ask running jobs to save a checkpoint
     Checkpoint(JobsArgs),
-    /// Report a checkpoint from inside a job, for the next attempt to resume from
+    /// Report metrics or a checkpoint from inside a job
     Report(ReportArgs),
     /// Cancel jobs or array tasks
     Cancel(CancelArgs),
@@ -134,9 +136,22 @@ pub enum Command {
     Wait(WaitArgs),
     /// Resubmit a finished job, or only its failed tasks
     Retry(RetryArgs),
-    /// Show the parameters and result of each task of an array or sweep
+    /// Show the parameters, result and metrics of each task of an array or sweep
     Results(ResultsArgs),
-    /// Delete finished jobs, with their logs and outputs
+    /// Chart a job's training metrics, or print them as CSV or JSON
+    Metrics(MetricsArgs),
+    /// Compare the spec, code, packages, image and result of two jobs
+    Diff(DiffArgs),
+    /// View the metrics of jobs or experiments in TensorBoard
+    Tensorboard(TensorboardArgs),
+    /// List, compare and delete groups of related jobs
+    #[command(subcommand)]
+    Experiment(ExperimentCommand),
+    /// Show GPU-hours, CPU-hours and cost, and the share lost to failures and idle GPUs
+    Usage(UsageArgs),
+    /// Show who changed what in the cluster
+    Audit(AuditArgs),
+    /// Delete finished jobs, with their logs, outputs and metrics
     Rm(JobsArgs),
     /// List, inspect, drain, invite and remove nodes
     #[command(subcommand)]

@@ -1,15 +1,19 @@
 //! Jobs as they are: `ls`, `show`, `why`, `results`.
 
-use crate::args::{LsArgs, ResultsArgs, ShowArgs, WhyArgs};
+use super::{history, metrics};
+use crate::args::{LsArgs, PastTime, ResultsArgs, ShowArgs, SortArgs, WhyArgs};
 use crate::failure::Failure;
 use crate::output::{put, say};
 use crate::session::{Session, all_pages};
+use std::collections::BTreeMap;
 use yard_common::spec::JobSpec;
 use yard_present::output::{Format, Row};
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 use yard_sdk::select::{resolve, resolve_one};
+
+const DAY_MS: u64 = 86_400_000;
 
 /// Lists jobs.
 pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> {
@@ -30,34 +34,46 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
     if let Some(owner) = args.owner.as_ref().filter(|_| jobs.is_empty()) {
         say(&format!("note: no matching jobs of a user named {owner:?} are visible to you"));
     }
-    let listing = view::job::listing(&jobs, &now);
-    match session.format {
-        Format::Table if args.wide => put(&listing.render(Format::Wide))?,
-        _ => session.list(&listing)?,
+    let mut listing = view::job::listing(&jobs, &now);
+    let format =
+        if args.wide && session.format == Format::Table { Format::Wide } else { session.format };
+    if format == Format::Wide {
+        let single = jobs.iter().filter(|job| !job.is_array && job.attempt > 0);
+        let latest = metrics::latest(session, &single.map(|job| job.id).collect::<Vec<_>>()).await;
+        let by_job: BTreeMap<_, _> = latest.iter().map(|it| (it.job_id, it)).collect();
+        let tasks: Vec<_> = jobs.iter().map(|job| by_job.get(&job.id).copied()).collect();
+        if latest.iter().any(|task| !task.values.is_empty()) {
+            view::metrics::add_brief_columns(&mut listing, &tasks);
+        }
     }
+    put(&listing.render(format))?;
     Ok(0)
 }
 
 async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
     let states: Result<Vec<i32>, Failure> = args.state.iter().map(|word| state(word)).collect();
+    let (since_wall_ms, ended_until_wall_ms) = history::period(args.since, args.until)?;
+    let history = args.all || args.since.is_some() || args.until.is_some();
+    // A duration counts from the cluster's clock, not from that of this machine.
+    let (ended_within_ms, ended_since_wall_ms) = match args.since {
+        Some(PastTime::Ago(duration)) => (Some(duration.ms()), 0),
+        Some(PastTime::At(_)) | None => ((!history).then_some(DAY_MS), since_wall_ms),
+    };
     let request = v1::ListJobsRequest {
         mine: !args.all_users && args.owner.is_none(),
         owner: args.owner.clone().unwrap_or_default(),
         workspace: args.workspace.clone().unwrap_or_default(),
         queue: args.queue.clone().unwrap_or_default(),
         states: states?,
-        ended_within_ms: (!args.all).then(|| args.since.ms()),
-        history: args.all,
+        experiment: args.experiment.clone().unwrap_or_default(),
+        labels: args.label.clone(),
+        ended_within_ms,
+        ended_since_wall_ms,
+        ended_until_wall_ms,
+        history,
         ..v1::ListJobsRequest::default()
     };
-    all_pages(|page| {
-        let request = v1::ListJobsRequest { page: Some(page), ..request.clone() };
-        async move {
-            let answer = session.client.jobs(request).await?;
-            Ok((answer.jobs, answer.page))
-        }
-    })
-    .await
+    history::jobs(session, request, args.limit).await
 }
 
 /// The state of a word, in any case.
@@ -93,12 +109,19 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     let latest = session.client.attempts(request).await?;
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = answer.job.clone().unwrap_or_default();
-    let outputs = super::output_report::list(session, &job, &answer.spec).await;
-    let warnings = match JobSpec::from_json(&answer.spec) {
+    let outputs = match job.archived {
+        true => v1::ListOutputsResponse::default(),
+        false => super::output_report::list(session, &job, &answer.spec).await,
+    };
+    let mut warnings = match JobSpec::from_json(&answer.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(session, job_id, &spec).await,
         Ok(_) | Err(_) => Vec::new(),
     };
-    session.show(&view::job_details::item(answer, &latest, &outputs, &warnings))?;
+    // `yard results` has the metrics of an array.
+    let has_metrics = !job.is_array && job.attempt > 0;
+    let task = metrics::latest(session, has_metrics.then_some(job_id).as_slice()).await.pop();
+    warnings.extend(metrics::warnings(&task));
+    session.show(&view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings))?;
     Ok(0)
 }
 
@@ -163,19 +186,33 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
 /// One row for each task of an array.
 pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Result<u8, Failure> {
     let job_id = resolve_one(session, &args.job).await?.whole("results")?;
-    print_results(session, job_id).await?;
+    print_results(session, job_id, &args.sort).await?;
     Ok(0)
 }
 
 /// Prints a row for each task of a job.
-pub(super) async fn print_results(session: &Session, job_id: u64) -> Result<(), Failure> {
+pub(super) async fn print_results(
+    session: &Session,
+    job_id: u64,
+    sort: &SortArgs,
+) -> Result<(), Failure> {
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
     let runs = task_runs(session, job_id, &[]).await?;
     let attempts = attempts(session, job_id).await?.rows;
     // The server's canonical text is a valid spec; without parameters there are still results.
     let spec = JobSpec::from_json(&answer.spec).ok();
     let listing = view::results::listing(job_id, &runs, &attempts, spec.as_ref(), session.format);
-    session.list(&listing)
+    let latest = metrics::latest(session, &[job_id]).await;
+    let by_task: BTreeMap<_, _> = latest.iter().map(|it| (it.task.to_string(), it)).collect();
+    let tasks: Vec<_> = listing.rows.iter().map(|row| by_task.get(&row.name).copied()).collect();
+    // In CSV, the other columns keep their positions.
+    let at = listing.columns.len() - usize::from(session.format != Format::Csv);
+    metrics::print_table(session, listing, at, &tasks, sort)?;
+    let missing = answer.job.map_or(0, |job| (job.task_count as usize).saturating_sub(tasks.len()));
+    if missing > 0 {
+        say(&format!("note: {missing} further tasks are not shown"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

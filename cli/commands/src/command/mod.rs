@@ -5,14 +5,17 @@ mod change;
 mod cluster;
 mod config;
 mod credentials;
+mod diff;
 mod download;
 mod drain;
 mod events;
 mod exec;
 mod exec_pipes;
+mod experiments;
 mod file_servers;
 mod files;
 mod follow;
+mod history;
 mod images;
 mod inspect;
 mod job_warnings;
@@ -20,6 +23,7 @@ mod limits;
 mod local;
 mod logs;
 mod machines;
+mod metrics;
 mod mounts;
 mod nodes;
 mod output_report;
@@ -37,12 +41,13 @@ mod secrets;
 mod services;
 mod setup;
 mod submit;
+mod tensorboard;
 mod top;
 mod upload;
 mod users;
 mod wait;
 
-use crate::args::{Cli, ClusterCommand, Command, RunArgs, SubmitArgs};
+use crate::args::{Cli, ClusterCommand, Command, Global, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;
 
@@ -109,7 +114,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         _ => {}
     }
     let session = Session::open(&global).await?;
-    let code = run_on_cluster(&session, &cli.command, program).await;
+    let code = run_on_cluster(&session, &global, &cli.command, program).await;
     session.remember_members();
     code
 }
@@ -117,6 +122,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
 /// Runs a command that asks a cluster.
 async fn run_on_cluster(
     session: &Session,
+    global: &Global,
     command: &Command,
     program: Program,
 ) -> Result<u8, Failure> {
@@ -125,6 +131,12 @@ async fn run_on_cluster(
         Command::Show(args) => inspect::show(session, args).await,
         Command::Why(args) => inspect::why(session, args).await,
         Command::Results(args) => inspect::results(session, args).await,
+        Command::Metrics(args) => metrics::metrics(session, args, global.output).await,
+        Command::Diff(args) => diff::diff(session, args).await,
+        Command::Tensorboard(args) => tensorboard::tensorboard(session, args).await,
+        Command::Experiment(command) => experiments::experiment(session, command).await,
+        Command::Usage(args) => history::usage(session, args).await,
+        Command::Audit(args) => history::audit(session, args).await,
         Command::Rm(args) => remove::rm(session, args).await,
         Command::Logs(args) => logs::logs(session, args).await,
         Command::Files(command) => files::files(session, command).await,

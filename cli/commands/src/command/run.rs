@@ -560,7 +560,7 @@ impl<'a> Running<'a> {
             return Ok(());
         }
         self.printer.flush().await?;
-        self.retry_call(async |at| print_results(at, job_id).await).await
+        self.retry_call(async |at| print_results(at, job_id, &Default::default()).await).await
     }
 
     async fn explain(&mut self) -> Result<(), Stop> {

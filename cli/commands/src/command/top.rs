@@ -14,7 +14,7 @@ use yard_sdk::select::resolve;
 /// Between two looks.
 const EVERY: Duration = Duration::from_secs(2);
 /// Clears a terminal.
-const CLEAR: &str = "\x1b[H\x1b[2J";
+pub(super) const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Shows it once; on a terminal again and again, until Ctrl-C.
 pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure> {

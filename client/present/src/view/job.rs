@@ -10,6 +10,8 @@ use yard_proto::v1;
 
 /// Rows of parameters that a description shows.
 const ROWS_SHOWN: usize = 10;
+/// Metrics that `show` lists.
+const METRICS_SHOWN: usize = 12;
 
 /// Jobs as a list.
 pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
@@ -213,6 +215,7 @@ pub fn value(job: &v1::Job) -> Value {
         "nodes": job.nodes,
         "gpus": text::gpus(job.gpu_parts),
         "is_array": job.is_array,
+        "archived": job.archived,
         "task_count": job.task_count,
         "counts": counts,
         "running_max": job.running_max,
@@ -243,6 +246,7 @@ pub fn describe(
     job: &v1::Job,
     spec: &str,
     code: Option<&v1::CodeRef>,
+    metrics: Option<&v1::TaskMetrics>,
     timeline: &str,
     now: &v1::Stamp,
 ) -> String {
@@ -272,6 +276,8 @@ pub fn describe(
         ("on", on(job).trim_matches('-').to_string()),
         ("spares", spares(job)),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
+        ("progress", metrics.map(super::metrics::progress).unwrap_or_default()),
+        ("metrics", metrics.map(|it| super::metrics::brief(it, METRICS_SHOWN)).unwrap_or_default()),
         ("checkpoint", last.unwrap_or_default()),
         ("held", because(&job.held)),
         ("suspended", because(&job.suspended)),
@@ -280,6 +286,10 @@ pub fn describe(
         ("granted", ran.map_or(String::new(), |ran| format!("{ran} ago"))),
         ("time left", left(job, now).unwrap_or_default()),
         ("ended", moment(&job.ended)),
+        (
+            "archived",
+            if job.archived { "its logs, outputs and code have expired" } else { "" }.into(),
+        ),
     ]);
     out.push_str(timeline);
     if let Ok(mut spec) = serde_json::from_str::<Value>(spec) {
@@ -300,7 +310,7 @@ fn short(revision: &str) -> String {
 }
 
 /// The files that travel with a job, for people.
-fn code(code: &v1::CodeRef) -> String {
+pub(super) fn code(code: &v1::CodeRef) -> String {
     let (files, bytes) = (text::count(u64::from(code.files), "file"), text::bytes(code.bytes));
     let revision = match code.revision.as_str() {
         "" => String::new(),
@@ -347,7 +357,7 @@ fn shorten_rows(spec: &mut Value, id: u64) {
 }
 
 /// Leaves out what should not be on a screen, whoever looks at it.
-fn hide_confidential(spec: &mut Value) {
+pub(super) fn hide_confidential(spec: &mut Value) {
     let env = spec.get_mut("env").and_then(Value::as_object_mut);
     for (_, value) in env.into_iter().flatten().filter(|(name, _)| is_confidential(name)) {
         *value = HIDDEN.into();
@@ -542,7 +552,9 @@ pub(crate) mod tests {
         let silent = v1::Job { silent_attempts: 1, silent_cluster_ms: Some(since_ms), ..sample() };
         assert_eq!(row(&silent, &now()).cells[3], "silent 12m34s");
         assert_eq!(summary(&silent), "Running (silent)");
-        assert!(describe(&silent, "{}", None, "", &now()).contains("Running (silent 12m34s)"));
+        assert!(
+            describe(&silent, "{}", None, None, "", &now()).contains("Running (silent 12m34s)")
+        );
         let many = v1::Job { silent_attempts: 3, ..silent.clone() };
         assert_eq!(row(&many, &now()).cells[3], "3 silent 12m34s");
         let ended = v1::Job { state: v1::JobState::Succeeded.into(), ..silent };
@@ -561,18 +573,25 @@ pub(crate) mod tests {
 
     #[test]
     fn a_description_leaves_out_what_is_not_there() {
-        let text = describe(&sample(), r#"{"command":"x","nodes":4}"#, None, "", &now());
+        let text = describe(&sample(), r#"{"command":"x","nodes":4}"#, None, None, "", &now());
         assert!(text.starts_with("job        812  llama-ft\nstate      Running"), "{text}");
         assert!(text.contains("on         n1,n2 and 2 more\n"), "{text}");
         assert!(text.ends_with("  command: \"x\"\n  nodes: 4\n"), "{text}");
         assert!(!text.contains("ended") && !text.contains("held"), "{text}");
         assert!(!text.contains("cancelled"), "{text}");
         let spec = r#"{"command":"x","env":{"HF_TOKEN":"hf_1","LR":"3"}}"#;
-        let text = describe(&sample(), spec, None, "", &now());
+        let text = describe(&sample(), spec, None, None, "", &now());
         assert!(text.contains("HF_TOKEN: \"***\"") && text.contains("LR: \"3\""), "{text}");
         let by = |reason: &str| {
             let (cancelled_by, cancel_reason) = ("bob".into(), reason.into());
-            describe(&v1::Job { cancelled_by, cancel_reason, ..sample() }, "{}", None, "", &now())
+            describe(
+                &v1::Job { cancelled_by, cancel_reason, ..sample() },
+                "{}",
+                None,
+                None,
+                "",
+                &now(),
+            )
         };
         assert!(by("no more").contains("\ncancelled  by bob: no more\n"), "{}", by("no more"));
         assert!(by("").contains("\ncancelled  by bob\n"), "{}", by(""));

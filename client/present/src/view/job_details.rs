@@ -11,11 +11,13 @@ pub fn item(
     answer: v1::GetJobResponse,
     latest: &v1::AttemptsResponse,
     files: &v1::ListOutputsResponse,
+    metrics: Option<&v1::TaskMetrics>,
     warnings: &[String],
 ) -> Item {
     let job = answer.job.unwrap_or_default();
     let now = answer.now.unwrap_or_default();
     let mut row = job::row(&job, &now);
+    super::metrics::add_json(&mut row.value, metrics);
     if let Value::Object(fields) = &mut row.value {
         fields.insert("warnings".into(), warnings.into());
         fields.insert("spec".into(), serde_json::from_str(&answer.spec).unwrap_or_default());
@@ -28,11 +30,13 @@ pub fn item(
     let more = latest.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
     let mut history = lines_of(&answer.leaving);
     history.push_str(&timeline::render(&job, &latest.attempts, more));
-    if let Ok(spec) = JobSpec::from_json(&answer.spec) {
+    if !job.archived
+        && let Ok(spec) = JobSpec::from_json(&answer.spec)
+    {
         history.push_str(&outputs::render(&job, &spec, files, now.wall_ms));
     }
     history.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
-    let text = job::describe(&job, &answer.spec, answer.code.as_ref(), &history, &now);
+    let text = job::describe(&job, &answer.spec, answer.code.as_ref(), metrics, &history, &now);
     Item { kind: "Job", row, text }
 }
 

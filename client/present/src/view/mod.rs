@@ -2,9 +2,11 @@
 
 pub mod access;
 pub mod admin;
+pub mod chart;
 mod checkpoint;
 pub mod cluster;
 pub mod constraint;
+pub mod diff;
 pub mod doctor;
 pub mod escapes;
 pub mod event;
@@ -12,6 +14,7 @@ pub mod explain;
 pub mod failure;
 pub mod file;
 pub mod file_servers;
+pub mod history;
 pub mod images;
 pub mod isolation;
 pub mod job;
@@ -19,6 +22,7 @@ pub mod job_details;
 pub mod lines;
 pub mod machine;
 pub mod managed_pool;
+pub mod metrics;
 mod mounts;
 pub mod node;
 pub mod old_agents;

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thiserror::Error;
+use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -93,7 +94,7 @@ const DIFFERENCE_MS_MAX: u64 = 60_000;
 const REPORT_MS_MAX: u64 = 10_000;
 
 /// What is applied from some index on.
-pub struct Subscription(broadcast::Receiver<Update>);
+pub struct Subscription(pub(super) broadcast::Receiver<Update>);
 
 /// Why there is no next update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -107,6 +108,16 @@ pub enum SubscriptionError {
 }
 
 impl Subscription {
+    /// The next update, if one is waiting.
+    pub fn try_next(&mut self) -> Option<Result<Update, SubscriptionError>> {
+        match self.0.try_recv() {
+            Ok(update) => Some(Ok(update)),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Lagged(missed)) => Some(Err(SubscriptionError::Lagged(missed))),
+            Err(TryRecvError::Closed) => Some(Err(SubscriptionError::Stopped)),
+        }
+    }
+
     /// The next update. Entries come in order of their index, without holes. An entry without
     /// commands brings none. May be dropped and called again.
     ///

@@ -1,5 +1,6 @@
 //! Starts and owns the tasks of a member.
 
+use super::Subscription;
 use super::batch::Proposal;
 use super::handle::{Handle, Parts};
 use super::lead::{Leadership, Proposer};
@@ -90,10 +91,30 @@ impl Service {
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<Service, StartError> {
+        Service::start_with(options, env, transport, Shared::new()).await
+    }
+
+    /// Like [`Service::start`], with a subscription that also gets the replay of the log.
+    pub async fn start_subscribed(
+        options: Options,
+        env: Arc<dyn Env>,
+        transport: Arc<dyn Transport>,
+    ) -> Result<(Service, Subscription), StartError> {
+        let shared = Shared::new();
+        let updates = Subscription(shared.subscribe().2);
+        Ok((Service::start_with(options, env, transport, shared).await?, updates))
+    }
+
+    async fn start_with(
+        options: Options,
+        env: Arc<dyn Env>,
+        transport: Arc<dyn Transport>,
+        shared: Shared,
+    ) -> Result<Service, StartError> {
         let Options { identity, folder, disk, round_trip_ms, build } = options;
         let Store { log, snapshots, promises, reserve, writer, guard } =
             Store::open(&env, &folder, identity).await?;
-        let (shared, fault, stop) = (Shared::new(), Fault::new(), CancellationToken::new());
+        let (fault, stop) = (Fault::new(), CancellationToken::new());
         let disk_space = DiskSpace::new(log.gauge(), reserve, disk.floor_bytes, disk.reserve_bytes);
         let acks = Acks::default();
         let parts = raft::Parts {

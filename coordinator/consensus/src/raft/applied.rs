@@ -29,6 +29,10 @@ pub struct AppliedEntry {
     pub index: LogIndex,
     /// Its commands in order, each with what came of it.
     pub outcomes: Vec<(Envelope, Command, Applied)>,
+    /// The state before it.
+    pub before: State,
+    /// The state after it.
+    pub after: State,
 }
 
 /// The state and how far it is.

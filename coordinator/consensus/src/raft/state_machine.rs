@@ -172,6 +172,7 @@ impl StateMachine {
         if let Payload::Members(members) = &entry.payload {
             (inner.members, inner.members_at) = (members.clone(), Some(position));
         }
+        let before = watched.then(|| inner.state.clone());
         let state = &mut inner.state;
         let apply = AssertUnwindSafe(|| {
             apply_all(commands, watched, |envelope, command| state.apply(index, envelope, command))
@@ -188,8 +189,14 @@ impl StateMachine {
         inner.last = Some(position);
         inner.note(entry);
         self.shared.hear_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-        let update = (!outcomes.is_empty())
-            .then(|| Update::Entry(Arc::new(AppliedEntry { index, outcomes })));
+        let update = before.filter(|_| !outcomes.is_empty()).map(|before| {
+            Update::Entry(Arc::new(AppliedEntry {
+                index,
+                outcomes,
+                before,
+                after: inner.state.clone(),
+            }))
+        });
         self.shared.tell(&inner, update);
         Ok(replies)
     }

@@ -71,6 +71,10 @@ pub struct Summary {
     #[n(6)]
     #[cbor(default)]
     pub is_partly_listed: bool,
+    /// The pages of the history database.
+    #[n(7)]
+    #[cbor(default)]
+    pub database_pages: u32,
 }
 
 /// Announces contents: first the file list, then those of its files. Code lists only the files

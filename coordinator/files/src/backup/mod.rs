@@ -6,7 +6,8 @@
 //! keys      the CAs with their keys
 //! sealed    optional: the sealing keys, encrypted with a passphrase
 //! state     in pieces
-//! items     each after a mark: a page of the attempt history, code, an output copy, a log replica
+//! items     each after a mark: a page of the attempt history or of the history database, code,
+//!           an output copy, a log replica
 //! summary   after a mark: the items that were written, and the data that is missing
 //! end       the length of the state, and the SHA-256 of all preceding bytes
 //! ```
@@ -18,6 +19,7 @@
 //! affects only the items that it touches. Whatever a backup or a restore lacks is in its
 //! [`Report`], which is derived from the items that were read.
 
+mod database;
 mod directory;
 mod extract;
 mod frame;
@@ -32,6 +34,7 @@ mod send;
 mod tests;
 mod write;
 
+pub use database::{DatabasePages, DatabaseSink};
 pub use directory::Directory;
 pub use extract::Extracted;
 pub use frame::{FORMAT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, MAGIC};

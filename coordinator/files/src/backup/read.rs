@@ -5,6 +5,7 @@ use super::head::{BackupError, BackupHead, Keys, SealedKeys};
 use super::receive::Receiver;
 use super::report::{Evidence, Report};
 use crate::attempts::{Noted, Page};
+use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
@@ -194,6 +195,9 @@ impl<R: Read> Items<R> {
                 Next::Part(Kind::History, body) => {
                     if let Ok(page) = minicbor::decode::<Page>(&body) {
                         evidence.add_page(page.noted);
+                    } else if let Ok(page) = minicbor::decode::<ByteVec>(&body) {
+                        evidence.database_pages += 1;
+                        receiver.database_page(Ok(page.into()));
                     }
                 }
                 Next::Part(kind, body) => receiver.part(kind, body).await,

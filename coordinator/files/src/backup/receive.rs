@@ -1,5 +1,6 @@
 //! Verifies the items of a backup or of an old data directory, and stores them for a restore.
 
+use super::database::{self, DatabaseSink};
 use super::frame::Kind;
 use super::item::{Checker, Key, LogPart, PackHead, Summary};
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
@@ -49,6 +50,8 @@ pub struct Receiver {
     contents: HashSet<(PrincipalId, Hash)>,
     /// The evacuated copies that were received.
     evacuated: BTreeSet<Label>,
+    /// Stores the pages of the history database.
+    pub database: Option<DatabaseSink>,
     /// The outcomes.
     pub found: Found,
 }
@@ -68,6 +71,13 @@ impl Receiver {
     #[must_use]
     pub fn storing(stores: Stores) -> Receiver {
         Receiver { stores: Some(stores), ..Receiver::default() }
+    }
+
+    /// Takes a page of the history database, or the reason why one is missing.
+    pub fn database_page(&mut self, page: Result<Vec<u8>, String>) {
+        let stored =
+            page.and_then(|page| self.database.as_mut().map_or(Ok(()), |store| store(&page)));
+        self.found.unreadable.extend(stored.err().map(|why| database::loss(&why)));
     }
 
     /// Takes a part that follows the state. Any other part than data ends an unfinished item.

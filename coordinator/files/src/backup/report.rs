@@ -43,6 +43,7 @@ pub struct Evidence {
     /// The attempts that the source has on record.
     pub history: Attempts,
     pub(super) history_pages: u32,
+    pub(super) database_pages: u32,
 }
 
 /// The jobs that use one code upload.
@@ -118,6 +119,9 @@ impl Report {
             }
         }
         found.unreadable.iter().for_each(|why| report.missing.add(Data::Unknown, why, []));
+        if evidence.database_pages < summary.database_pages {
+            report.missing.add(Data::Unknown, &super::database::loss(DAMAGED), []);
+        }
         if evidence.is_truncated {
             let why = "the backup is truncated, so any job may lack outputs or logs";
             report.missing.add(Data::Unknown, why, []);

@@ -1,11 +1,13 @@
 //! Writes a backup, piece by piece.
 
+use super::database::{self, DatabasePages};
 use super::frame::{FORMAT, Kind, Writer};
 use super::head::{BackupHead, Keys, SealedKeys};
 use super::item::Summary;
-use super::losses::Losses;
+use super::losses::{Data, Losses};
 use super::send::{Fetch, Sender, Wanted};
 use crate::attempts::Page;
+use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
 use std::io;
 use yard_common::id::MemberId;
@@ -22,6 +24,8 @@ pub struct Plan {
     pub allows_incomplete: bool,
     /// The attempt history.
     pub history: Vec<Page>,
+    /// The history database.
+    pub database: Option<DatabasePages>,
     /// The code.
     pub code: Vec<Wanted>,
     /// The output copies and logs.
@@ -75,6 +79,15 @@ impl Backup<'_> {
         for page in &plan.history {
             writer.item(Kind::History, page)?;
             sender.summary.history_pages += 1;
+        }
+        for page in plan.database.into_iter().flatten() {
+            match page {
+                Ok(page) => {
+                    writer.item(Kind::History, &ByteVec::from(page))?;
+                    sender.summary.database_pages += 1;
+                }
+                Err(why) => sender.summary.missing.add(Data::Unknown, &database::loss(&why), []),
+            }
         }
         // A failure is reported before the copies, which can take hours.
         for items in [&plan.code, &plan.copies] {

@@ -103,6 +103,14 @@ impl AgentService for Api {
         Ok(Response::new(self.receive_log_copies(node, request.into_inner()).await?))
     }
 
+    async fn put_metrics(
+        &self,
+        request: Request<internal::PutMetricsRequest>,
+    ) -> Result<Response<internal::PutMetricsResponse>, Status> {
+        let node = ApiCaller::of(&request).node()?;
+        Ok(Response::new(self.receive_metrics(node, request.into_inner()).await?))
+    }
+
     async fn fetch_tree(
         &self,
         request: Request<internal::FetchTreeRequest>,

@@ -9,6 +9,8 @@ mod remove;
 mod submit;
 mod watch;
 
+pub(crate) use explain::ended_attempts;
+
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::code::code_message;
@@ -16,9 +18,8 @@ use crate::api::shared::drains;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::limits::{LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
+use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
 use crate::member::attempts::Kept;
-use explain::ended_attempts;
 use pending_reasons::PendingReasons;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
@@ -26,7 +27,7 @@ use yard_common::spec::JobSpec;
 use yard_common::state::{JobState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
 use yard_core::command::{Adjust, Command, JobCommand, Reply};
-use yard_core::state::{Job, TaskStatus};
+use yard_core::state::{Job, State, TaskStatus};
 use yard_proto::convert::page;
 use yard_proto::v1::job_service_server::JobService;
 use yard_proto::{convert, v1};
@@ -68,6 +69,9 @@ impl Api {
         request: v1::GetJobRequest,
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(who, None).await?;
+        if let Some(record) = self.archived(&view, request.job_id).await? {
+            return Ok(view.archived_details(record));
+        }
         let (id, job) = view.job(request.job_id)?;
         let mut told = yard_convert::job(&view.state, id, job);
         PendingReasons::of(&view.state, view.now_ms()).add_reason(id, job, &mut told);
@@ -87,8 +91,19 @@ impl Api {
         request: v1::ListJobsRequest,
     ) -> Result<v1::ListJobsResponse, Refusal> {
         let view = self.view(who, request.page.as_ref()).await?;
+        let mut response = Api::list_current(&view, &request)?;
+        if request.history {
+            self.add_archived(&view, request, &mut response).await?;
+        }
+        Ok(response)
+    }
+
+    fn list_current(
+        view: &View,
+        request: &v1::ListJobsRequest,
+    ) -> Result<v1::ListJobsResponse, Refusal> {
         let state = &view.state;
-        let filter = Filter::of(&view, &request)?;
+        let filter = Filter::of(view, request)?;
         let after = page::after_number::<u64>(request.page.as_ref())?;
         let end = state.jobs.next_id().0;
         let first = JobId(after.map_or(0, |after| after.saturating_add(1)));
@@ -108,14 +123,15 @@ impl Api {
                 next_key = Some(last.to_string());
                 break;
             }
-            if !filter.accepts(&view, job) {
+            if !filter.accepts(view, job) {
                 continue;
             }
             let mut told = yard_convert::job(state, id, job);
             waiting.add_reason(id, job, &mut told);
             jobs.push(told);
         }
-        Ok(v1::ListJobsResponse { jobs, page: Some(view.page_info(next_key)) })
+        let page = Some(view.page_info(next_key));
+        Ok(v1::ListJobsResponse { jobs, page, warnings: Vec::new(), supports_history: true })
     }
 
     async fn list_task_runs(
@@ -124,6 +140,9 @@ impl Api {
         request: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksResponse, Refusal> {
         let view = self.view(who, request.page.as_ref()).await?;
+        if let Some(record) = self.archived(&view, request.job_id).await? {
+            return view.archived_tasks(record, &request);
+        }
         let (_, job) = view.job(request.job_id)?;
         let all = job.tasks.range();
         let wanted = positions(job, request.tasks.as_ref())?.unwrap_or(all);
@@ -150,6 +169,9 @@ impl Api {
         request: v1::AttemptsRequest,
     ) -> Result<v1::AttemptsResponse, Refusal> {
         let view = self.view(who, request.page.as_ref()).await?;
+        if let Some(record) = self.archived(&view, request.job_id).await? {
+            return view.archived_attempts(record, &request);
+        }
         let (id, job) = view.job(request.job_id)?;
         let wanted = convert::range(request.tasks.as_ref())?;
         let after = page::after_number::<u64>(request.page.as_ref())?;
@@ -294,12 +316,17 @@ fn visible_spec(view: &View, job: &Job) -> String {
     if job.owner == view.user {
         return job.spec.to_string();
     }
-    match JobSpec::from_json(&job.spec) {
+    hide_confidential(&job.spec)
+}
+
+/// A canonical spec as other users than its owner see it.
+pub(crate) fn hide_confidential(text: &str) -> String {
+    match JobSpec::from_json(text) {
         Ok(mut spec) if spec.confidential().next().is_some() => {
             spec.hide_confidential();
             spec.to_json()
         }
-        Ok(_) => job.spec.to_string(),
+        Ok(_) => text.to_string(),
         // Of a later version: what is in it, nobody here can tell.
         Err(_) => "{}".into(),
     }
@@ -355,6 +382,9 @@ struct Filter {
     states: Vec<JobState>,
     /// Jobs that ended before are left out, in the cluster's time.
     ended_since_ms: Option<u64>,
+    ended_since_wall_ms: u64,
+    ended_until_wall_ms: Option<u64>,
+    labels: Vec<String>,
 }
 
 impl Filter {
@@ -367,7 +397,16 @@ impl Filter {
             // Whether there is such a user is nobody's business but an operator's.
             (false, name) => Some(yard_convert::user_id(state, name).ok()),
         };
+        if request.labels.len() > FILTER_LABELS_MAX
+            || request.labels.iter().any(|it| !it.contains('='))
+        {
+            let problem = format!("expected at most {FILTER_LABELS_MAX} labels as KEY=VALUE");
+            return Err(Refusal::invalid("labels", &problem));
+        }
         Ok(Filter {
+            labels: request.labels.clone(),
+            ended_since_wall_ms: request.ended_since_wall_ms,
+            ended_until_wall_ms: request.ended_until_wall_ms,
             workspace: given(&request.workspace).map(|name| view.workspace(&name)).transpose()?,
             owner,
             queue: given(&request.queue)
@@ -397,5 +436,33 @@ impl Filter {
             && self
                 .ended_since_ms
                 .is_none_or(|since_ms| job.ended.is_none_or(|ended| ended.cluster_ms >= since_ms))
+            && job.ended.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
+            && self.ended_until_wall_ms.is_none_or(|ms| job.ended.is_some_and(|it| it.wall_ms < ms))
+            && (self.labels.is_empty() || self.has_labels(&job_labels(job)))
+    }
+
+    fn has_labels(&self, labels: &[String]) -> bool {
+        self.labels.iter().all(|wanted| labels.contains(wanted))
+    }
+}
+
+/// A job's labels, as `KEY=VALUE`. This is much faster than validating its whole spec.
+pub(crate) fn job_labels(job: &Job) -> Vec<String> {
+    #[derive(Default, serde::Deserialize)]
+    struct Labelled {
+        labels: BTreeMap<String, String>,
+    }
+    let parsed = job.spec.contains("\"labels\":").then(|| serde_json::from_str(&job.spec).ok());
+    let Labelled { labels } = parsed.flatten().unwrap_or_default();
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+/// The parts of a job's details that depend on neither the caller nor the time.
+pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
+    v1::GetJobResponse {
+        job: Some(yard_convert::job(state, id, job)),
+        spec: job.spec.to_string(),
+        code: job.plan.code.as_deref().map(code_message),
+        ..Default::default()
     }
 }

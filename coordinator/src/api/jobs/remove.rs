@@ -35,6 +35,9 @@ impl Api {
     ) -> Result<v1::RemoveJobResponse, Refusal> {
         let view = self.view(who, None).await?;
         let id = JobId(request.job_id);
+        if let Some(record) = self.archived(&view, request.job_id).await? {
+            return self.remove_archived(&view, id, &record).await;
+        }
         // With the job, this goes too.
         let known = self.attempts.of(id);
         // What is refused, the command refuses, and nothing is gone then.

@@ -169,6 +169,16 @@ impl MemberService for Api {
         Ok(Response::new(self.own_output(request.get_ref()).await))
     }
 
+    async fn read_history(
+        &self,
+        request: Request<internal::HistoryCursor>,
+    ) -> Result<Response<internal::HistoryPage>, Status> {
+        let after = request.into_inner();
+        Ok(Response::new(
+            self.history.read(move |db| db.changes(after)).await.map_err(Refusal::from)?,
+        ))
+    }
+
     async fn inventory(
         &self,
         request: Request<internal::InventoryRequest>,

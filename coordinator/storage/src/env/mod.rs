@@ -44,6 +44,12 @@ pub trait Env: Send + Sync + 'static {
     /// Those of the file system.
     fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>>;
 
+    /// Whether a library can open the paths of [`Env::folder`] itself. If not, the history
+    /// database is kept in memory, and a restart loses it.
+    fn has_real_files(&self) -> bool {
+        false
+    }
+
     /// Runs a job where it may block. The future ends after it.
     fn blocking(&self, job: Job) -> BoxFuture<'static, ()>;
 

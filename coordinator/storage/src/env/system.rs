@@ -41,6 +41,10 @@ impl Env for SystemEnv {
         Ok(Arc::new(DiskFolder::open(path)?))
     }
 
+    fn has_real_files(&self) -> bool {
+        true
+    }
+
     fn blocking(&self, job: Job) -> BoxFuture<'static, ()> {
         // A job that panics or was never started drops its own answer, which the caller sees.
         tokio::task::spawn_blocking(job).map(|_| ()).boxed()

@@ -147,3 +147,16 @@ fn what_people_stumble_over_in_an_image_is_explained_or_works() {
     assert!(ran.code == 0 && ran.out.starts_with("/dev/pts/"), "{ran}");
     cluster.yard(&["cancel", &job]).ok();
 }
+
+#[test]
+fn metrics_are_reported_and_read_from_files_in_an_image() {
+    let (cluster, reference) = start();
+    let jobs = Jobs(&cluster.home);
+    for file in ["/m.jsonl", "/tmp/m.jsonl"] {
+        let fields = format!("image: '{reference}'\nmetrics: {{file: {file}}}");
+        let job =
+            jobs.submit(&fields, &format!("yard report a=1 --step=4 && echo {{b:2}} >{file}"));
+        jobs.end(&job);
+        assert_eq!(jobs.show(&job)["metrics"], serde_json::json!({"a": 1.0, "b": 2.0}));
+    }
+}

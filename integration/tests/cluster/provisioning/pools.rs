@@ -70,6 +70,9 @@ fn a_pool_grows_from_zero_for_an_array_and_a_gang_and_shrinks_again() {
     let time = pool(&cluster)["time"].take();
     assert!(time["busy_ms"].as_u64() > Some(0), "{time}");
     assert_eq!(time["cost_micros"].as_u64(), time["total_ms"].as_u64().map(|ms| ms * 1_000));
+    let usage = cluster.json(&["usage", "--by", "pool"])["items"][0].take();
+    let [cost, hours] = ["cost", "cpu_hours"].map(|key| usage[key].as_f64().unwrap());
+    assert!(usage["name"] == "vms" && (cost / hours - 3_600.0).abs() < 1e-6, "{usage}");
 
     // Even without an idle time, the first machine of a gang waits for the second.
     let gang = submit(&cluster, &["--nodes", "2"], "echo rank $YARD_RANK was here");

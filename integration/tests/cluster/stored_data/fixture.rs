@@ -220,7 +220,8 @@ impl Site {
         fs::write(code.join("id.txt"), &text).unwrap();
         fs::write(code.join("shared.txt"), vec![b'x'; shared_bytes]).unwrap();
         let secrets = format!("secrets: {{TOKEN: {{secret: {secret}, as: env}}}}");
-        let file = format!("{secrets}\ncode: .\noutputs: [m]\ncommand: |\n  {COMMAND}\n");
+        let script = format!("yard report id=$YARD_JOB_ID; {COMMAND}");
+        let file = format!("{secrets}\ncode: .\noutputs: [m]\ncommand: |\n  {script}\n");
         fs::write(code.join("job.yaml"), file).unwrap();
         let hold: &[&str] = if is_held { &["--hold"] } else { &[] };
         let submit = [&["submit", "job.yaml"], &crate::world::SMALL[..], hold].concat();
@@ -257,6 +258,11 @@ impl Site {
             assert_eq!(read("m/m"), *result);
             let timeline = self.yard(&["show", &id.to_string()]).ok().out;
             assert!(timeline.contains("placed on n1"), "{timeline}");
+            await_true("the metrics and the audit record are here", || {
+                let audit = self.cluster.json(&["audit", "job", &id.to_string()]);
+                self.cluster.job(*id)["metrics"]["id"] == *id as f64
+                    && audit["items"][0]["action"] == "submit"
+            });
             assert_eq!(self.yard(&["logs", &id.to_string()]).ok().out, *result);
         }
     }

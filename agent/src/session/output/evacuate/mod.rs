@@ -29,6 +29,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use unsaved::{Problem, summarize};
 use upload::Uploader;
+use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_core::provision::Evacuation;
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
@@ -96,6 +97,7 @@ async fn evacuate(shared: &Shared, drain: u32, checkpoints: &[NeededCheckpoint])
         let round = copy_remaining(shared, &mut remaining).await;
         let mut problems = round.unwrap_or_else(|why| vec![Problem::temporary(None, 0, why)]);
         problems.extend(local_data::problems(shared, checkpoints).await);
+        problems.extend(unsent_metrics(&shared.paths).await);
         let is_temporary = |problem: &Problem| problem.is_temporary;
         if rounds >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
             let answer = Evacuation { drain, unsaved: summarize(&problems) };
@@ -223,4 +225,10 @@ fn replace_if_changed<T: PartialEq>(channel: &watch::Sender<T>, new: T) -> bool 
         *old = new;
         is_new
     })
+}
+
+async fn unsent_metrics(paths: &Paths) -> Option<Problem> {
+    let spool = paths.metric_spool();
+    let job = blocking(move || SpoolFile::list(&spool)).await.ok()?.first()?.job;
+    Some(Problem::temporary(Some(job), 0, format!("no coordinator has stored job {job}'s metrics")))
 }

@@ -41,6 +41,7 @@ impl Api {
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, Refusal> {
         let view = self.view(who, None).await?;
+        self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = match request.task_index {
             Some(first) => {

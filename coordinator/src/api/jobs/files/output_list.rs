@@ -36,6 +36,7 @@ impl Api {
         request: v1::ListOutputsRequest,
     ) -> Result<v1::ListOutputsResponse, Refusal> {
         let view = self.view(who, None).await?;
+        self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let mut response = if request.warnings_only {
             self.list_warnings(&view, id, job).await

@@ -113,6 +113,7 @@ impl Api {
         if !place.volume.is_empty() {
             return self.volume_target(view, place).await;
         }
+        self.refuse_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
         if !view.owns_or_is(job, Role::Operator) {
             let message = "only the owner of the job, or an operator of its workspace, may \

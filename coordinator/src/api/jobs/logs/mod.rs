@@ -27,6 +27,7 @@ impl Api {
         request: v1::LogsRequest,
     ) -> Result<Answers<LogsResponse>, Refusal> {
         let view = self.view(who, None).await?;
+        self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = position(job, request.task, request.task_index)?;
         let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;

@@ -1,0 +1,66 @@
+//! `yard report NAME=VALUE`: writes one line to the job's metrics socket. Like [`super::call`], it
+//! uses only the standard library.
+
+use super::call::{Refusal, connect};
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::path::Path;
+
+const REPLY_BYTES_MAX: u64 = 64 * 1024;
+
+/// Reports `NAME=VALUE` arguments, and waits until the shim has accepted them.
+///
+/// # Errors
+/// If an argument is invalid, the process is not part of a job, or a value is rejected.
+pub fn report(
+    pairs: &[String],
+    step: Option<u64>,
+    total_steps: Option<u64>,
+) -> Result<(), Refusal> {
+    let mut fields = pairs.iter().map(|pair| field(pair)).collect::<Result<Vec<_>, _>>()?;
+    // A launcher such as torchrun numbers the processes that it starts itself.
+    let rank = ["RANK", "YARD_RANK"].iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
+    for (key, number) in [("step", step), ("total_steps", total_steps), ("_rank", rank)] {
+        fields.extend(number.map(|number| format!("\"{key}\":{number}")));
+    }
+    let Some(socket) = std::env::var_os("YARD_METRICS_SOCKET") else {
+        return Err(Refusal {
+            exit: Refusal::USAGE,
+            message: "cannot report metrics: YARD_METRICS_SOCKET is not set".into(),
+            hint: "run it inside a job, on a node with agent 0.6.0 or later",
+        });
+    };
+    match exchange(Path::new(&socket), &format!("{{{}}}\n", fields.join(","))) {
+        Ok(errors) if errors.is_empty() => Ok(()),
+        Ok(errors) => {
+            let message = errors.trim().trim_start_matches("error: ").into();
+            Err(Refusal { exit: Refusal::REFUSED, message, hint: "" })
+        }
+        Err(error) => Err(Refusal::unreachable(Path::new(&socket), &error)),
+    }
+}
+
+fn field(pair: &str) -> Result<String, Refusal> {
+    let usage = |message| Refusal {
+        exit: Refusal::USAGE,
+        message,
+        hint: "write a name and a number, as in: yard report loss=0.31 --step 400",
+    };
+    let (name, value) =
+        pair.rsplit_once('=').ok_or_else(|| usage(format!("{pair:?} is not NAME=VALUE")))?;
+    let not_a_number =
+        |_| usage(format!("the value of {name} is {value:?}, which is not a number"));
+    let number: f64 = value.trim().parse().map_err(not_a_number)?;
+    let escape = |c: char| match c {
+        '"' | '\\' | '\0'..' ' => format!("\\u{:04x}", u32::from(c)),
+        _ => c.into(),
+    };
+    Ok(format!("\"{}\":{number:?}", name.trim().chars().map(escape).collect::<String>()))
+}
+
+fn exchange(socket: &Path, line: &str) -> io::Result<String> {
+    let mut stream = connect(socket)?;
+    stream.write_all(line.as_bytes())?;
+    stream.shutdown(Shutdown::Write)?;
+    io::read_to_string(stream.take(REPLY_BYTES_MAX))
+}

@@ -1,0 +1,109 @@
+//! Metrics in a sandbox: the job's socket, and the program that reads its logs and files.
+
+use super::Sandbox;
+use super::environment::Variables;
+use super::task::{Process, text};
+use crate::metric_reader::Order;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use yard_agent_base::paths::tag;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::METRICS_SOCKET;
+use yard_agent_sys::KEPT_FD;
+use yard_core::launch::MetricSources;
+
+/// The reader's order, in the directory of the shim.
+const ORDER: &str = "metric-sources";
+
+impl Sandbox {
+    /// The job's sources, if this node reads them. The last node reports a rank that is too high.
+    fn metric_sources(&self) -> Option<&MetricSources> {
+        let (assignment, sources) = (&self.orders.assignment, self.launch.metrics.as_deref()?);
+        let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
+        (rank.checked_sub(assignment.first_rank())? < assignment.node()?.ranks).then_some(sources)
+    }
+
+    /// Writes the order of the reader, if this node runs one.
+    pub(crate) fn write_metric_order(&self) -> Result<(), PrepareError> {
+        let Some(mut sources) = self.metric_sources().cloned() else { return Ok(()) };
+        let (context, assignment) = (self.before_first_task()?, &self.orders.assignment);
+        let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
+        let mut problems = Vec::new();
+        for path in sources.file.iter_mut().chain(&mut sources.tensorboard) {
+            let is_private = self.launch.code.is_some() || self.launch.image.is_some();
+            if assignment.task_count > 1
+                && !path.contains('$')
+                && (!is_private || path.starts_with('/'))
+            {
+                problems.push(format!(
+                    "tasks that share {path} record each other's values; \
+                     put $YARD_TASK_INDEX in the path"
+                ));
+            }
+            let full = Path::new(&*self.directory.to_string_lossy()).join(expand(path, &variables));
+            *path = full.components().collect::<PathBuf>().to_string_lossy().into();
+        }
+        let order = Order {
+            sources,
+            root: self
+                .container
+                .as_ref()
+                .map_or(String::new(), |_| format!("/proc/self/fd/{KEPT_FD}")),
+            socket: self.home.join(METRICS_SOCKET),
+            agent_directory: self.orders.settings.root.clone(),
+            job: assignment.job,
+            task: context.task,
+            attempt: context.attempt,
+            problems,
+            baseline: Default::default(),
+        };
+        let path = self.home.join(ORDER);
+        let written = minicbor::to_vec(order).map_err(std::io::Error::other).and_then(|bytes| {
+            File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(&bytes)
+        });
+        written.map_err(|source| PrepareError::Scratch { path, source })
+    }
+
+    /// The reader with one of its subcommands; none: this node runs none.
+    pub(crate) fn metric_reader(&self, subcommand: &str) -> Result<Option<Process>, PrepareError> {
+        if self.metric_sources().is_none() {
+            return Ok(None);
+        }
+        let path = self.home.join(ORDER);
+        let order = File::options().read(true).write(true).open(&path);
+        Ok(Some(Process {
+            input: Some(order.map_err(|source| PrepareError::Scratch { path, source })?),
+            variables: vec![text(&super::mark(&self.orders.settings, &tag(self.orders.id)))?],
+            directory: Some(c"/".into()),
+            reads_image: true,
+            ..self.own_tool(&["yard", "read-metrics", subcommand])?
+        }))
+    }
+}
+
+/// Replaces `~/`, `$NAME` and `${NAME}`. An unknown variable stays, and shows up in warnings.
+fn expand(path: &str, variables: &Variables) -> String {
+    let path = path.strip_prefix("~/").map_or(path.into(), |rest| format!("$HOME/{rest}"));
+    let mut parts = path.split('$');
+    let mut expanded = parts.next().unwrap_or_default().to_string();
+    for part in parts {
+        let end = part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(part.len());
+        let braced = part.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        let (name, rest) = braced.unwrap_or(part.split_at(end));
+        expanded.extend(variables.get(name).map_or(["$", part], |value| [value, rest]));
+    }
+    expanded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_may_contain_variables() {
+        let variables = [("HOME".into(), "/h".into()), ("I".into(), "$7".into())].into();
+        assert_eq!(expand("~/${I}a/$I.x/$NONE/$", &variables), "/h/$7a/$7.x/$NONE/$");
+    }
+}

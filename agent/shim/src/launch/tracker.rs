@@ -1,0 +1,46 @@
+//! Makes all attempts of a task continue one run of an external experiment tracker.
+
+use super::Sandbox;
+use super::environment::Variables;
+use yard_common::id::TaskIndex;
+use yard_common::spec::metrics::Tracker;
+
+/// MLflow chooses the id of a run itself. So rank 0 looks it up first, with the job's own client
+/// and credentials. `$0` is the Python program.
+const FIND_MLFLOW_RUN: &str = r#"if [ "${YARD_RANK:-0}" = 0 ] && [ -z "$MLFLOW_RUN_ID" ]; then
+  if id=$(python3 -c "$0"); then export MLFLOW_RUN_ID="$id"
+  else echo "yard: tracker: cannot find the task's MLflow run; this attempt starts a new one" >&2
+  fi
+fi
+exec "$@""#;
+
+impl Sandbox {
+    /// Sets the tracker's variables. The job's own `env` overrides them.
+    pub(super) fn set_tracker(&self, task: TaskIndex, all: &mut Variables) {
+        let (Some(tracker), assignment) = (&self.launch.tracker, &self.orders.assignment) else {
+            return;
+        };
+        let mut set = |name: &str, value: &str| drop(all.insert(name.into(), value.into()));
+        let (job, task) = (assignment.job, assignment.shown(task));
+        let id = format!("yard-{}-{job}-{task}", tracker.cluster);
+        let name = match self.launch.output.by_task {
+            true => format!("{}-{job}-{task}", assignment.job_name),
+            false => format!("{}-{job}", assignment.job_name),
+        };
+        set("YARD_RUN_ID", &id);
+        set("YARD_RUN_NAME", &name);
+        if &*tracker.name == Tracker::Wandb.as_str() {
+            set("WANDB_RUN_ID", &id);
+            set("WANDB_NAME", &name);
+            set("WANDB_RESUME", "allow");
+            assignment.experiment.iter().for_each(|group| set("WANDB_RUN_GROUP", group));
+        }
+    }
+
+    /// The arguments in front of a rank's command.
+    pub(super) fn tracker_wrapper(&self) -> impl Iterator<Item = String> {
+        let mlflow = self.launch.tracker.iter().filter(|it| &*it.name == Tracker::Mlflow.as_str());
+        let program = include_str!("../prepare/mlflow_run.py");
+        mlflow.flat_map(move |_| ["/bin/sh", "-c", FIND_MLFLOW_RUN, program].map(String::from))
+    }
+}

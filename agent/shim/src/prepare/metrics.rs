@@ -1,0 +1,29 @@
+//! Notes how long the job's metric files are before its ranks write to them.
+
+use super::{Step, StepProgram};
+use crate::launch::Sandbox;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_common::cause::PrepareStep;
+
+pub(super) struct Baseline;
+
+impl Step for Baseline {
+    fn name(&self) -> &'static str {
+        "metrics"
+    }
+
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        sandbox.write_metric_order()
+    }
+
+    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        Ok(sandbox.metric_reader("baseline")?.map(|process| StepProgram {
+            process,
+            name: "the scan of the metric files",
+            timeout_ms: sandbox.launch.prepare_ms.unwrap_or(u64::MAX),
+            late: "metrics: scanning the files took longer than prepare_timeout".into(),
+            step: PrepareStep::Mount,
+            explains: true,
+        }))
+    }
+}

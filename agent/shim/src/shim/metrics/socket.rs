@@ -1,0 +1,75 @@
+//! The job's metrics socket. Clients write one report per line, and receive a line per error.
+//!
+//! **Invariant:** the shim never waits for a client, and reads a limited amount per turn.
+
+use crate::limits::METRIC_CLIENTS_MAX;
+use nix::poll::{PollFd, PollFlags};
+use std::collections::VecDeque;
+use std::io::{ErrorKind, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use yard_metrics::report::{Lines, Report};
+
+/// Bytes that are read before the shim attends to its deadlines again.
+const TURN_BYTES: usize = 32 * 1024;
+
+pub(super) struct Socket {
+    listener: UnixListener,
+    clients: VecDeque<Client>,
+}
+
+struct Client {
+    stream: UnixStream,
+    lines: Lines,
+}
+
+impl Socket {
+    pub(super) fn new(listener: UnixListener) -> Socket {
+        Socket { listener, clients: VecDeque::new() }
+    }
+
+    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+        let all = self.clients.iter().map(|it| it.stream.as_fd()).chain([self.listener.as_fd()]);
+        fds.extend(all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+    }
+
+    /// Passes new reports to `record`, which returns their errors. Returns whether more may wait.
+    pub(super) fn serve(&mut self, mut record: impl FnMut(Report) -> Vec<String>) -> bool {
+        let mut take = |mut stream: &UnixStream, report| {
+            for problem in record(report) {
+                // A client need not read its errors: they are also in the job's logs.
+                let _ = stream.write(format!("error: {problem}\n").as_bytes());
+            }
+        };
+        let accepted = self.listener.accept().ok();
+        let (mut is_busy, mut total) = (accepted.is_some(), 0);
+        if let Some((stream, _)) = accepted.filter(|(it, _)| it.set_nonblocking(true).is_ok()) {
+            if self.clients.len() < METRIC_CLIENTS_MAX {
+                self.clients.push_back(Client { stream, lines: Lines::default() });
+            } else {
+                let problem = format!(
+                    "the metrics socket already has {METRIC_CLIENTS_MAX} connections; reuse one"
+                );
+                take(&stream, Report::problem(problem));
+            }
+        }
+        for _ in 0..self.clients.len() {
+            let Some(mut client) = self.clients.pop_front_if(|_| total < TURN_BYTES) else { break };
+            let mut buffer = [0; TURN_BYTES / 4];
+            let (bytes, is_open) = match client.stream.read(&mut buffer) {
+                Ok(len @ 1..) => (&buffer[..len], true),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => (&[][..], true),
+                Ok(0) | Err(_) => (&b"\n"[..], false),
+            };
+            client
+                .lines
+                .push(bytes)
+                .iter()
+                .for_each(|line| take(&client.stream, Report::parse(line)));
+            total += bytes.len();
+            is_busy |= !bytes.is_empty();
+            self.clients.extend(is_open.then_some(client));
+        }
+        is_busy
+    }
+}

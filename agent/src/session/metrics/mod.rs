@@ -1,0 +1,188 @@
+//! Uploads the metrics that shims leave in the spool, and the agent's own samples (docs/adr/0072).
+//!
+//! **Invariant:** a file is deleted only after a coordinator has stored it, or if coordinators have
+//! long refused it because its job was removed.
+
+mod system;
+mod upload;
+
+use super::Shared;
+use crate::limits::{METRIC_UPLOAD_BYTES_MAX, METRIC_UPLOAD_FILES_MAX};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use std::fs;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use system::SystemSeries;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+use upload::Uploader;
+use yard_agent_base::metric_spool::SpoolFile;
+use yard_agent_base::paths::Paths;
+use yard_agent_shim::samples::UsageReport;
+use yard_proto::internal::{MetricBatch, PutMetricsRequest};
+use yard_runtime::shutdown::CancellationToken;
+
+/// How long files are collected for one upload, unless a task waits for it.
+const GATHER: Duration = Duration::from_millis(200);
+const RETRY: Duration = Duration::from_secs(1);
+const IDLE: Duration = Duration::from_secs(60);
+/// How long a refused file is offered again: a coordinator may be behind the log.
+const REFUSED_AGE: Duration = Duration::from_secs(60);
+
+/// One round of samples.
+pub(crate) struct Sampled {
+    pub(crate) reports: Vec<UsageReport>,
+    pub(crate) wall_ms: u64,
+}
+
+/// Creates the spool, and the link by which jobs find `yard`.
+pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
+    for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.programs(), 0o755)] {
+        fs::create_dir_all(&directory)?;
+        fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
+    }
+    let new = paths.programs().join(".yard");
+    let _ = fs::remove_file(&new);
+    symlink(program, &new)?;
+    fs::rename(new, paths.programs().join("yard"))
+}
+
+/// Uploads until it is stopped.
+pub(crate) async fn run(
+    shared: Arc<Shared>,
+    mut samples: mpsc::Receiver<Sampled>,
+    stop: CancellationToken,
+) {
+    let watch = watch(&shared.paths.metric_spool()).ok();
+    let (mut uploader, mut system) = (Uploader::default(), SystemSeries::default());
+    let (mut due, mut problem) = (Instant::now(), None);
+    let work = async {
+        loop {
+            let pause = tokio::select! {
+                Some(sampled) = samples.recv() => {
+                    system.add(&sampled.reports, sampled.wall_ms);
+                    if sampled.reports.is_empty() { IDLE } else { GATHER }
+                }
+                pause = next_file(watch.as_ref()), if problem.is_none() => pause,
+                () = sleep_until(due) => {
+                    let outcome = round(&shared, &mut uploader, &mut system).await;
+                    if let Some(error) = outcome.as_ref().err().filter(|_| problem.is_none()) {
+                        tracing::warn!(error, "cannot upload metrics; retrying");
+                    }
+                    (due, problem) = (Instant::now() + IDLE, outcome.clone().err());
+                    outcome.unwrap_or(RETRY)
+                }
+            };
+            due = due.min(Instant::now() + pause);
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&events, spool, WatchFlags::MOVED_TO)?;
+    yard_agent_sys::watched(events)
+}
+
+/// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.
+async fn next_file(watch: Option<&AsyncFd<fs::File>>) -> Duration {
+    if let Some(watch) = watch
+        && let Ok(mut ready) = watch.readable().await
+    {
+        let mut buffer = [MaybeUninit::uninit(); 4_096];
+        let (mut events, mut is_awaited) =
+            (inotify::Reader::new(watch.get_ref(), &mut buffer), false);
+        while let Ok(event) = events.next() {
+            let file = event.file_name().and_then(|name| SpoolFile::parse(name.to_str().ok()?));
+            is_awaited |= file.is_some_and(|file| file.is_last);
+        }
+        ready.clear_ready();
+        return if is_awaited { Duration::ZERO } else { GATHER };
+    }
+    sleep(GATHER).await;
+    Duration::ZERO
+}
+
+/// Uploads one request. Returns the time until the next is due.
+async fn round(
+    shared: &Shared,
+    uploader: &mut Uploader,
+    system: &mut SystemSeries,
+) -> Result<Duration, String> {
+    let spool = shared.paths.metric_spool();
+    let read =
+        spawn_blocking(move || read_spool(&spool)).await.map_err(|error| error.to_string())?;
+    let Upload { mut request, files, has_more } =
+        read.map_err(|error| format!("cannot read the spool: {error}"))?;
+    system.add_to(&mut request);
+    if request.batches.is_empty() {
+        return Ok(IDLE);
+    }
+    let refused = uploader.send(&shared.cluster, &request).await?;
+    system.mark_sent();
+    let pause = match (refused.is_empty(), has_more) {
+        (false, _) => RETRY,
+        (true, true) => Duration::ZERO,
+        (true, false) => IDLE,
+    };
+    let delete = move || {
+        for (position, path) in (0..).zip(files) {
+            if refused.contains(&position) {
+                let age = fs::metadata(&path)
+                    .and_then(|it| it.modified())
+                    .ok()
+                    .and_then(|at| at.elapsed().ok());
+                if age.is_some_and(|age| age < REFUSED_AGE) {
+                    continue;
+                }
+                tracing::warn!(file = %path.display(), "dropping metrics of an unknown attempt");
+            }
+            // The shim may have replaced it by a newer one.
+            let _ = fs::remove_file(path);
+        }
+    };
+    spawn_blocking(delete).await.map(|()| pause).map_err(|error| error.to_string())
+}
+
+#[derive(Default)]
+struct Upload {
+    request: PutMetricsRequest,
+    /// The file of each batch.
+    files: Vec<PathBuf>,
+    has_more: bool,
+}
+
+fn read_spool(spool: &Path) -> io::Result<Upload> {
+    let (mut upload, mut bytes) = (Upload::default(), 0);
+    let mut files = SpoolFile::list(spool)?;
+    // Jobs that report a lot must not keep the others waiting.
+    let first = rand::random_range(0..=files.len());
+    files.rotate_left(first);
+    for file in files {
+        upload.has_more =
+            bytes >= METRIC_UPLOAD_BYTES_MAX || upload.files.len() >= METRIC_UPLOAD_FILES_MAX;
+        if upload.has_more {
+            break;
+        }
+        let path = spool.join(file.to_string());
+        let Ok(recording) = fs::read(&path) else { continue };
+        bytes += recording.len();
+        upload.files.push(path);
+        upload.request.batches.push(MetricBatch {
+            job_id: file.job.0,
+            task: file.task,
+            attempt: file.attempt.0,
+            rank: file.rank,
+            recording: recording.into(),
+            ..MetricBatch::default()
+        });
+    }
+    Ok(upload)
+}

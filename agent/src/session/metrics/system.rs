@@ -1,0 +1,123 @@
+//! Turns the agent's samples into the `system/` series, and into idle GPU time.
+
+use crate::limits::{SYSTEM_POINTS_UNSENT_MAX, SYSTEM_RECORDINGS_MAX};
+use std::collections::BTreeMap;
+use yard_agent_shim::samples::UsageReport;
+use yard_metrics::SYSTEM_PREFIX;
+use yard_metrics::recording::{Recording, SeriesKey};
+use yard_metrics::series::Point;
+use yard_proto::internal::{GpuIdleTime, MetricBatch, PutMetricsRequest};
+
+const DAY_MS: u64 = 86_400_000;
+/// A longer time between two samples is a pause of the node, or a change of its clock.
+const SAMPLE_GAP_MS: u64 = 60_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    job_id: u64,
+    task: u32,
+    attempt: u32,
+    rank: u32,
+}
+
+/// The samples that no coordinator has stored yet.
+#[derive(Debug, Default)]
+pub(super) struct SystemSeries {
+    running: BTreeMap<Key, Running>,
+    unsent: BTreeMap<Key, Recording>,
+    unsent_idle: BTreeMap<(Key, u64), GpuIdleTime>,
+}
+
+#[derive(Debug)]
+struct Running {
+    sampled_ms: u64,
+    idle: Option<GpuIdleTime>,
+}
+
+impl SystemSeries {
+    /// Adds one round of samples. A task is recorded from its second sample on, so short tasks
+    /// cost nothing.
+    pub(super) fn add(&mut self, samples: &[UsageReport], wall_ms: u64) {
+        let mut earlier = std::mem::take(&mut self.running);
+        for sample in samples {
+            let key = Key {
+                job_id: sample.job.0,
+                task: sample.task,
+                attempt: sample.attempt.0,
+                rank: sample.first_rank,
+            };
+            let fits = self.unsent.len() < SYSTEM_RECORDINGS_MAX || self.unsent.contains_key(&key);
+            let before = earlier.remove(&key).filter(|it| fits && it.sampled_ms < wall_ms);
+            let idle = before.and_then(|before| self.record(key, sample, before, wall_ms));
+            self.running.insert(key, Running { sampled_ms: wall_ms, idle });
+        }
+    }
+
+    /// Returns the idle time of the day so far.
+    fn record(
+        &mut self,
+        key: Key,
+        sample: &UsageReport,
+        before: Running,
+        wall_ms: u64,
+    ) -> Option<GpuIdleTime> {
+        let Key { job_id, task, attempt, rank } = key;
+        let recording = self.unsent.entry(key).or_default();
+        // Times take the place of numbers, which would start again with the agent.
+        recording.add_batches(Some(before.sampled_ms..wall_ms));
+        for (name, value) in [
+            ("cpus", sample.rates.map(|it| it.cpu_milli as f64 / 1e3)),
+            ("memory_bytes", sample.usage.memory_bytes.map(|it| it as f64)),
+            ("gpu_percent", sample.gpu.and_then(|it| it.busy_percent).map(f64::from)),
+            ("gpu_memory_bytes", sample.gpu.map(|it| it.used_bytes as f64)),
+        ] {
+            let Some(value) = value else { continue };
+            let (key, seconds) =
+                (SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank }, wall_ms / 1_000);
+            recording.series.entry(key).or_default().points.push(Point {
+                index: seconds,
+                step: seconds,
+                wall_ms,
+                value,
+            });
+        }
+        recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
+
+        let today = before.idle.filter(|it| it.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
+        let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return today };
+        let mut idle = today.unwrap_or(GpuIdleTime {
+            job_id,
+            task,
+            attempt,
+            rank,
+            since_wall_ms: wall_ms,
+            idle_ms: 0,
+            gpu_uuid,
+        });
+        idle.idle_ms +=
+            (wall_ms - before.sampled_ms).min(SAMPLE_GAP_MS) * sample.idle_gpus.len() as u64;
+        self.unsent_idle.insert((key, idle.since_wall_ms), idle.clone());
+        Some(idle)
+    }
+
+    pub(super) fn add_to(&self, request: &mut PutMetricsRequest) {
+        for (&Key { job_id, task, attempt, rank }, recording) in &self.unsent {
+            let recording = recording.to_bytes().into();
+            request.batches.push(MetricBatch {
+                job_id,
+                task,
+                attempt,
+                rank,
+                is_system: true,
+                recording,
+                owner: String::new(),
+            });
+        }
+        request.idle.extend(self.unsent_idle.values().cloned());
+    }
+
+    pub(super) fn mark_sent(&mut self) {
+        self.unsent.clear();
+        self.unsent_idle.clear();
+    }
+}

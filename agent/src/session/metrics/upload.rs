@@ -1,0 +1,57 @@
+//! Sends metrics to all coordinators, so that any of them can answer a reader immediately.
+
+use crate::cluster::{Cluster, link};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use yard_common::id::MemberId;
+use yard_proto::internal::PutMetricsRequest;
+use yard_runtime::identity::Principal;
+use yard_runtime::tls::Expect;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the other coordinators have once the first has answered. One that misses an upload
+/// copies it from its peers.
+const STRAGGLERS: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Uploader {
+    clients: BTreeMap<(MemberId, String), link::Client>,
+}
+
+impl Uploader {
+    /// Returns the positions of the batches that no coordinator accepted.
+    pub(super) async fn send(
+        &mut self,
+        cluster: &Cluster,
+        request: &PutMetricsRequest,
+    ) -> Result<BTreeSet<u32>, String> {
+        let members = cluster.rosters.watch().borrow().members.clone();
+        // Only connections that answer are kept.
+        let (mut known, mut calls) = (std::mem::take(&mut self.clients), FuturesUnordered::new());
+        for member in members {
+            let connect = || {
+                link::client(&member.1, &cluster.tls, Expect::Only(Principal::Member(member.0)))
+                    .ok()
+            };
+            let Some(mut client) = known.remove(&member).or_else(connect) else { continue };
+            calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });
+        }
+        let mut outcome: Result<BTreeSet<u32>, _> = Err("no coordinator responds".to_string());
+        let mut deadline = Instant::now() + TIMEOUT;
+        while let Ok(Some((answer, member, client))) = timeout_at(deadline, calls.next()).await {
+            match answer {
+                Ok(answer) => {
+                    let refused: BTreeSet<u32> = answer.into_inner().refused.into_iter().collect();
+                    outcome = Ok(outcome.map(|earlier| &earlier & &refused).unwrap_or(refused));
+                    deadline = deadline.min(Instant::now() + STRAGGLERS);
+                    self.clients.insert(member, client);
+                }
+                Err(status) => outcome = outcome.map_err(|_| link::describe_status(&status)),
+            }
+        }
+        outcome
+    }
+}

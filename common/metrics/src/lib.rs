@@ -1,0 +1,21 @@
+//! Training metrics, without any I/O of their own (docs/adr/0072).
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`series`] | the points of one metric; downsampling; joining the attempts of a task |
+//! | [`recording`] | all series of one attempt on one node, as they are sent and stored |
+//! | [`report`] | one line of the socket protocol, or of a JSON Lines file |
+//! | [`logs`] | reports from log lines |
+//! | [`tfevents`] | TensorBoard event files |
+//! | [`limits`] | the limits that this crate enforces |
+#![forbid(unsafe_code)]
+
+pub mod limits;
+pub mod logs;
+pub mod recording;
+pub mod report;
+pub mod series;
+pub mod tfevents;
+
+/// The prefix of the series that agents record, such as `system/memory_bytes`.
+pub const SYSTEM_PREFIX: &str = "system/";

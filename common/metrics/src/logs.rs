@@ -1,0 +1,151 @@
+//! Finds reports in the log lines of programs that know nothing about Trainyard.
+
+use crate::limits::UNPAIRED_LINES_MAX;
+use crate::report::Report;
+use regex_lite::Regex;
+use std::collections::VecDeque;
+
+/// Regular expressions whose named groups are metrics, `step` or `total_steps`.
+#[derive(Debug)]
+pub struct Patterns(Vec<Regex>);
+
+impl Patterns {
+    /// Compiles patterns that were validated with the job.
+    #[must_use]
+    pub fn new(patterns: &[String]) -> Patterns {
+        Patterns(patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect())
+    }
+
+    /// The groups of all patterns that match a line, as one report.
+    #[must_use]
+    pub fn parse(&self, line: &str) -> Option<Report> {
+        let mut fields = serde_json::Map::new();
+        for pattern in &self.0 {
+            let Some(found) = pattern.captures(line) else { continue };
+            let names = pattern.capture_names().flatten();
+            fields.extend(
+                names.filter_map(|name| Some((name.into(), found.name(name)?.as_str().into()))),
+            );
+        }
+        (!fields.is_empty()).then(|| Report::from_fields(fields))
+    }
+}
+
+/// The output of the Hugging Face Trainer.
+///
+/// The Trainer prints its metrics to stdout without their step. For each such line, tqdm blanks
+/// the progress bar on stderr and draws it again. So the nth redrawn bar has the step of the nth
+/// line, however late the two streams are read.
+#[derive(Debug, Default)]
+pub struct HuggingFace {
+    unpaired: VecDeque<Report>,
+    redrawn: VecDeque<Progress>,
+    latest: Option<Progress>,
+    is_blanked: bool,
+    /// How many of `unpaired` were already waiting in the previous round.
+    overdue: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    step: u64,
+    total: u64,
+}
+
+impl HuggingFace {
+    /// Takes a line. Each round must read stderr before stdout.
+    pub fn line(&mut self, line: &str) {
+        if line.len() >= 10 && line.bytes().all(|byte| byte == b' ') {
+            self.is_blanked = true;
+        } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
+            self.unpaired.push_back(Report::parse(&line[start..]));
+        } else {
+            self.progress_bar(line);
+        }
+    }
+
+    /// Takes a line that may be the progress bar. The bar's line stays unfinished for a whole step.
+    pub fn progress_bar(&mut self, line: &str) {
+        let Some(progress) = training_progress(line) else { return };
+        self.latest = Some(progress);
+        if std::mem::take(&mut self.is_blanked) && self.redrawn.len() < UNPAIRED_LINES_MAX {
+            self.redrawn.push_back(progress);
+        }
+    }
+
+    /// The reports whose step is known, or will never be. `is_round_over`: both streams were read
+    /// to their end.
+    pub fn reports(&mut self, is_round_over: bool) -> Vec<Report> {
+        let given_up = if is_round_over {
+            self.overdue
+        } else {
+            self.unpaired.len().saturating_sub(UNPAIRED_LINES_MAX)
+        };
+        let count = self.redrawn.len().max(given_up).min(self.unpaired.len());
+        let with_step = |report: Report| match self.redrawn.pop_front().or(self.latest) {
+            Some(at) => Report {
+                step: report.step.or(Some(at.step)),
+                total_steps: Some(at.total),
+                ..report
+            },
+            None if report.step.is_some() => report,
+            None => Report {
+                problems: [report.problems.clone(), vec![NO_BAR.into()]].concat(),
+                ..report
+            },
+        };
+        let reports = self.unpaired.drain(..count).map(with_step).collect();
+        self.overdue = self.overdue.saturating_sub(count);
+        if is_round_over {
+            // These bars were redrawn for other messages.
+            self.redrawn.clear();
+            self.overdue = self.unpaired.len();
+        }
+        reports
+    }
+}
+
+const NO_BAR: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
+                      its steps; set disable_tqdm=False, or use metrics.tensorboard";
+
+/// Parses ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Other bars have a description in front, or
+/// are nested and end with a cursor movement.
+fn training_progress(line: &str) -> Option<Progress> {
+    let (percent, rest) = line.trim().strip_suffix(']')?.split_once("%|")?;
+    percent.parse::<u8>().ok()?;
+    let (step, total) = rest.split_once("| ")?.1.split_once(" [")?.0.split_once('/')?;
+    Some(Progress { step: step.parse().ok()?, total: total.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::Lines;
+
+    #[test]
+    fn the_patterns_that_match_a_line_share_its_step() {
+        let patterns = [r"iter (?P<step>\d+)", r"loss (?P<loss>\S+)(, acc (?P<acc>\S+))?"];
+        let patterns = Patterns::new(&patterns.map(String::from));
+        let report = patterns.parse("iter 30: loss 2.5").unwrap();
+        assert_eq!((report.step, report.values), (Some(30), vec![("loss".into(), 2.5)]));
+        assert_eq!(patterns.parse("loading"), None);
+    }
+
+    #[test]
+    fn trainer_lines_get_the_steps_of_the_redrawn_bars() {
+        let bar = |step: u32| format!("\r {step}%|#   | {step}/100 [00:01<00:09, 9.9it/s]");
+        let (blank, nested) = ("\r              \r", "\n\r100%|####| 2/2 [00:00<00:00]\x1b[A");
+        let stderr = [&bar(7), blank, &bar(10), &bar(15), blank, nested, &bar(20), &bar(25), "\n"];
+        let stdout = "{'loss': '0.5', 'epoch': '0.1'}\n{'lr': 3}\n\
+                      {'eval_loss': 0.4, 'epoch': 0.2}\n\
+                      {'loss': 0.3, 'epoch': 0.3}\n";
+        let mut trainer = HuggingFace::default();
+        Lines::default()
+            .push((stderr.concat() + stdout).as_bytes())
+            .iter()
+            .for_each(|line| trainer.line(line));
+        let mut steps =
+            || trainer.reports(true).iter().map(|it| it.step.unwrap()).collect::<Vec<_>>();
+        assert_eq!([steps(), steps()], [vec![10, 20], vec![25]]);
+    }
+}

@@ -1,0 +1,231 @@
+//! One report: a JSON object on one line, as programs really print it.
+//!
+//! Python prints `NaN` and `Infinity`, which JSON lacks, and dictionaries with single quotes. The
+//! Hugging Face Trainer prints numbers as strings. All of these are accepted.
+
+use crate::limits::REPORT_BYTES_MAX;
+use serde_json::{Map, Value};
+
+/// The keys under which programs write the step, in the order of precedence.
+const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
+const EXAMPLE: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
+
+/// The values that a job reports for one step.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Report {
+    /// Names and values.
+    pub values: Vec<(String, f64)>,
+    /// None: one more than the previous step of each metric.
+    pub step: Option<u64>,
+    /// The step at which the training will finish.
+    pub total_steps: Option<u64>,
+    /// None: the first rank of the node.
+    pub rank: Option<u32>,
+    /// None: now.
+    pub wall_ms: Option<u64>,
+    /// Explanations of values that are missing from it.
+    pub problems: Vec<String>,
+}
+
+impl Report {
+    /// One without values.
+    pub fn problem(text: impl Into<String>) -> Report {
+        Report { problems: vec![text.into()], ..Report::default() }
+    }
+
+    /// Parses a line. Nested objects give names such as `train/loss`.
+    #[must_use]
+    pub fn parse(line: &str) -> Report {
+        if line.len() > REPORT_BYTES_MAX {
+            return Report::problem(format!(
+                "a report exceeds {REPORT_BYTES_MAX} bytes; split it into several lines"
+            ));
+        }
+        let line = line.trim_start_matches('\u{feff}').trim();
+        match serde_json::from_str(&quote_scalars(line)) {
+            Ok(fields) => Report::from_fields(fields),
+            Err(_) if line.is_empty() => Report::default(),
+            Err(_) => Report::problem(format!("cannot parse {}; {EXAMPLE}", excerpt(line))),
+        }
+    }
+
+    /// Interprets an object whose scalars are all strings.
+    pub(crate) fn from_fields(fields: Map<String, Value>) -> Report {
+        Report::try_from_fields(fields).unwrap_or_else(Report::problem)
+    }
+
+    fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
+        fields.retain(|_, value| !is_null(value));
+        let step_key = STEP_KEYS.into_iter().find(|key| fields.contains_key(*key));
+        let mut take = |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
+        let mut report = Report {
+            step: take(step_key.unwrap_or("step"))?,
+            total_steps: take("total_steps")?,
+            rank: take("_rank")?.map(|rank| u32::try_from(rank).unwrap_or(u32::MAX)),
+            wall_ms: take("_time_ms")?,
+            ..Report::default()
+        };
+        if let Some(Value::String(text)) = fields.remove("_warning") {
+            report.problems.push(text);
+        }
+        report.add_values("", fields);
+        Ok(report)
+    }
+
+    fn add_values(&mut self, prefix: &str, fields: Map<String, Value>) {
+        for (key, value) in fields {
+            let name = format!("{prefix}{key}");
+            match (value.as_str().and_then(|text| text.trim().parse().ok()), value) {
+                (Some(number), _) => self.values.push((name, number)),
+                (None, Value::Object(inner)) => self.add_values(&format!("{name}/"), inner),
+                (None, value) if is_null(&value) => {}
+                // Without the value, a field that is text in every line causes one warning.
+                (None, _) => self
+                    .problems
+                    .push(format!("{} is not a number, and is not recorded", excerpt(&name))),
+            }
+        }
+    }
+
+    /// The report in the socket protocol, with a line for each value and each problem.
+    #[must_use]
+    pub fn to_lines(&self) -> String {
+        let fields = [
+            ("step", self.step),
+            ("total_steps", self.total_steps),
+            ("_rank", self.rank.map(u64::from)),
+            ("_time_ms", self.wall_ms),
+        ];
+        let common: String = fields
+            .iter()
+            .filter_map(|(key, value)| Some(format!(",\"{key}\":{}", (*value)?)))
+            .collect();
+        let values = self
+            .values
+            .iter()
+            .map(|(name, value)| format!("{{{}:{value:?}{common}}}\n", Value::from(&**name)));
+        let problems =
+            self.problems.iter().map(|text| format!("{{\"_warning\":{}}}\n", Value::from(&**text)));
+        values.chain(problems).collect()
+    }
+}
+
+/// Splits a byte stream into lines. A line that is too long for a report is returned once, cut off
+/// after the limit.
+#[derive(Debug, Default)]
+pub struct Lines(Vec<u8>);
+
+impl Lines {
+    /// The lines that these bytes complete. Progress bars end theirs with a carriage return.
+    pub fn push(&mut self, bytes: &[u8]) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (at, part) in bytes.split(|byte| matches!(byte, b'\n' | b'\r')).enumerate() {
+            if at > 0 && !self.0.is_empty() {
+                lines.push(String::from_utf8_lossy(&self.0).into_owned());
+                self.0.clear();
+            }
+            self.0.extend_from_slice(&part[..part.len().min(REPORT_BYTES_MAX + 1 - self.0.len())]);
+        }
+        lines
+    }
+
+    /// The line that has no end yet.
+    #[must_use]
+    pub fn unfinished(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// The beginning of a text, quoted for a message.
+pub(crate) fn excerpt(text: &str) -> String {
+    let end = text.floor_char_boundary(60);
+    format!("{:?}{}", &text[..end], if end < text.len() { "..." } else { "" })
+}
+
+fn is_null(value: &Value) -> bool {
+    matches!(value.as_str(), Some("null" | "None"))
+}
+
+fn integer(key: &str, value: &Value) -> Result<u64, String> {
+    let text = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().into());
+    let number = text.strip_suffix(".0").unwrap_or(&text).parse();
+    number.map_err(|_| format!("{key} is {}; use a non-negative integer", excerpt(&text)))
+}
+
+/// Rewrites every scalar as a JSON string, so that a strict parser reads the rest.
+fn quote_scalars(line: &str) -> String {
+    let is_bare = |c: &char| !c.is_whitespace() && !"{}[],:\"'".contains(*c);
+    let (mut json, mut chars) = (String::with_capacity(line.len() + 16), line.chars().peekable());
+    while let Some(first) = chars.next() {
+        if is_bare(&first) {
+            json.extend(['"', first]);
+            json.extend(std::iter::from_fn(|| chars.next_if(is_bare)));
+            json.push('"');
+        } else if matches!(first, '"' | '\'') {
+            json.push('"');
+            while let Some(c) = chars.next().filter(|c| *c != first) {
+                match c {
+                    '\\' if chars.next_if_eq(&'\'').is_some() => json.push('\''),
+                    '\\' => json.extend(std::iter::once(c).chain(chars.next())),
+                    '"' => json.push_str("\\\""),
+                    _ => json.push(c),
+                }
+            }
+            json.push('"');
+        } else {
+            json.push(first);
+        }
+    }
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_and_python_dictionaries_are_read() {
+        for (line, step, values) in [
+            (r#"{"step": 4, "loss": 0.1}"#, Some(4), r#"[("loss", 0.1)]"#),
+            (
+                "\u{feff}{\"a\": NaN, \"b\": -Infinity, \"c\": null}",
+                None,
+                r#"[("a", NaN), ("b", -inf)]"#,
+            ),
+            ("{'global_step': 7.0, 'lr': '5e-05', 'x': None}", Some(7), r#"[("lr", 5e-5)]"#),
+            (r#"{"val": {"top's \u00e9": 1}, "step": null}"#, None, r#"[("val/top's é", 1.0)]"#),
+        ] {
+            let report = Report::parse(line);
+            assert_eq!((report.step, &*format!("{:?}", report.values)), (step, values));
+            assert!(report.problems.is_empty(), "{report:?}");
+            let again = Report::parse(report.to_lines().lines().last().unwrap());
+            assert_eq!((again.step, again.values.last()), (step, report.values.last()));
+        }
+    }
+
+    #[test]
+    fn a_bad_report_names_its_problem() {
+        for (line, problem, kept) in [
+            ("loss=1", "cannot parse \"loss=1\"", 0),
+            ("{\"a\": \"1", "cannot parse", 0),
+            (&"{a:".repeat(2_000), "cannot parse", 0),
+            (r#"{"step": -1, "a": 1}"#, "step is \"-1\"", 0),
+            (r#"{"a": [1], "b": 2}"#, "\"a\" is not a number", 1),
+        ] {
+            let report = Report::parse(line);
+            assert!(
+                report.problems[0].contains(problem) && report.values.len() == kept,
+                "{report:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_oversized_line_does_not_affect_the_next() {
+        let mut lines = Lines::default();
+        (0..3).for_each(|_| assert!(lines.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
+        let [long, next] = &lines.push(b"\r\n{\"a\":1}\n{")[..] else { panic!("two lines") };
+        assert!(Report::parse(long).problems[0].contains("exceeds"));
+        assert_eq!((&**next, lines.unfinished()), ("{\"a\":1}", &b"{"[..]));
+    }
+}

@@ -1,0 +1,231 @@
+//! Reads and writes the scalars of TensorBoard event files.
+//!
+//! A file is a sequence of TFRecords: a length, its checksum, an `Event`, and its checksum. The
+//! messages below have only the needed fields of TensorFlow's `event.proto`, `summary.proto` and
+//! `tensor.proto`.
+
+use crate::limits::{EVENT_BYTES_MAX, SERIES_MAX};
+use crate::report::Report;
+use prost::Message;
+use std::collections::BTreeSet;
+
+const HEADER_BYTES: usize = 12;
+const CHECKSUM_BYTES: usize = 4;
+const DT_FLOAT: i32 = 1;
+const DT_DOUBLE: i32 = 2;
+
+#[derive(Message)]
+struct Event {
+    #[prost(double, tag = "1")]
+    wall_time: f64,
+    #[prost(int64, tag = "2")]
+    step: i64,
+    #[prost(string, optional, tag = "3")]
+    file_version: Option<String>,
+    #[prost(message, optional, tag = "5")]
+    summary: Option<Summary>,
+}
+
+#[derive(Message)]
+struct Summary {
+    #[prost(message, repeated, tag = "1")]
+    values: Vec<Value>,
+}
+
+#[derive(Message)]
+struct Value {
+    #[prost(string, tag = "1")]
+    tag: String,
+    #[prost(float, optional, tag = "2")]
+    simple_value: Option<f32>,
+    #[prost(message, optional, tag = "8")]
+    tensor: Option<Tensor>,
+    #[prost(message, optional, tag = "9")]
+    metadata: Option<Metadata>,
+}
+
+#[derive(Message)]
+struct Metadata {
+    #[prost(message, optional, tag = "1")]
+    plugin: Option<Plugin>,
+}
+
+#[derive(Message)]
+struct Plugin {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+#[derive(Message)]
+struct Tensor {
+    #[prost(int32, tag = "1")]
+    dtype: i32,
+    #[prost(bytes = "vec", tag = "4")]
+    content: Vec<u8>,
+    #[prost(float, repeated, tag = "5")]
+    floats: Vec<f32>,
+    #[prost(double, repeated, tag = "6")]
+    doubles: Vec<f64>,
+}
+
+impl Tensor {
+    fn scalar(&self) -> Option<f64> {
+        match (self.dtype, &self.floats[..], &self.doubles[..]) {
+            (DT_FLOAT, [value], _) => Some((*value).into()),
+            (DT_DOUBLE, _, [value]) => Some(*value),
+            (DT_FLOAT, ..) => Some(f32::from_le_bytes(self.content[..].try_into().ok()?).into()),
+            (DT_DOUBLE, ..) => Some(f64::from_le_bytes(self.content[..].try_into().ok()?)),
+            _ => None,
+        }
+    }
+}
+
+/// Parses an event file while it grows.
+#[derive(Debug, Default)]
+pub struct EventReader {
+    buffer: Vec<u8>,
+    /// The rest of an event that is too large.
+    skip_bytes: u64,
+    /// A writer may name the plugin only with the first value of a tag.
+    scalar_tags: BTreeSet<String>,
+    is_damaged: bool,
+}
+
+impl EventReader {
+    /// The reports that these bytes complete.
+    pub fn push(&mut self, bytes: &[u8]) -> Vec<Report> {
+        let (mut buffer, mut reports) = (std::mem::take(&mut self.buffer), Vec::new());
+        buffer.extend_from_slice(bytes);
+        let mut rest = &buffer[..];
+        while !self.is_damaged {
+            let skipped = self.skip_bytes.min(rest.len() as u64);
+            (rest, self.skip_bytes) = (&rest[skipped as usize..], self.skip_bytes - skipped);
+            let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
+            let Some(len) = verified(header).and_then(|len| len.try_into().ok()) else {
+                self.is_damaged = true;
+                reports.push(Report::problem("the rest of the file is damaged, and is not read"));
+                break;
+            };
+            let len = u64::from_le_bytes(len).saturating_add(CHECKSUM_BYTES as u64);
+            if len <= EVENT_BYTES_MAX {
+                let Some(record) = body.get(..len as usize) else { break };
+                let event = verified(record).and_then(|data| Event::decode(data).ok());
+                reports.push(event.map_or_else(
+                    || Report::problem("skipped a damaged event"),
+                    |it| self.report(it),
+                ));
+            }
+            (rest, self.skip_bytes) = (body, len);
+        }
+        if !self.is_damaged {
+            self.buffer = rest.to_vec();
+        }
+        reports
+    }
+
+    fn report(&mut self, event: Event) -> Report {
+        let (step, wall_ms) = (event.step.max(0) as u64, (event.wall_time * 1e3) as u64);
+        let mut report = Report { step: Some(step), wall_ms: Some(wall_ms), ..Report::default() };
+        for Value { tag, simple_value, tensor, metadata } in
+            event.summary.unwrap_or_default().values
+        {
+            let is_declared =
+                metadata.and_then(|it| it.plugin).is_some_and(|it| it.name == "scalars");
+            if is_declared && self.scalar_tags.len() < SERIES_MAX {
+                self.scalar_tags.insert(tag.clone());
+            }
+            if simple_value.is_some() || is_declared || self.scalar_tags.contains(&tag) {
+                match simple_value.map(f64::from).or_else(|| tensor?.scalar()) {
+                    Some(value) => report.values.push((tag, value)),
+                    None => report.problems.push(format!("{tag} is not a 32- or 64-bit float")),
+                }
+            }
+        }
+        report
+    }
+}
+
+/// The prefix of the metrics in a directory below the log directory, such as `validation/`. Names
+/// that differ in every run are left out, so that all attempts continue one series.
+#[must_use]
+pub fn name_prefix(directory: &str) -> String {
+    let is_generated = |name: &str| name.starts_with("version_") || has_time(name);
+    let names = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
+    names.map(|name| format!("{name}/")).collect()
+}
+
+/// Whether a name has a date or a time, such as `Dec27_11-34-41_host` or `20261227-113441`.
+fn has_time(name: &str) -> bool {
+    let shape: String = name.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
+    ["00-00-00", "00:00:00", "00_00_00", "00000000"].iter().any(|time| shape.contains(time))
+}
+
+/// The first record of an event file.
+#[must_use]
+pub fn file_header() -> Vec<u8> {
+    record(&Event { file_version: Some("brain.Event:2".into()), ..Event::default() })
+}
+
+/// The record of one value. TensorBoard shows 32-bit floats.
+#[must_use]
+pub fn scalar_record(name: &str, step: u64, wall_ms: u64, value: f64) -> Vec<u8> {
+    let value = Value { tag: name.into(), simple_value: Some(value as f32), ..Value::default() };
+    record(&Event {
+        wall_time: wall_ms as f64 / 1e3,
+        step: i64::try_from(step).unwrap_or(i64::MAX),
+        file_version: None,
+        summary: Some(Summary { values: vec![value] }),
+    })
+}
+
+fn record(event: &Event) -> Vec<u8> {
+    let data = event.encode_to_vec();
+    let len = (data.len() as u64).to_le_bytes();
+    [&len[..], &checksum(&len), &data, &checksum(&data)].concat()
+}
+
+fn checksum(data: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
+}
+
+fn verified(bytes: &[u8]) -> Option<&[u8]> {
+    let (data, sum) = bytes.split_last_chunk()?;
+    (checksum(data) == *sum).then_some(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(file: &[u8], piece: usize) -> (Vec<f64>, usize) {
+        let mut reader = EventReader::default();
+        let reports: Vec<Report> = file.chunks(piece).flat_map(|it| reader.push(it)).collect();
+        let values = reports.iter().flat_map(|it| &it.values).map(|(_, value)| *value);
+        (values.collect(), reports.iter().map(|it| it.problems.len()).sum())
+    }
+
+    #[test]
+    fn any_damage_is_reported_and_gives_no_wrong_value() {
+        let file =
+            [file_header(), scalar_record("a", 1, 0, 0.0), scalar_record("a", 2, 0, 2.0)].concat();
+        assert_eq!(read(&file, 1), (vec![0.0, 2.0], 0));
+        for at in 0..file.len() {
+            let mut damaged = file.clone();
+            damaged[at] ^= 4;
+            let (values, problems) = read(&damaged, 7);
+            assert!(problems == 1 && values.iter().all(|it| [0.0, 2.0].contains(it)), "{at}");
+        }
+    }
+
+    #[test]
+    fn a_large_event_is_skipped() {
+        let large = scalar_record(&"x".repeat(EVENT_BYTES_MAX as usize), 1, 0, 1.0);
+        assert_eq!(read(&[large, scalar_record("a", 2, 0, 2.0)].concat(), 1 << 20), (vec![2.0], 0));
+    }
+
+    #[test]
+    fn generated_directories_are_not_part_of_names() {
+        let directories = ["", "Dec27_11-34-41_n1", "version_3", "20261227-113441/train", "fold1"];
+        assert_eq!(directories.map(name_prefix), ["", "", "", "train/", "fold1/"]);
+    }
+}

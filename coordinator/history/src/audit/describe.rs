@@ -1,0 +1,249 @@
+//! Words a command for the audit log. It names fields one by one, so that no secret gets in.
+
+use crate::limits::AUDIT_TEXT_BYTES_MAX;
+use yard_common::id::{JobId, WorkspaceId};
+use yard_core::command::{
+    Access, Actor, Adjust, Cluster, Command, Envelope, Grant, Holder, Interaction, JobCommand,
+    LimitScope, NodeCommand, Object, Rejection, Reply, Role, Scope,
+};
+use yard_core::provision::ProvisionCommand;
+use yard_core::state::State;
+use yard_proto::v1::AuditRecord;
+
+/// The record of a command, given the state before it. None: the cluster did it on its own.
+#[must_use]
+pub fn describe(
+    state: &State,
+    envelope: &Envelope,
+    command: &Command,
+    reply: &Result<Reply, Rejection>,
+) -> Option<AuditRecord> {
+    let user = match (envelope.actor, reply) {
+        (Actor::User(_), _) => state.name_of_actor(envelope.actor),
+        (Actor::Bearer, Ok(Reply::Login(user))) => state.name_of_actor(Actor::User(*user)),
+        (Actor::Bearer, _) => "(token)".into(),
+        (Actor::Leader | Actor::Node(_), _) => return None,
+    };
+    let record = match command {
+        Command::Job(command) => job(command, reply.as_ref().ok()),
+        Command::Access(command) => access(state, command),
+        Command::Holder(command) => holder(state, command),
+        Command::Node(command) => node(state, command)?,
+        Command::Cluster(command) => cluster(command)?,
+        Command::Provision(command) => provision(state, command)?,
+        Command::Plan(_) | Command::Report(_) => return None,
+    };
+    let error = reply.as_ref().err().map(|rejection| cut(&rejection.describe(state)));
+    Some(AuditRecord {
+        wall_ms: envelope.stamp.wall_ms,
+        user,
+        error: error.unwrap_or_default(),
+        ..record
+    })
+}
+
+fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(AUDIT_TEXT_BYTES_MAX)].into()
+}
+
+fn record(action: &str, object: &str, detail: &str) -> AuditRecord {
+    AuditRecord {
+        action: action.into(),
+        object: cut(object),
+        detail: cut(detail),
+        ..AuditRecord::default()
+    }
+}
+
+fn because(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!("reason: {reason}") }
+}
+
+fn in_workspace(state: &State, workspace: WorkspaceId) -> String {
+    format!("in {}", state.name_of(Object::Workspace(workspace)))
+}
+
+fn job(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
+    let on = |action, job: &JobId, detail: &str| record(action, &format!("job {job}"), detail);
+    match command {
+        JobCommand::Submit(new) => match (reply, format!("name: {}", new.plan.name)) {
+            (Some(Reply::Job(job)), name) => on("submit", job, &name),
+            (_, name) => record("submit", "job", &name),
+        },
+        JobCommand::Replace { job, .. } => on("replace", job, ""),
+        JobCommand::Adjust { job, change: Adjust { priority, time_limit_ms, running_max } } => {
+            let changes = [
+                priority.map(|it| format!("priority: {it}")),
+                time_limit_ms.map(|ms| format!("time limit: {}s", ms / 1_000)),
+                running_max.map(|it| format!("max running: {it}")),
+            ];
+            on("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
+        }
+        JobCommand::Cancel { job, tasks: None, reason } => on("cancel", job, &because(reason)),
+        JobCommand::Cancel { job, reason, .. } => on("cancel-tasks", job, &because(reason)),
+        JobCommand::Requeue { job, .. } => on("requeue", job, ""),
+        JobCommand::Hold { job, reason } => on("hold", job, &because(reason)),
+        JobCommand::Release(job) => on("release", job, ""),
+        JobCommand::Suspend { job, reason } => on("suspend", job, &because(reason)),
+        JobCommand::Resume(job) => on("resume", job, ""),
+        JobCommand::Interact { job, interaction, .. } => match interaction {
+            Interaction::Exec => on("exec", job, ""),
+            Interaction::Forward(port) => on("forward", job, &format!("port: {port}")),
+            Interaction::Checkpoint => on("checkpoint", job, ""),
+        },
+        JobCommand::Remove(job) => on("remove", job, ""),
+    }
+}
+
+fn roles(state: &State, grants: &[Grant], unix: Option<&str>) -> String {
+    let role = |grant: &Grant| {
+        let name = match grant.role {
+            Role::Viewer => "viewer",
+            Role::User => "user",
+            Role::Operator => "operator",
+            Role::Admin => "admin",
+        };
+        grant.workspace.map_or(name.into(), |id| format!("{name} {}", in_workspace(state, id)))
+    };
+    let login = unix.map(|login| format!("; Unix account: {login}")).unwrap_or_default();
+    format!("roles: {}{login}", grants.iter().map(role).collect::<Vec<String>>().join(", "))
+}
+
+fn access(state: &State, command: &Access) -> AuditRecord {
+    let on = |action, object, detail: &str| record(action, &state.name_of(object), detail);
+    match command {
+        Access::AddUser { name, unix, grants } => {
+            record("create", &format!("user {name}"), &roles(state, grants, unix.as_deref()))
+        }
+        Access::SetUser { user, unix, grants } => {
+            on("set", Object::User(*user), &roles(state, grants, unix.as_deref()))
+        }
+        Access::DisableUser { user, disabled } => {
+            on(if *disabled { "disable" } else { "enable" }, Object::User(*user), "")
+        }
+        Access::RevokeUser(user) => on("revoke", Object::User(*user), ""),
+        Access::AddToken { token, scope, .. } => {
+            let object = match *scope {
+                Scope::Join(pool) => Object::Pool(pool),
+                Scope::Login(user) => Object::User(user),
+                Scope::Member => Object::Cluster,
+                Scope::Renew(node) => Object::Node(node),
+            };
+            on("invite", object, &format!("token {token}"))
+        }
+        Access::DropToken(token) => on("remove", Object::Token(*token), ""),
+        Access::RedeemLogin { token, .. } => on("login", Object::Token(*token), ""),
+        Access::Revoke { serial, reason, .. } => {
+            let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            record("revoke", &format!("certificate {serial}"), &because(reason))
+        }
+        Access::PutSecret { workspace, name, .. } => {
+            record("set", &format!("secret {name}"), &in_workspace(state, *workspace))
+        }
+        Access::DropSecret { workspace, name } => {
+            record("remove", &format!("secret {name}"), &in_workspace(state, *workspace))
+        }
+        Access::JoinMember { token, address, .. } => {
+            record("join", &format!("coordinator {address}"), &format!("token {token}"))
+        }
+        Access::PutRegistryLogin { host, .. } => record("set", &format!("registry {host}"), ""),
+        Access::DropRegistryLogin(host) => record("remove", &format!("registry {host}"), ""),
+    }
+}
+
+fn holder(state: &State, command: &Holder) -> AuditRecord {
+    let on = |action, object| record(action, &state.name_of(object), "");
+    match command {
+        Holder::AddWorkspace(name) => record("create", &format!("workspace {name}"), ""),
+        Holder::RemoveWorkspace(id) => on("remove", Object::Workspace(*id)),
+        Holder::AddPool(name, _) => record("create", &format!("pool {name}"), ""),
+        Holder::SetPool(id, _) => on("set", Object::Pool(*id)),
+        Holder::SetSetup(id, _) => on("set-setup", Object::Pool(*id)),
+        Holder::RemovePool(id) => on("remove", Object::Pool(*id)),
+        Holder::AddQueue(name, _) => record("create", &format!("queue {name}"), ""),
+        Holder::SetQueue(id, _) => on("set", Object::Queue(*id)),
+        Holder::RemoveQueue(id) => on("remove", Object::Queue(*id)),
+        Holder::SetLimit(scope, _) => match *scope {
+            LimitScope::Queue(id) | LimitScope::EachOwner(id) => on("set-quota", Object::Queue(id)),
+            LimitScope::Workspace(id) => on("set-quota", Object::Workspace(id)),
+            LimitScope::Owner(id) => on("set-quota", Object::User(id)),
+        },
+        Holder::SetSetting(name, _) => record("set", &format!("setting {name}"), ""),
+        Holder::AddMount { workspace, name, .. } => {
+            record("create", &format!("volume {name}"), &in_workspace(state, *workspace))
+        }
+        Holder::SetMount(id, _) => on("set", Object::Mount(*id)),
+        Holder::RemoveMount(id) => on("remove", Object::Mount(*id)),
+    }
+}
+
+fn node(state: &State, command: &NodeCommand) -> Option<AuditRecord> {
+    let on =
+        |action, node, detail: &str| record(action, &state.name_of(Object::Node(node)), detail);
+    Some(match command {
+        NodeCommand::Join { token, name, .. } => {
+            record("join", &format!("node {name}"), &format!("token {token}"))
+        }
+        NodeCommand::Maintenance { node, .. } | NodeCommand::GoesDown { node, .. } => {
+            on("start-maintenance", *node, "")
+        }
+        NodeCommand::Back(node) => on("end-maintenance", *node, ""),
+        NodeCommand::Drain { node, plan } => on("drain", *node, &because(&plan.reason)),
+        NodeCommand::DrainGpu { node, gpu, .. } => on("drain", *node, &format!("GPU {gpu}")),
+        NodeCommand::Undrain(node) => on("undrain", *node, ""),
+        NodeCommand::UndrainGpu { node, gpu } => on("undrain", *node, &format!("GPU {gpu}")),
+        NodeCommand::ConfirmDead(node) => on("confirm-dead", *node, ""),
+        NodeCommand::Remove(node) => on("remove", *node, ""),
+        NodeCommand::Check(node) => on("check", *node, ""),
+        NodeCommand::Notice { node, .. } => on("notice", *node, ""),
+        NodeCommand::Update { .. }
+        | NodeCommand::Suspect { .. }
+        | NodeCommand::Lost(_)
+        | NodeCommand::Returned { .. }
+        | NodeCommand::Lift(_)
+        | NodeCommand::PinImage { .. } => return None,
+    })
+}
+
+fn cluster(command: &Cluster) -> Option<AuditRecord> {
+    Some(match command {
+        Cluster::RaiseFeatureLevel(raise) => {
+            record("raise-level", &Object::Cluster.to_string(), &format!("level: {}", raise.level))
+        }
+        Cluster::AddMember(id) => record("add", &format!("coordinator {id}"), ""),
+        Cluster::RemoveMember(id) => record("remove", &format!("coordinator {id}"), ""),
+        Cluster::Initialise { .. }
+        | Cluster::LeaderStarted
+        | Cluster::Tick
+        | Cluster::Restored { .. }
+        | Cluster::Members { .. }
+        | Cluster::MemberLeft(_)
+        | Cluster::CallRoll { .. } => return None,
+    })
+}
+
+fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
+    let on = |action, object| record(action, &state.name_of(object), "");
+    Some(match command {
+        ProvisionCommand::AddService { name, .. } => {
+            record("create", &format!("service {name}"), "")
+        }
+        ProvisionCommand::RemoveService(id) => on("remove", Object::Service(*id)),
+        ProvisionCommand::Configure { pool, create, settings, .. } => {
+            let action = if create.is_some() { "create" } else { "set" };
+            record(
+                action,
+                &format!("pool {pool}"),
+                &format!("machines: {} to {}", settings.min, settings.max),
+            )
+        }
+        ProvisionCommand::Drain { machine, .. } => on("drain", Object::Machine(*machine)),
+        ProvisionCommand::Keep(machine) => on("undrain", Object::Machine(*machine)),
+        ProvisionCommand::Delete { machine, .. } => on("remove", Object::Machine(*machine)),
+        ProvisionCommand::Reboot(machine, _) => on("reboot", Object::Machine(*machine)),
+        ProvisionCommand::Forget(machine) => on("forget", Object::Machine(*machine)),
+        ProvisionCommand::SetInstance(..)
+        | ProvisionCommand::Order(_)
+        | ProvisionCommand::Observe(_) => return None,
+    })
+}

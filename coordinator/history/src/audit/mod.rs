@@ -1,0 +1,59 @@
+//! Audit records: who changed what.
+
+mod describe;
+
+pub use describe::describe;
+
+use crate::database::{HistoryError, Reader, Result, Writer};
+use crate::records::decode;
+use rusqlite::params;
+use yard_proto::internal::history_record::What;
+use yard_proto::v1;
+
+/// Sorts by time, and is the same on all coordinators, so that any of them can serve the next page.
+fn position(wall_ms: u64, key: &str) -> String {
+    format!("{wall_ms:016x}{key}")
+}
+
+impl Writer<'_> {
+    pub(crate) fn index_audit(&self, seq: i64, key: &str, record: &v1::AuditRecord) -> Result<()> {
+        self.run(
+            "INSERT INTO audit VALUES (?, ?, ?, ?)",
+            params![seq, position(record.wall_ms, key), record.user, record.object],
+        )
+    }
+}
+
+impl Reader<'_> {
+    /// Records with their page keys, newest first.
+    pub fn audit(
+        &self,
+        request: &v1::AuditRequest,
+        rows_max: usize,
+    ) -> Result<Vec<(String, v1::AuditRecord)>> {
+        let (index, condition) = match (request.object.is_empty(), request.user.is_empty()) {
+            (false, _) => ("object", "object = ?1 AND ?2 IN ('', user)"),
+            (true, false) => ("user", "user = ?2"),
+            (true, true) => ("position", "true"),
+        };
+        let sql = format!(
+            "SELECT body, position FROM audit INDEXED BY audit_{index}
+             CROSS JOIN records USING (seq)
+             WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC LIMIT ?5"
+        );
+        let after =
+            request.page.as_ref().map(|page| page.after_key.clone()).filter(|it| !it.is_empty());
+        let end = after.unwrap_or_else(|| position(request.until_wall_ms.unwrap_or(u64::MAX), ""));
+        let values = params![
+            request.object,
+            request.user,
+            position(request.since_wall_ms, ""),
+            end,
+            rows_max
+        ];
+        self.rows(&sql, values, |row| match decode(row)?.what {
+            Some(What::Audit(record)) => Ok((row.get(1)?, record)),
+            _ => Err(HistoryError::Damaged),
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! Connections and transactions. One writer and any number of readers work concurrently.
+
+use crate::limits::{IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX, USER_METRIC_BYTES_MAX};
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior};
+use std::fs::File;
+use std::io;
+use std::ops::Deref;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+const FILE: &str = "history.db";
+const SCHEMA_VERSION: i64 = 1;
+
+pub(crate) type Result<T> = std::result::Result<T, HistoryError>;
+
+/// Why the database cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    /// From SQLite.
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
+    /// From the file system.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// A later version has written it.
+    #[error("its schema is {0}, and this version supports only {SCHEMA_VERSION}")]
+    Schema(i64),
+    /// A checksum does not match.
+    #[error("a record is damaged")]
+    Damaged,
+}
+
+/// The disk space for metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct Quotas {
+    /// For one job.
+    pub job_bytes: u64,
+    /// For all jobs of one user.
+    pub user_bytes: u64,
+}
+
+impl Default for Quotas {
+    fn default() -> Quotas {
+        Quotas { job_bytes: JOB_METRIC_BYTES_MAX, user_bytes: USER_METRIC_BYTES_MAX }
+    }
+}
+
+/// An open database.
+pub struct Database {
+    /// None: the writer's connection also serves reads.
+    path: Option<PathBuf>,
+    writer: Mutex<Connection>,
+    readers: Mutex<Vec<Connection>>,
+    quotas: Quotas,
+}
+
+/// A transaction that sees one state of the database.
+pub struct Reader<'a>(pub(crate) &'a Connection);
+
+/// A transaction that may write.
+pub struct Writer<'a> {
+    reader: Reader<'a>,
+    pub(crate) quotas: Quotas,
+}
+
+impl<'a> Deref for Writer<'a> {
+    type Target = Reader<'a>;
+
+    fn deref(&self) -> &Reader<'a> {
+        &self.reader
+    }
+}
+
+impl Database {
+    /// Opens the database in an existing directory, or one in memory. A new one gets `id`, which
+    /// must be random.
+    pub fn open(directory: Option<&Path>, id: u64, quotas: Quotas) -> Result<Database> {
+        let path = directory.map(|directory| directory.join(FILE));
+        if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
+            // SQLite gives its other files the same mode.
+            File::options().append(true).create(true).mode(0o600).open(path)?;
+        }
+        let writer =
+            connect(path.as_deref().unwrap_or(Path::new(":memory:")), OpenFlags::default())?;
+        // A sequence number that a peer has seen must survive a power failure.
+        writer.execute_batch(
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON;
+             PRAGMA cache_size = -16384; PRAGMA journal_size_limit = 16777216",
+        )?;
+        let database = Database { path, writer: writer.into(), readers: Mutex::default(), quotas };
+        database.write(|db| {
+            if db.schema_version()? == 0 {
+                db.0.execute_batch(include_str!("schema.sql"))?;
+                db.run("INSERT INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])?;
+            }
+            Ok(())
+        })?;
+        Ok(database)
+    }
+
+    /// Opens the database of a stopped coordinator for reading. None: the directory has none.
+    pub fn open_existing(directory: &Path) -> Result<Option<Database>> {
+        let path = directory.join(FILE);
+        if !path.try_exists()? {
+            return Ok(None);
+        }
+        let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        let has_schema = Reader(&connection).schema_version()? > 0;
+        let (writer, readers, quotas) = (connection.into(), Mutex::default(), Quotas::default());
+        Ok(has_schema.then_some(Database { path: None, writer, readers, quotas }))
+    }
+
+    /// Runs a transaction. It is durable when this returns, or has no effect if `work` fails.
+    pub fn write<T>(&self, work: impl FnOnce(&Writer<'_>) -> Result<T>) -> Result<T> {
+        let mut connection = lock(&self.writer);
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let value = work(&Writer { reader: Reader(&transaction), quotas: self.quotas })?;
+        transaction.commit()?;
+        Ok(value)
+    }
+
+    /// Runs queries.
+    pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
+        let Some(path) = &self.path else { return work(&Reader(&lock(&self.writer))) };
+        let idle = lock(&self.readers).pop();
+        let mut connection = idle.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
+        let value = work(&Reader(&*connection.transaction()?))?;
+        let mut readers = lock(&self.readers);
+        if readers.len() < IDLE_READERS_MAX {
+            readers.push(connection);
+        }
+        Ok(value)
+    }
+}
+
+impl Reader<'_> {
+    /// The size of the data. The file does not shrink, but reuses the space of deleted records.
+    pub fn used_bytes(&self) -> Result<u64> {
+        let pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        Ok((pragma("PRAGMA page_count")? - pragma("PRAGMA freelist_count")?)
+            * pragma("PRAGMA page_size")?)
+    }
+
+    fn schema_version(&self) -> Result<i64> {
+        match self.value("PRAGMA user_version", [])?.unwrap_or(0) {
+            version @ 0..=SCHEMA_VERSION => Ok(version),
+            version => Err(HistoryError::Schema(version)),
+        }
+    }
+
+    /// The first column of the first row. None: there is no row, or the value is NULL.
+    pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
+        Ok(self.0.prepare_cached(sql)?.query_row(params, |row| row.get(0)).optional()?.flatten())
+    }
+
+    pub(crate) fn rows<T>(
+        &self,
+        sql: &str,
+        params: impl Params,
+        convert: impl FnMut(&Row<'_>) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        self.0.prepare_cached(sql)?.query_and_then(params, convert)?.collect()
+    }
+}
+
+impl Writer<'_> {
+    pub(crate) fn run(&self, sql: &str, params: impl Params) -> Result<()> {
+        self.0.prepare_cached(sql)?.execute(params)?;
+        Ok(())
+    }
+}
+
+/// A number from a request, within the range of SQLite's integers.
+pub(crate) fn clamp(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+fn connect(path: &Path, flags: OpenFlags) -> Result<Connection> {
+    let connection = Connection::open_with_flags(path, flags)?;
+    connection.set_prepared_statement_cache_capacity(64);
+    connection.execute_batch("PRAGMA temp_store = MEMORY")?;
+    Ok(connection)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,29 @@
+//! The history database of a coordinator: finished jobs, metrics, usage and audit records
+//! (docs/adr/0072). It is SQLite, and all calls block.
+//!
+//! Everything is a *record*. Storing records is idempotent and independent of their order, and
+//! each change gets a sequence number. Replication, backup and restore all read the changes of one
+//! database, and store them in another. The other tables are indexes of the records.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `database`, `schema.sql` | connections, transactions and the schema |
+//! | `records` | storing records, reading changes, and retention |
+//! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
+//! | [`limits`] | the limits that this crate enforces |
+#![forbid(unsafe_code)]
+
+pub mod audit;
+mod database;
+pub mod jobs;
+pub mod limits;
+pub mod metrics;
+mod records;
+#[cfg(test)]
+mod tests;
+pub mod usage;
+
+pub use database::{Database, HistoryError, Quotas, Reader, Writer};
+
+/// The milliseconds of a day.
+pub const DAY_MS: u64 = 86_400_000;

@@ -1,0 +1,175 @@
+//! Stores metrics. A batch is appended as a record of its own, so that its cost does not depend on
+//! the length of its series. From time to time, a recording's batches are compacted into one.
+
+mod read;
+
+pub use read::TaskKey;
+
+use crate::database::{HistoryError, Reader, Result, Writer, clamp};
+use crate::jobs;
+use crate::records::{decode, seal, unseal};
+use prost::Message;
+use rusqlite::{Row, ToSql, params};
+use yard_common::id::JobId;
+use yard_metrics::limits::{SERIES_POINTS_MAX, SERIES_POINTS_MIN};
+use yard_metrics::recording::Recording;
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{HistoryRecord, MetricBatch};
+
+/// The points per series at each level. A quota raises the level of the oldest recordings.
+const LEVEL_POINTS: [usize; 3] = [SERIES_POINTS_MAX, 256, SERIES_POINTS_MIN];
+/// A recording is compacted after this many batches, once they are a quarter of its size.
+const TAIL_BATCHES: u64 = 64;
+/// A tail of this size is compacted in any case.
+const TAIL_BYTES: u64 = 1 << 20;
+/// What the rows and index entries of a recording count toward a quota.
+const OVERHEAD_BYTES: usize = 256;
+/// Recordings that one batch downsamples for a quota. Later batches continue the work.
+const SHRINKS_PER_BATCH: usize = 8;
+
+/// The `latest` column of a recording, as the first one of a row.
+fn latest_in(row: &Row<'_>) -> Result<Recording> {
+    Recording::from_bytes(unseal(row)?).ok_or(HistoryError::Damaged)
+}
+
+/// Some batches of a recording, merged.
+#[derive(Default)]
+struct Merged {
+    recording: Recording,
+    /// The last of their records, and its sequence number.
+    last: Option<(HistoryRecord, i64)>,
+}
+
+impl Reader<'_> {
+    fn merge_batches(&self, recording: i64, after_seq: i64) -> Result<Merged> {
+        let mut merged = Merged::default();
+        let sql = "SELECT body, seq FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
+        self.rows(sql, [recording, after_seq], |row| {
+            let record = decode(row).unwrap_or_default();
+            if let Some(What::Metrics(batch)) = &record.what {
+                merged.recording.merge(Recording::from_bytes(&batch.recording).unwrap_or_default());
+                merged.last = Some((record, row.get(1)?));
+            } else {
+                let warnings = vec!["some values are damaged on a coordinator's disk".into()];
+                merged.recording.merge(Recording { warnings, ..Recording::default() });
+            }
+            Ok(())
+        })?;
+        Ok(merged)
+    }
+}
+
+impl Writer<'_> {
+    pub(crate) fn add_metrics(&self, record: &HistoryRecord, batch: &MetricBatch) -> Result<()> {
+        // A node that lost power may have left an incomplete file.
+        let Some(new) = Recording::from_bytes(&batch.recording) else { return Ok(()) };
+        let sql = "SELECT latest, id FROM recordings
+                   WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
+        let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
+        let found =
+            self.rows(sql, key, |row| Ok((latest_in(row).unwrap_or_default(), row.get(1)?)))?.pop();
+        let (mut latest, id) = match found {
+            Some((latest, _)) if latest.covers(&new) => return Ok(()),
+            Some(found) => found,
+            None if !self.admit(batch)? => return Ok(()),
+            None => {
+                let sql = "INSERT INTO recordings
+                           (job, task, attempt, rank, is_system, owner, cluster_ms)
+                           VALUES (?, ?, ?, ?, ?, ?, ?)";
+                self.run(sql, &*[key, params![batch.owner, clamp(record.cluster_ms)]].concat())?;
+                (Recording::default(), self.0.last_insert_rowid())
+            }
+        };
+        latest.merge(new);
+        latest.keep_last();
+        let body = seal(record.encode_to_vec());
+        self.run("INSERT INTO records (recording, body) VALUES (?, ?)", params![id, body])?;
+        let sql = "UPDATE recordings SET latest = ?2, tail_batches = tail_batches + 1,
+                   tail_bytes = tail_bytes + ?3,
+                   bytes = bytes + ?3 + length(?2) - coalesce(length(latest), -?4) WHERE id = ?1
+                   RETURNING tail_bytes >= ?5 OR tail_batches >= ?6 AND 4 * tail_bytes >= bytes";
+        let values = params![
+            id,
+            seal(latest.to_bytes()),
+            body.len(),
+            OVERHEAD_BYTES,
+            TAIL_BYTES,
+            TAIL_BATCHES
+        ];
+        if self.value(sql, values)? == Some(true) {
+            self.compact(id)?;
+        }
+        self.apply_quotas(batch).map(drop)
+    }
+
+    pub(crate) fn delete_metrics(&self, job: JobId) -> Result<()> {
+        self.run("DELETE FROM recordings WHERE job = ?", [job.0])?;
+        self.run("DELETE FROM quotas WHERE holder = ?", [job.0])
+    }
+
+    /// Whether a job gets another recording.
+    fn admit(&self, batch: &MetricBatch) -> Result<bool> {
+        if self.version(&jobs::key(JobId(batch.job_id)))? == Some(jobs::REMOVED) {
+            return Ok(false);
+        }
+        self.run(
+            "INSERT OR IGNORE INTO quotas (holder) VALUES (?), (?)",
+            params![batch.job_id, batch.owner],
+        )?;
+        let fits = self.apply_quotas(batch)?;
+        if !fits {
+            self.run("UPDATE quotas SET has_dropped = 1 WHERE holder = ?", [batch.job_id])?;
+        }
+        Ok(fits)
+    }
+
+    /// Downsamples old recordings while a quota is exceeded. False: none can shrink any further.
+    fn apply_quotas(&self, batch: &MetricBatch) -> Result<bool> {
+        let quotas: [(&str, &dyn ToSql, u64); 2] = [
+            ("job", &batch.job_id, self.quotas.job_bytes),
+            ("owner", &batch.owner, self.quotas.user_bytes),
+        ];
+        for (column, holder, bytes_max) in quotas {
+            for _ in 0..SHRINKS_PER_BATCH {
+                if self.value("SELECT bytes FROM quotas WHERE holder = ?", [holder])?
+                    <= Some(clamp(bytes_max))
+                {
+                    break;
+                }
+                let sql = format!(
+                    "UPDATE recordings SET level = level + 1 WHERE id = (SELECT id FROM recordings
+                     WHERE {column} = ? AND level < ? ORDER BY level, id LIMIT 1) RETURNING id"
+                );
+                match self.value(&sql, params![holder, LEVEL_POINTS.len() - 1])? {
+                    Some(id) => self.compact(id)?,
+                    None => return Ok(false),
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The result takes the sequence number of the last batch, so a peer that lacks any of the
+    /// batches gets it.
+    fn compact(&self, id: i64) -> Result<()> {
+        let Merged { mut recording, last: Some((mut record, seq)) } = self.merge_batches(id, 0)?
+        else {
+            return Ok(());
+        };
+        let level = self.value("SELECT level FROM recordings WHERE id = ?", [id])?.unwrap_or(0);
+        recording.downsample(LEVEL_POINTS[usize::min(level, LEVEL_POINTS.len() - 1)]);
+        if let Some(What::Metrics(batch)) = &mut record.what {
+            batch.recording = recording.to_bytes().into();
+        }
+        let body = seal(record.encode_to_vec());
+        self.run("DELETE FROM records WHERE recording = ?", [id])?;
+        self.run(
+            "INSERT INTO records (seq, recording, body) VALUES (?, ?, ?)",
+            params![seq, id, body],
+        )?;
+        let sql =
+            "UPDATE recordings SET bytes = length(latest) + ?, tail_batches = 0, tail_bytes = 0
+                   WHERE id = ?";
+        self.run(sql, params![body.len() + OVERHEAD_BYTES, id])
+    }
+}

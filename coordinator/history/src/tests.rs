@@ -1,0 +1,191 @@
+//! Whole databases: searches, replication, quotas, retention and damage.
+
+use crate::jobs::{self, Scopes, Search};
+use crate::{DAY_MS, Database, HistoryError, Quotas};
+use yard_common::id::{JobId, MemberId};
+use yard_metrics::recording::Recorder;
+use yard_metrics::report::Report;
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, UsageRecord};
+use yard_proto::v1::{self, JobState};
+
+fn database(id: u64, records: &[HistoryRecord]) -> Database {
+    let database = Database::open(None, id, Quotas::default()).unwrap();
+    database.write(|db| db.put(records)).unwrap();
+    database
+}
+
+fn job(id: u64) -> HistoryRecord {
+    let job = v1::Job {
+        id,
+        owner: format!("u'{}", id % 2),
+        experiment: format!("e{}", id % 3),
+        state: if id.is_multiple_of(5) { JobState::Failed } else { JobState::Succeeded }.into(),
+        // Jobs do not finish in the order of their ids.
+        ended: Some(v1::Stamp { cluster_ms: id, wall_ms: (id ^ 9) * DAY_MS / 4 }),
+        ..v1::Job::default()
+    };
+    jobs::finished(JobRecord {
+        scope: format!("{}/w", id % 11),
+        labels: vec![format!("a={}", id % 7), format!("b={}", id % 4)],
+        details: Some(v1::GetJobResponse { job: Some(job), ..Default::default() }.into()),
+        ..JobRecord::default()
+    })
+}
+
+/// Batches of ten values each. The value of step 77 is the maximum.
+fn batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
+    let mut recorder = Recorder::default();
+    let batch = |number: u64| {
+        for step in 10 * number..10 * number + 10 {
+            let values = vec![("loss".into(), if step == 77 { 1e9 } else { step as f64 })];
+            recorder.record(Report { values, ..Report::default() }, 0);
+        }
+        let (recording, owner) = (recorder.take_batch().to_bytes().into(), "1".into());
+        let batch =
+            MetricBatch { job_id, task, attempt: 1, recording, owner, ..Default::default() };
+        HistoryRecord { what: Some(What::Metrics(batch)), ..HistoryRecord::default() }
+    };
+    (0..count).map(batch).collect()
+}
+
+fn usage(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
+    let amounts = Some(v1::UsageAmounts { gpu_hours, ..Default::default() });
+    let lines = vec![UsageLine { day: 3, amounts, ..UsageLine::default() }];
+    let what = Some(What::Usage(UsageRecord { lines, ..UsageRecord::default() }));
+    HistoryRecord { key: key.into(), version, cluster_ms: 1, what }
+}
+
+fn read(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
+    let request = v1::ReadMetricsRequest { job_id, cursor: cursor.into(), ..Default::default() };
+    database.read(|db| db.series(&request, 0, 1_000)).unwrap().0
+}
+
+fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
+    let rows = database.read(|db| db.usage(v1::UsageGroup::Pool, 3..4, &Scopes(None), running));
+    rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
+}
+
+/// Returns how many records were sent.
+fn copy(from: &Database, to: &Database) -> usize {
+    let cursor = to.read(|db| db.cursor(MemberId(1))).unwrap();
+    let page = from.read(|db| db.changes(cursor)).unwrap();
+    to.write(|db| db.put(&page.records).and(db.set_cursor(MemberId(1), page.next.unwrap())))
+        .unwrap();
+    page.records.len()
+}
+
+#[test]
+fn every_combination_of_filters_finds_what_a_scan_finds() {
+    let database = database(1, &(0..500).map(job).collect::<Vec<_>>());
+    for bits in 0..256 {
+        let has = |bit: usize| bits >> bit & 1 == 1;
+        let text = |bit, text: &str| has(bit).then(|| text.to_string());
+        let request = v1::ListJobsRequest {
+            owner: text(0, "u'0").unwrap_or_default(),
+            experiment: text(1, "e0").unwrap_or_default(),
+            states: Vec::from_iter(has(2).then_some(JobState::Failed.into())),
+            labels: text(3, "a=0").into_iter().chain(text(4, "b=0")).collect(),
+            ended_since_wall_ms: if has(5) { 401 * DAY_MS / 4 } else { 0 },
+            ended_until_wall_ms: has(5).then_some(450 * DAY_MS / 4),
+            newest_first: has(7),
+            ..Default::default()
+        };
+        let scopes = Scopes(has(6).then(|| ["2/w".into(), "3/w".into()].into()));
+        let passes = |id: &u64| {
+            let divisors = [2, 3, 5, 7, 4].map(|by| id.is_multiple_of(by)).into_iter();
+            let all = divisors.chain([(401..450).contains(&(id ^ 9)), [2, 3].contains(&(id % 11))]);
+            all.enumerate().all(|(bit, passes)| passes || !has(bit))
+        };
+        let mut expected: Vec<u64> = (3..490).filter(passes).collect();
+        expected.sort_by_key(|id| if has(7) { !id } else { *id });
+        expected.truncate(9);
+        let found =
+            database.read(|db| db.search(&Search { request, scopes, ids: 3..490, rows_max: 9 }));
+        assert_eq!(
+            found.unwrap().iter().map(|job| job.id).collect::<Vec<_>>(),
+            expected,
+            "{bits:b}"
+        );
+    }
+}
+
+#[test]
+fn databases_with_different_gaps_converge_and_come_to_rest() {
+    let all = batches(1, 0, 200);
+    let a = database(1, &[&all[..90], &batches(2, 0, 1), &[job(2), usage("u", 1, 1.0)]].concat());
+    let b = database(2, &[&all[80..], &[jobs::removed(JobId(2), 0), usage("u", 2, 3.0)]].concat());
+    let sent = [(); 3].map(|()| copy(&a, &b) + copy(&b, &a));
+    assert!(sent[0] > 0 && sent[2] == 0, "{sent:?}");
+    for one in [a, b] {
+        assert!(read(&one, 1, "").series[0].points.iter().map(|it| it.step).eq(0..2_000));
+        assert!(read(&one, 2, "").series.is_empty());
+        assert_eq!(one.read(|db| db.job(JobId(2), &Scopes(None))).unwrap(), None);
+        assert_eq!(gpu_hours(&one, &[usage("u", 0, 50.0), usage("running", 0, 0.5)]), [3.5]);
+    }
+}
+
+#[test]
+fn a_cursor_gives_the_new_points_or_in_another_database_all() {
+    let all = batches(1, 0, 3);
+    let first = database(1, &all[..2]);
+    let cursor = read(&first, 1, "").cursor;
+    first.write(|db| db.put(&all)).unwrap();
+    let count = |database| read(database, 1, &cursor).series[0].points.len();
+    assert_eq!([count(&first), count(&database(2, &all))], [10, 30]);
+}
+
+#[test]
+fn a_quota_downsamples_first_and_reports_what_it_drops() {
+    for (job_bytes, user_bytes) in [(8_000, u64::MAX), (u64::MAX, 8_000)] {
+        let database = Database::open(None, 1, Quotas { job_bytes, user_bytes }).unwrap();
+        let add = |job, task| database.write(|db| db.put(&batches(job, task, 9))).unwrap();
+        (0..6).for_each(|task| add(1, task));
+        let found = read(&database, 1, "");
+        assert!(
+            found.series.len() == 6 && found.warnings.is_empty() && found.series[0].downsampled
+        );
+        assert_eq!(
+            found.series[0].points.iter().map(|it| it.step).collect::<Vec<_>>(),
+            [0, 77, 89]
+        );
+        (6..40).for_each(|task| add(1, task));
+        let found = read(&database, 1, "");
+        assert!(found.series.len() < 40 && found.warnings[0].contains("quota"));
+        database.write(|db| db.put(&[jobs::removed(JobId(1), 0)])).unwrap();
+        add(2, 0);
+        assert_eq!(read(&database, 2, "").series[0].points.len(), 90);
+    }
+}
+
+#[test]
+fn metrics_expire_with_their_job() {
+    let metrics = [4, 5, 6].map(|job| batches(job, 0, 1)).concat();
+    let database = database(1, &[&metrics[..], &[job(4), job(5), usage("u", 0, 1.0)]].concat());
+    while database.write(|db| db.expire(5, |job| job == JobId(6))).unwrap() {}
+    assert_eq!([4, 5, 6].map(|job| read(&database, job, "").series.len()), [0, 1, 1]);
+    assert!(gpu_hours(&database, &[]).is_empty());
+}
+
+#[test]
+fn damage_is_reported_and_not_replicated() {
+    let database = database(1, &[&[job(1)][..], &batches(1, 0, 2)].concat());
+    database
+        .write(|db| db.run("UPDATE records SET body = substr(body, 3) WHERE seq < 3", []))
+        .unwrap();
+    let page = database.read(|db| db.changes(Default::default())).unwrap();
+    assert_eq!((page.records.len(), page.damaged), (1, 2));
+    assert!(matches!(
+        database.read(|db| db.job(JobId(1), &Scopes(None))),
+        Err(HistoryError::Damaged)
+    ));
+    assert!(read(&database, 1, "").warnings[0].contains("damaged"));
+}
+
+#[test]
+fn a_later_schema_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Database::open(Some(directory.path()), 1, Quotas::default());
+    open().unwrap().write(|db| db.run("PRAGMA user_version = 2", [])).unwrap();
+    assert!(matches!(open(), Err(HistoryError::Schema(2))));
+}

@@ -1,0 +1,176 @@
+//! Computes what an allocation has used.
+
+use crate::DAY_MS;
+use crate::database::clamp;
+use crate::jobs::scope;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use yard_common::cause::Fault;
+use yard_common::gpu::{GPU_PARTS, GpuGrant};
+use yard_common::id::{AllocationId, JobId, NodeId};
+use yard_core::command::Stamp;
+use yard_core::state::{Allocation, Job, Node, State};
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{GpuIdleTime, HistoryRecord, UsageLine, UsageRecord};
+use yard_proto::v1::UsageAmounts;
+
+const HOUR_MS: f64 = 3_600_000.0;
+
+/// The part of an allocation's time that produced nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lost {
+    /// The share of its tasks that failed.
+    share: f64,
+    /// The cluster time of its last checkpoint.
+    since_ms: u64,
+}
+
+impl Lost {
+    /// Judges an allocation by its job, as that is right after the allocation was freed.
+    #[must_use]
+    pub fn of(allocation: &Allocation, job: &Job) -> Lost {
+        let (mut failed, mut tasks, mut since_ms) = (0u32, 0u32, 0);
+        for (task, attempt) in allocation.chain.slice(0, allocation.len).tasks() {
+            let Some(status) = job.tasks.get(task) else { continue };
+            let fault = status.cause.map(|cause| cause.fault());
+            let is_lost = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
+            (failed, tasks) = (failed + u32::from(is_lost || status.attempt > attempt), tasks + 1);
+            since_ms = job.checkpoint_of(task).map_or(0, |last| last.at.cluster_ms);
+        }
+        Lost { share: f64::from(failed) / f64::from(tasks.max(1)), since_ms }
+    }
+}
+
+/// What is held of one node.
+struct Held {
+    node: NodeId,
+    cpu_milli: u64,
+    gpus: GpuGrant,
+    since_ms: u64,
+}
+
+/// The key of an allocation's record.
+#[must_use]
+pub fn key(id: AllocationId) -> String {
+    format!("usage/{id}")
+}
+
+/// The usage of an allocation of `state`, with its spares, from its grant until `end`.
+#[must_use]
+pub fn held(state: &State, id: AllocationId, end: Stamp, lost: Lost) -> Option<HistoryRecord> {
+    let allocation = state.allocations.get(id)?;
+    let shares = allocation.shares.iter().map(|it| Held {
+        node: it.node,
+        cpu_milli: it.amounts.cpu_milli,
+        gpus: it.gpus,
+        since_ms: allocation.granted_ms,
+    });
+    let spares = allocation.spares().iter().map(|it| Held {
+        node: it.node,
+        cpu_milli: it.amounts.cpu_milli,
+        gpus: it.gpus,
+        since_ms: it.since_ms,
+    });
+    // Durations come from the cluster's clock. The wall clock only assigns them to days.
+    let wall_ms =
+        |cluster_ms: u64| end.wall_ms.saturating_sub(end.cluster_ms.saturating_sub(cluster_ms));
+    let mut sums: BTreeMap<(u32, &str, &str), UsageAmounts> = BTreeMap::new();
+    for held in shares.chain(spares) {
+        let node = state.nodes.get(held.node);
+        let device = node
+            .zip(held.gpus.devices.positions().next())
+            .and_then(|(node, at)| node.facts.devices.get(at));
+        let (cpus, gpus) =
+            (held.cpu_milli as f64 / 1e3, held.gpus.total_parts() as f64 / f64::from(GPU_PARTS));
+        let model = device.map_or(if gpus > 0.0 { "unknown" } else { "" }, |device| &device.model);
+        let price = node.and_then(|node| hourly_price(state, node, cpus, gpus));
+        for (day, part) in split_days(wall_ms(held.since_ms)..end.wall_ms) {
+            let hours_from = |ms: u64| part.end.saturating_sub(ms.max(part.start)) as f64 / HOUR_MS;
+            let (hours, lost_hours) =
+                (hours_from(0), hours_from(wall_ms(lost.since_ms)) * lost.share);
+            let sum = sums.entry((day, pool_name(state, node), model)).or_default();
+            sum.gpu_hours += gpus * hours;
+            sum.cpu_hours += cpus * hours;
+            sum.lost_gpu_hours += gpus * lost_hours;
+            sum.lost_cpu_hours += cpus * lost_hours;
+            sum.cost += price.unwrap_or(0.0) * hours;
+            sum.priced_cpu_hours += price.map_or(0.0, |_| cpus * hours);
+        }
+    }
+    let line = |((day, pool, model), sum): ((u32, &str, &str), _)| UsageLine {
+        day,
+        pool: pool.into(),
+        gpu_model: model.into(),
+        amounts: Some(sum),
+    };
+    let what = Some(charged_to(state, allocation.job, sums.into_iter().map(line).collect())?);
+    Some(HistoryRecord { key: key(id), version: 0, cluster_ms: end.cluster_ms, what })
+}
+
+/// The record of the idle GPU time that a node has measured. It replaces its earlier, lower sums.
+#[must_use]
+pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
+    let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle;
+    let node = state.nodes.get(node)?;
+    let line = UsageLine {
+        day: u32::try_from(since_wall_ms / DAY_MS).ok()?,
+        pool: pool_name(state, Some(node)).into(),
+        gpu_model: node.facts.devices.iter().find(|device| device.uuid == *gpu_uuid)?.model.clone(),
+        amounts: Some(UsageAmounts {
+            idle_gpu_hours: *idle_ms as f64 / HOUR_MS,
+            ..Default::default()
+        }),
+    };
+    Some(HistoryRecord {
+        key: format!("idle/{job_id}/{task}/{attempt}/{rank}/{since_wall_ms}"),
+        version: clamp(*idle_ms),
+        cluster_ms: state.now_ms(),
+        what: Some(charged_to(state, JobId(*job_id), vec![line])?),
+    })
+}
+
+fn charged_to(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> {
+    let job = state.jobs.get(job)?;
+    let experiment = job.experiment.and_then(|id| state.experiments.get(id));
+    Some(What::Usage(UsageRecord {
+        scope: scope(state, job.workspace),
+        owner: state.principals.get(job.owner)?.name.to_string(),
+        queue: state.queues.get(job.queue)?.name.to_string(),
+        experiment: experiment.map(|it| it.name.to_string()).unwrap_or_default(),
+        lines,
+    }))
+}
+
+fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
+    node.and_then(|node| state.pools.get(node.pool)).map_or("", |pool| &pool.name)
+}
+
+/// A job pays for its share of a machine's GPUs or, if it has none, of its CPUs.
+fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
+    let share = match gpus > 0.0 {
+        true => gpus / node.facts.devices.len().max(1) as f64,
+        false => cpus * 1e3 / node.facts.amounts.cpu_milli.max(1) as f64,
+    };
+    Some(state.machine_of(node)?.price_micros? as f64 / 1e6 * share.min(1.0))
+}
+
+/// Splits a period at each midnight in UTC.
+fn split_days(period: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
+    (period.start / DAY_MS..period.end.div_ceil(DAY_MS)).map(move |day| {
+        (
+            day as u32,
+            period.start.max(day * DAY_MS)..period.end.min((day + 1).saturating_mul(DAY_MS)),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_period_is_split_at_midnight() {
+        let days: Vec<_> = split_days(DAY_MS - 5..2 * DAY_MS).collect();
+        assert_eq!(days, [(0, DAY_MS - 5..DAY_MS), (1, DAY_MS..2 * DAY_MS)]);
+    }
+}

@@ -1,0 +1,130 @@
+//! Usage: one record per allocation, and daily sums from which reports are made.
+
+mod charge;
+
+pub use charge::{Lost, held, idle, key};
+
+use crate::database::{Reader, Result, Writer};
+use crate::jobs::{Scopes, workspace_name};
+use rusqlite::params;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
+use yard_proto::v1::{UsageAmounts, UsageGroup, UsageReportRow};
+
+const GROUPS: [UsageGroup; 5] = [
+    UsageGroup::Owner,
+    UsageGroup::Workspace,
+    UsageGroup::Queue,
+    UsageGroup::Pool,
+    UsageGroup::Experiment,
+];
+
+/// The amounts in the order of the table's columns.
+fn columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
+    let UsageAmounts {
+        gpu_hours,
+        cpu_hours,
+        lost_gpu_hours,
+        lost_cpu_hours,
+        idle_gpu_hours,
+        cost,
+        priced_cpu_hours,
+    } = amounts;
+    [gpu_hours, cpu_hours, lost_gpu_hours, lost_cpu_hours, idle_gpu_hours, cost, priced_cpu_hours]
+}
+
+fn name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> &'a str {
+    match group {
+        UsageGroup::Unspecified | UsageGroup::Owner => &record.owner,
+        UsageGroup::Workspace => workspace_name(&record.scope),
+        UsageGroup::Queue => &record.queue,
+        UsageGroup::Pool => &line.pool,
+        UsageGroup::Experiment => &record.experiment,
+    }
+}
+
+impl Writer<'_> {
+    /// Adds a record to the daily sums, or subtracts it if `sign` is -1.
+    pub(crate) fn sum_usage(&self, record: &UsageRecord, sign: i32) -> Result<()> {
+        const ADD: &str = "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+            ON CONFLICT DO UPDATE SET lines = lines + ?6, gpu = gpu + ?7, cpu = cpu + ?8,
+            lost_gpu = lost_gpu + ?9, lost_cpu = lost_cpu + ?10, idle_gpu = idle_gpu + ?11,
+            cost = cost + ?12, priced_cpu = priced_cpu + ?13";
+        const PRUNE: &str = "DELETE FROM usage
+            WHERE (grouping, day, scope, name, model, lines) = (?, ?, ?, ?, ?, 0)";
+        for line in &record.lines {
+            let amounts =
+                columns(&mut line.amounts.unwrap_or_default()).map(|it| *it * f64::from(sign));
+            for group in GROUPS {
+                let key = params![
+                    group as i32,
+                    line.day,
+                    record.scope,
+                    name(group, record, line),
+                    line.gpu_model
+                ];
+                let mut values = [key, params![sign]].concat();
+                values.extend(amounts.iter().map(|it| it as &dyn rusqlite::ToSql));
+                self.run(ADD, &*values)?;
+                if sign < 0 {
+                    self.run(PRUNE, key)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Reader<'_> {
+    /// Sums some days. Of the records in `running`, those count that are not stored by now.
+    pub fn usage(
+        &self,
+        group: UsageGroup,
+        days: Range<u32>,
+        scopes: &Scopes,
+        running: &[HistoryRecord],
+    ) -> Result<Vec<UsageReportRow>> {
+        let mut sums: BTreeMap<(String, String), UsageAmounts> = BTreeMap::new();
+        let sql =
+            "SELECT gpu, cpu, lost_gpu, lost_cpu, idle_gpu, cost, priced_cpu, scope, name, model
+                   FROM usage WHERE grouping = ? AND day >= ? AND day < ?";
+        self.rows(
+            sql,
+            params![group.max(UsageGroup::Owner) as i32, days.start, days.end],
+            |row| {
+                if scopes.contains(&row.get::<_, String>(7)?) {
+                    let sum = sums.entry((row.get(8)?, row.get(9)?)).or_default();
+                    for (at, column) in columns(sum).into_iter().enumerate() {
+                        // Subtraction may leave a rounding error.
+                        *column += row.get::<_, f64>(at)?.max(0.0);
+                    }
+                }
+                Ok(())
+            },
+        )?;
+        for HistoryRecord { key, what, .. } in running {
+            let Some(What::Usage(record)) = what else { continue };
+            if !scopes.contains(&record.scope) || self.version(key)?.is_some() {
+                continue;
+            }
+            for line in record.lines.iter().filter(|line| days.contains(&line.day)) {
+                let sum = sums
+                    .entry((name(group, record, line).into(), line.gpu_model.clone()))
+                    .or_default();
+                for (sum, term) in
+                    columns(sum).into_iter().zip(columns(&mut line.amounts.unwrap_or_default()))
+                {
+                    *sum += *term;
+                }
+            }
+        }
+        let row = |((name, gpu_model), amounts)| UsageReportRow {
+            name,
+            gpu_model,
+            amounts: Some(amounts),
+        };
+        Ok(sums.into_iter().map(row).collect())
+    }
+}

@@ -1,0 +1,53 @@
+//! The history in backups and restores: all changes of a database, page by page.
+
+use super::History;
+use crate::env::Env;
+use prost::Message;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use yard_coordinator_files::backup::{DatabasePages, DatabaseSink};
+use yard_coordinator_history::{Database, HistoryError, Quotas};
+use yard_proto::internal::{HistoryCursor, HistoryPage};
+
+/// The pages of a running coordinator. Reading them blocks.
+pub(crate) fn pages(history: &History) -> DatabasePages {
+    let store = Arc::clone(&history.store);
+    pages_of(move |cursor| store.database()?.read(|db| db.changes(cursor)))
+}
+
+/// The pages of the database in the directory of a stopped coordinator.
+pub(crate) fn offline_pages(directory: &Path) -> DatabasePages {
+    match Database::open_existing(directory) {
+        Ok(Some(database)) => pages_of(move |cursor| database.read(|db| db.changes(cursor))),
+        Ok(None) => Box::new(std::iter::empty()),
+        Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
+    }
+}
+
+fn pages_of(
+    read: impl Fn(HistoryCursor) -> Result<HistoryPage, HistoryError> + Send + Sync + 'static,
+) -> DatabasePages {
+    let mut next = Some(HistoryCursor::default());
+    let pages = std::iter::from_fn(move || match read(next.take()?) {
+        Ok(page) => {
+            next = page.next.filter(|_| page.has_more);
+            let damage = (page.damaged > 0).then(|| Err(HistoryError::Damaged.to_string()));
+            Some([Some(Ok(page.encode_to_vec())), damage])
+        }
+        Err(error) => Some([Some(Err(error.to_string())), None]),
+    });
+    Box::new(pages.flatten().flatten())
+}
+
+/// Stores pages in the database of a new data directory.
+pub(crate) fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
+    // The coordinator applies its own quota later.
+    let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
+    let open = |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
+    let database = env.folder(&directory).map_err(HistoryError::from).and_then(open);
+    Box::new(move |bytes| {
+        let page = HistoryPage::decode(bytes).map_err(|error| error.to_string())?;
+        let database = database.as_ref().map_err(ToString::to_string)?;
+        database.write(|db| db.put(&page.records)).map_err(|error| error.to_string())
+    })
+}

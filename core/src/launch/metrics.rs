@@ -1,0 +1,47 @@
+//! The parts of a launch spec for the job fields `metrics` and `tracker`.
+
+use minicbor::{Decode, Encode};
+use yard_common::spec::metrics::{self, LogFormat};
+
+/// The logs and files from which a node reads a job's metrics.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MetricSources {
+    /// Whether the logs are those of the Hugging Face Trainer.
+    #[n(0)]
+    pub huggingface: bool,
+    /// Regular expressions for log lines.
+    #[n(1)]
+    pub patterns: Vec<String>,
+    /// A JSON Lines file. The path may contain variables.
+    #[n(2)]
+    pub file: Option<String>,
+    /// A directory of TensorBoard event files. The path may contain variables.
+    #[n(3)]
+    pub tensorboard: Option<String>,
+    /// The rank that writes them.
+    #[n(4)]
+    pub rank: u32,
+}
+
+impl From<&metrics::Metrics> for MetricSources {
+    fn from(spec: &metrics::Metrics) -> MetricSources {
+        MetricSources {
+            huggingface: spec.format == Some(LogFormat::HuggingFace),
+            patterns: spec.patterns.iter().map(|pattern| pattern.as_str().into()).collect(),
+            file: spec.file.as_ref().map(|path| path.as_str().into()),
+            tensorboard: spec.tensorboard.as_ref().map(|path| path.as_str().into()),
+            rank: spec.rank.get(),
+        }
+    }
+}
+
+/// The external tracker in which all attempts of a task continue one run.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Tracker {
+    /// Its name in the job file.
+    #[n(0)]
+    pub name: Box<str>,
+    /// Distinguishes the runs of this cluster from those of others.
+    #[n(1)]
+    pub cluster: Box<str>,
+}

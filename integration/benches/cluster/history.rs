@@ -1,0 +1,89 @@
+//! `yard ls --all` and `yard usage` over a generated year of 1,000,000 jobs.
+
+use crate::world::{self, World};
+use std::time::{Duration, Instant};
+use yard_coordinator_history::{DAY_MS, Database, Quotas, jobs};
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{HistoryRecord, JobRecord, UsageLine, UsageRecord};
+use yard_proto::v1;
+
+const JOBS: u64 = 1_000_000;
+const JOBS_PER_TRANSACTION: u64 = 10_000;
+
+/// The first command touches no history, and shows what starting `yard` and connecting cost.
+const COMMANDS: [(&str, &str); 11] = [
+    ("ls_without_history", "ls"),
+    ("ls_all", "ls --all -a"),
+    ("ls_owner", "ls --all --owner u7"),
+    ("ls_owner_state", "ls --all --owner u7 --state failed"),
+    ("ls_label", "ls --all -a --label model=m3"),
+    ("ls_experiment", "ls --all -a --experiment e77"),
+    ("ls_period", "ls -a --since 300d --until 290d"),
+    ("ls_no_match", "ls --all --owner u7 --label model=m3 --state cancelled"),
+    ("usage_owner", "usage --since 366d --by owner"),
+    ("usage_pool", "usage --since 366d --by pool"),
+    ("usage_experiment", "usage --since 366d --by experiment"),
+];
+
+pub(crate) fn run() {
+    let world = World::start(1);
+    world.yard(&["dev", "stop"]);
+    let directory = world.dev().join("coordinator/history");
+    let database = Database::open(Some(&directory), 1, Quotas::default()).expect("it opens");
+    let (began, now_ms) = (Instant::now(), yard_sdk::now_wall_ms());
+    for first in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
+        let all: Vec<_> =
+            (first..first + JOBS_PER_TRANSACTION).flat_map(|id| records(id, now_ms)).collect();
+        database.write(|db| db.put(&all)).expect("the disk has space");
+    }
+    println!("insert {:.0} jobs/s", world::rate(JOBS as usize, began));
+    println!("database {} MiB", database.read(|db| db.used_bytes()).expect("it is open") >> 20);
+    drop(database);
+    world.start_again();
+    for (name, line) in COMMANDS {
+        let limit = line.starts_with("ls").then_some("--limit=100");
+        let arguments: Vec<&str> = line.split(' ').chain(limit).collect();
+        println!("{name}_rows {} rows", world.yard(&arguments).lines().count() - 1);
+        let time = |_| {
+            let began = Instant::now();
+            world.yard(&arguments);
+            began.elapsed()
+        };
+        world::print(name, &(0..20).map(time).collect::<Vec<Duration>>());
+    }
+    println!("coordinator_memory {} MiB", world::resident_kib(world.pid("coordinator")) >> 10);
+}
+
+/// 199 owners, 3 GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
+fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
+    let wall_ms = now_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
+    let [scope, owner, queue, experiment] =
+        ["0/default".into(), format!("u{}", id % 199), "default".into(), format!("e{}", id / 100)];
+    let job = v1::Job {
+        id,
+        name: format!("train-{}", id % 1_000),
+        owner: owner.clone(),
+        queue: queue.clone(),
+        experiment: experiment.clone(),
+        state: if id.is_multiple_of(10) { v1::JobState::Failed } else { v1::JobState::Succeeded }
+            .into(),
+        ended: Some(v1::Stamp { cluster_ms: 0, wall_ms }),
+        ..Default::default()
+    };
+    let spec = format!("{{\"command\":\"{}\"}}", "x".repeat(500));
+    let job = JobRecord {
+        scope: scope.clone(),
+        details: Some(v1::GetJobResponse { job: Some(job), spec, ..Default::default() }.into()),
+        labels: vec![format!("model=m{}", id % 23)],
+        ..Default::default()
+    };
+    let line = UsageLine {
+        day: (wall_ms / DAY_MS) as u32,
+        pool: format!("p{}", id % 5),
+        gpu_model: format!("g{}", id % 3),
+        amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
+    };
+    let what =
+        Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![line] }));
+    [jobs::finished(job), HistoryRecord { key: format!("usage/{id}"), what, ..Default::default() }]
+}

@@ -1,0 +1,133 @@
+//! Jobs that have left the state, usage, and who may see them.
+
+use super::{items, points, run, submit};
+use crate::user::{User, invite};
+use crate::world::gate::Gate;
+use crate::world::{Cluster, await_true};
+use serde_json::{Value, json};
+use std::fs;
+
+fn yard(cluster: &Cluster, line: &str) -> crate::world::yard::Yard {
+    cluster.yard(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn user<'a>(cluster: &'a Cluster, name: &str, role: &str) -> User<'a> {
+    yard(cluster, &format!("user add {name} {role}")).ok();
+    let user = User::new(cluster, name);
+    user.login(&invite(cluster, name)).ok();
+    user
+}
+
+/// A job leaves the state after 30 days. Restoring an earlier backup has that effect immediately.
+fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
+    yard(cluster, "cluster snapshot save backup").ok();
+    let jobs = run_jobs();
+    yard(cluster, "dev stop").ok();
+    fs::rename(cluster.dev("coordinator"), cluster.home.work().join("old")).unwrap();
+    let (config, address) = (cluster.dev("coordinator.toml"), cluster.port.address());
+    let place = format!("--config {} --address {address}", config.display());
+    yard(cluster, &format!("coordinator restore backup --copies-from old {place} --yes")).ok();
+    cluster.start_again();
+    jobs
+}
+
+#[test]
+fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
+    let cluster = Cluster::start(1);
+    yard(&cluster, "workspace create other").ok();
+    let (colleague, outsider) = (
+        user(&cluster, "ann", "--role user"),
+        user(&cluster, "bo", "--role user --workspace other"),
+    );
+    let first = run(&cluster, "labels: {size: 1}", "true");
+    let fields = "name: old\nexperiment: e\nlabels: {size: 1, m: a}\n\
+                  env: {API_TOKEN: abc123}\nsweep: {x: [7, 5]}";
+    let old = archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
+    let new = submit(&cluster, "experiment: e\nhold: true", "true");
+
+    for (flags, expected) in [
+        ("--limit 9", vec![&first, &new]),
+        ("--all", vec![&first, &old, &new]),
+        ("--all --limit 2", vec![&old, &new]),
+        ("--all --label size=1", vec![&first, &old]),
+        ("--all --label size=1 --label m=a", vec![&old]),
+        ("--since 2020-01-01 --experiment e --state succeeded", vec![&old]),
+        ("--until 1d", vec![]),
+    ] {
+        let listed = yard(&cluster, &format!("ls -o name {flags}")).ok().out;
+        assert_eq!(listed.lines().collect::<Vec<_>>(), expected, "{flags}");
+    }
+    let shown = cluster.json(&["show", "old"]);
+    assert_eq!(
+        (&shown["archived"], &shown["spec"]["env"]["API_TOKEN"]),
+        (&json!(true), &json!("abc123"))
+    );
+    let best = &items(&cluster, &["results", &old, "--sort", "loss"])[0];
+    assert!(best["parameters"]["x"] == "5" && best["duration_ms"].is_u64(), "{best}");
+    assert_eq!(points(&cluster, &[&old]), "loss@0=7.0 loss@0=5.0");
+    let experiment = &items(&cluster, &["experiment", "ls"])[0];
+    assert_eq!((&experiment["jobs"], &experiment["unfinished_jobs"]), (&json!(2), &json!(1)));
+    cluster.yard(&["logs", &old]).exits(66).says(&["only in the history"]);
+
+    assert!(!colleague.yard(&["show", &old, "-o", "json"]).ok().out.contains("abc123"));
+    colleague.yard(&["rm", &old]).exits(77);
+    colleague.yard(&["audit", "--user", "admin"]).exits(77);
+    for command in ["show", "metrics", "results"] {
+        outsider.yard(&[command, &old]).exits(66);
+    }
+    for list in
+        [&["ls", "--all", "-a"][..], &["usage"], &["experiment", "ls"], &["audit", "job", &old]]
+    {
+        assert_eq!(outsider.yard(&[list, &["-o", "name"]].concat()).ok().out, "", "{list:?}");
+    }
+
+    yard(&cluster, "experiment rm e --yes").exits(1).says(&["has not finished"]);
+    cluster.yard(&["cancel", &new]).ok();
+    yard(&cluster, "experiment rm e --yes").ok();
+    assert_eq!(yard(&cluster, "ls --all -o name").ok().out.trim(), first);
+    let actions: Vec<Value> =
+        items(&cluster, &["audit", "job", &old]).iter().map(|it| it["action"].clone()).collect();
+    assert_eq!(actions, ["submit", "remove"]);
+}
+
+#[test]
+fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "held");
+    let job = submit(&cluster, "experiment: e", &gate.script());
+    gate.only_process(0);
+    let hours =
+        |key: &str| items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap();
+    assert!(hours("cpu_hours") > 0.0 && hours("lost_cpu_hours") == 0.0);
+    gate.open(3);
+    cluster.yard(&["wait", &job]).exits(3);
+    for _ in 0..2 {
+        cluster.kill("coordinator");
+        cluster.start_again();
+        let shown = cluster.json(&["show", &job]);
+        let ms = |key: &str| shown[key]["cluster_ms"].as_f64().unwrap();
+        let most = 0.1 * (ms("ended") - ms("submitted") + 1.0) / 3.6e6;
+        assert!(0.0 < hours("cpu_hours") && hours("cpu_hours") <= most);
+        assert_eq!(hours("cpu_hours"), hours("lost_cpu_hours"));
+        assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
+    }
+}
+
+#[test]
+fn a_damaged_database_is_reported_and_stops_no_job() {
+    let cluster = Cluster::start(1);
+    cluster.kill("coordinator");
+    let directory = cluster.dev("coordinator/history");
+    fs::remove_dir_all(&directory).and_then(|()| fs::create_dir(&directory)).unwrap();
+    fs::write(directory.join("history.db"), [7; 8_192]).unwrap();
+    cluster.start_again();
+    let job = run(&cluster, "", "yard report a=1");
+    assert_eq!(yard(&cluster, "ls --all -o name").ok().says(&["not a database"]).out.trim(), job);
+    assert!(yard(&cluster, "cluster status").ok().out.contains("job history"));
+    yard(&cluster, "cluster snapshot save backup").exits(1).says(&["job history"]);
+
+    cluster.kill("coordinator");
+    fs::remove_dir_all(&directory).unwrap();
+    cluster.start_again();
+    await_true("the node has uploaded what it kept", || points(&cluster, &[&job]) == "a@0=1.0");
+}

@@ -1,0 +1,133 @@
+//! Training metrics, job history, usage and audit records.
+#![allow(clippy::unwrap_used)]
+
+mod history;
+mod monitoring;
+mod sources;
+mod third_party;
+
+use crate::world::gate::Gate;
+use crate::world::{Cluster, SMALL, await_true};
+use serde_json::{Value, json};
+use std::fs;
+
+/// Submits a job file with these fields and this script.
+fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
+    fs::write(
+        cluster.home.work().join("job.yaml"),
+        format!("{fields}\ncommand: {}\n", json!(script)),
+    )
+    .unwrap();
+    let size: &[&str] = if fields.contains("resources") { &[] } else { &SMALL };
+    cluster.yard(&[&["submit", "job.yaml"], size].concat()).ok().out.trim().into()
+}
+
+/// Runs such a job, which must succeed.
+fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
+    let job = submit(cluster, fields, script);
+    let waited = cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
+    assert_eq!(waited.code, 0, "{}", cluster.yard(&["logs", &job]).run());
+    job
+}
+
+fn items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
+    cluster.json(arguments)["items"].as_array().unwrap().clone()
+}
+
+/// The points of `yard metrics`, as `NAME@STEP=VALUE`.
+fn points(cluster: &Cluster, arguments: &[&str]) -> String {
+    let csv = cluster.yard(&[&["metrics"], arguments].concat()).ok().out;
+    let rows = csv.lines().skip(1).map(|line| line.split(',').collect::<Vec<_>>());
+    rows.map(|row| format!("{}@{}={}", row[3], row[4], row[6])).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn attempts_and_ranks_form_one_series() {
+    let cluster = Cluster::start(2);
+    let script = "steps='2 3'; [ $YARD_ATTEMPT = 2 ] || steps='1 2 3 4'
+                  for step in $steps; do
+                    yard report loss=$YARD_ATTEMPT.$YARD_RANK --step $step --total-steps 6
+                  done
+                  [ $YARD_RANK = 0 ] || exec yard report late=-inf
+                  [ $YARD_ATTEMPT = 2 ]";
+    let job = run(&cluster, "nodes: 2\nretry: {user: 1, backoff: 1s..1s}", script);
+    assert_eq!(points(&cluster, &[&job]), "late@0=-Infinity loss@1=1.0 loss@2=2.0 loss@3=2.0");
+    assert_eq!(
+        points(&cluster, &[&job, "loss", "--attempt=1", "--from=3"]),
+        "loss@3=1.0 loss@4=1.0"
+    );
+    assert_eq!(points(&cluster, &[&job, "lo*", "--rank=1", "--from=2", "--to=2"]), "loss@2=2.1");
+    assert_eq!(cluster.json(&["show", &job])["metrics"], json!({"late": "-Infinity", "loss": 2.0}));
+    let wide = cluster.yard(&["ls", "-o", "wide"]).ok().out;
+    assert!(wide.contains("3/6 (50%)  loss=2 late=-Infinity"), "{wide}");
+    cluster.yard(&["metrics", &job, "los"]).exits(66).says(&["-o name"]);
+}
+
+#[test]
+fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
+    let cluster = Cluster::start(1);
+    let script = "case $YARD_TASK_INDEX in 10) yard report score=nan;; 11) ;; \
+                  *) yard report score=$YARD_TASK_INDEX;; esac";
+    let job = run(&cluster, "array: 10-39%2", script);
+    let rows = items(&cluster, &["results", &job, "--sort", "score", "--desc"]);
+    let tasks: Vec<u64> = rows.iter().map(|row| row["task"].as_u64().unwrap()).collect();
+    assert_eq!(tasks, (12..40).rev().chain([10, 11]).collect::<Vec<_>>());
+    assert_eq!(points(&cluster, &[&format!("{job}[13,20]")]), "score@0=13.0 score@0=20.0");
+    cluster.yard(&["results", &job, "--sort", "loss"]).exits(64).says(&["use one of: score"]);
+}
+
+const CONNECT: &str = "import os, socket
+s = socket.socket(socket.AF_UNIX)
+directory, name = os.path.split(os.environ['YARD_METRICS_SOCKET'])
+os.chdir(directory)
+s.connect(name)
+";
+
+#[test]
+fn bad_reports_are_explained_and_harm_nothing() {
+    let cluster = Cluster::start(1);
+    let program = r#"s.sendall(b'x' * 300000 + b'\n\xff\0\n{"a": 1, "b": "x"}\n{"a": 2}')
+s.shutdown(socket.SHUT_WR)
+print(s.makefile().read())"#;
+    fs::write(cluster.home.work().join("bad.py"), [CONNECT, program].concat()).unwrap();
+    let script =
+        "python3 bad.py; yard report a=0,5 || echo exit $?; yard report system/a=1 || echo exit $?";
+    let job = run(&cluster, "", script);
+    let logs = cluster.yard(&["logs", &job]).ok().to_string();
+    for part in [
+        "error: a report exceeds",
+        "error: cannot parse",
+        "yard: metrics: \"b\" is not",
+        "exit 64\n",
+        "exit 1\n",
+    ] {
+        assert!(logs.contains(part), "{part}: {logs}");
+    }
+    assert_eq!(points(&cluster, &[&job]), "a@0=1.0 a@1=2.0");
+    assert_eq!(cluster.json(&["show", &job])["warnings"].as_array().unwrap().len(), 4);
+    cluster.yard(&["report", "a=1"]).exits(64).says(&["inside a job"]);
+}
+
+#[test]
+fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
+    let cluster = Cluster::start(1);
+    let program = "for step in range(20000):
+    s.sendall(b'{\"loss\": %d}\\n' % (-5 if step == 777 else step))";
+    fs::write(cluster.home.work().join("many.py"), [CONNECT, program].concat()).unwrap();
+    let gate = Gate::new(&cluster, "down");
+    let job =
+        submit(&cluster, "", &format!("yard report a=1; ({}); python3 many.py", gate.script()));
+    await_true("the first value is visible", || points(&cluster, &[&job]) == "a@0=1.0");
+    let follower = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
+    ["n1", "coordinator"].iter().for_each(|part| cluster.kill(part));
+    gate.open(0);
+    let spool = || fs::read_dir(cluster.dev("n1/metrics")).unwrap().flatten().map(|it| it.path());
+    await_true("the task has finished", || spool().any(|it| it.extension().unwrap() == "last"));
+    cluster.start_again();
+    await_true("the spool is uploaded", || spool().count() == 0);
+    let kept = points(&cluster, &[&job, "loss"]);
+    assert!(kept.contains(" loss@777=-5.0 ") && kept.ends_with("@19999=19999.0"), "{kept}");
+    cluster.yard(&["metrics", &job]).ok().says(&["downsampled"]);
+    let followed = follower.end();
+    assert_eq!((followed.code, followed.out.lines().count()), (0, 2), "{followed}");
+}

@@ -1,0 +1,69 @@
+//! The alert rules and the dashboard in `examples/monitoring`, against a real Prometheus.
+
+use crate::world::{Cluster, Port, await_true};
+use serde_json::{Value, json};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// The `data` of an answer of the HTTP API. Null: the request has failed.
+fn api(port: &Port, path: &str, query: &str) -> Value {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--noproxy", "*", "--max-time", "20", "--get", "--data-urlencode"]);
+    let output = curl
+        .arg(format!("query={query}"))
+        .arg(format!("http://{}/api/v1/{path}", port.address()))
+        .output();
+    serde_json::from_slice::<Value>(&output.unwrap().stdout).unwrap_or_default()["data"].take()
+}
+
+#[test]
+fn prometheus_evaluates_every_rule_and_panel() {
+    let cluster = Cluster::start(1);
+    cluster
+        .yard(&["pool", "create", "vms", "--provider=local", "--shape=1cpu-512mb", "--max=1"])
+        .ok();
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
+    let login = cluster.home.path("config/yard/contexts/dev");
+    let (ca, identity) = (login.join("ca.pem"), login.join("identity.pem"));
+    let config = json!({
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [examples.join("alerts.yaml")],
+        "scrape_configs": [{
+            "job_name": "yard",
+            "scheme": "https",
+            "params": {"deprecated": ["false"]},
+            "tls_config": {"ca_file": ca, "cert_file": identity, "key_file": identity},
+            "static_configs": [{"targets": [cluster.port.address()]}],
+        }],
+    });
+    fs::write(cluster.home.work().join("prometheus.yml"), config.to_string()).unwrap();
+    let port = Port::reserve();
+    let listen = format!("--web.listen-address={}", port.address());
+    let server =
+        ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen];
+    let _server = cluster.yard::<&str>(&[]).replaced(&server).spawn();
+    let await_data =
+        |query: &str| await_true(query, || !api(&port, "query", query)["result"][0].is_null());
+
+    let dashboard: Value =
+        serde_json::from_slice(&fs::read(examples.join("dashboard.json")).unwrap()).unwrap();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        panel["targets"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .for_each(|it| await_data(it["expr"].as_str().unwrap()));
+    }
+    for rule in api(&port, "rules", "")["groups"][0]["rules"].as_array().unwrap() {
+        assert!(rule["health"] == "ok" && rule["state"] != "firing", "{rule}");
+        // A rule over a misspelled metric would never fire.
+        let words =
+            rule["query"].as_str().unwrap().split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.filter(|word| word.starts_with("yard_")).for_each(await_data);
+    }
+    await_data("absent(ALERTS)");
+    cluster.kill("coordinator");
+    await_data("ALERTS{alertname='YardCoordinatorDown'}");
+    await_data("ALERTS{alertname='YardNoLeader'}");
+}

@@ -1,0 +1,177 @@
+//! Real TensorBoard writers and readers, the Hugging Face Trainer, MLflow, and the wandb client.
+
+use super::{items, run};
+use crate::world::{Cluster, Port, await_true, installed};
+use serde_json::{Value, json};
+use std::fs;
+use std::net::TcpStream;
+
+/// Prints all scalars below a directory, as TensorBoard reads them.
+const READ_EVENTS: &str = "import json, math, sys
+from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
+from tensorboard.util.tensor_util import make_ndarray
+events = EventMultiplexer(tensor_size_guidance={'scalars': 0}).AddRunsFromDirectory(sys.argv[1])
+events.Reload()
+def text(value): return json.dumps(value) if not math.isfinite(value) else value
+print(json.dumps(sorted(
+    [f'{run}/{tag}'.removeprefix('./'), e.step, text(make_ndarray(e.tensor_proto).item())]
+    for run, tags in events.PluginRunToTagToContent('scalars').items()
+    for tag in tags for e in events.Tensors(run, tag))))";
+
+const PYTORCH: &str = "import torch
+from torch.utils.tensorboard import SummaryWriter
+with SummaryWriter('runs') as w:
+    for step in range(50):
+        w.add_scalar('train/loss', float('nan') if step == 7 else step / 3, step)
+        w.add_scalar('new', step / 7, step, new_style=True)
+        w.add_scalar('double', step / 9, step, new_style=True, double_precision=True)
+        w.add_scalars('pair', {'a': step, 'b': -step}, step)
+    w.add_histogram('weights', torch.arange(9.0), 1)
+    w.add_text('note', 'text', 1)";
+
+const TENSORFLOW: &str = "import tensorflow as tf
+for name in ('train', 'validation'):
+    with tf.summary.create_file_writer(f'runs/{name}').as_default():
+        for step in range(125):
+            tf.summary.scalar('loss', float('inf') if step == 7 else len(name) * step / 3, step)
+        tf.summary.histogram('weights', tf.range(9.0), 1)
+        tf.summary.image('picture', tf.ones((1, 4, 4, 1)), 1)";
+
+const TRAINER: &str = "import json, torch, transformers as t
+config = t.BertConfig(vocab_size=9, hidden_size=8, num_hidden_layers=1, num_attention_heads=1)
+data = [{'input_ids': torch.tensor([i % 9, 1]), 'labels': i % 2} for i in range(40)]
+args = t.TrainingArguments('out', max_steps=60, logging_steps=7, eval_strategy='steps',
+                           eval_steps=20, use_cpu=True, report_to='none')
+model = t.BertForSequenceClassification(config)
+trainer = t.Trainer(model, args, train_dataset=data, eval_dataset=data)
+trainer.train()
+json.dump(trainer.state.log_history, open('history.json', 'w'))";
+
+/// Runs a program as a job, in one of the Python environments of `scripts/test`.
+fn run_python(
+    cluster: &Cluster,
+    environment: &str,
+    fields: &str,
+    mut env: Value,
+    program: &str,
+) -> String {
+    fs::write(cluster.home.work().join("main.py"), program).unwrap();
+    env["PATH"] = format!("{}/bin:/usr/bin:/bin", installed(environment).display()).into();
+    run(
+        cluster,
+        &format!("{fields}\nenv: {env}\nresources: {{cpus: 1, memory: 2GiB}}"),
+        "python3 main.py",
+    )
+}
+
+fn read_events(cluster: &Cluster, directory: &str) -> Value {
+    let python = installed("training/bin/python3").display().to_string();
+    cluster.yard::<&str>(&[]).replaced(&[&python, "-c", READ_EVENTS, directory]).ok().json()
+}
+
+#[test]
+#[ignore = "slow: needs PyTorch 2, TensorFlow and TensorBoard"]
+fn event_files_give_the_values_that_tensorboard_reads() {
+    for (environment, program) in [("training", PYTORCH), ("frameworks/today", TENSORFLOW)] {
+        let cluster = Cluster::start(1);
+        let job = run_python(
+            &cluster,
+            environment,
+            "name: a\nmetrics: {tensorboard: runs}",
+            json!({}),
+            program,
+        );
+        let ours: Vec<Value> = items(&cluster, &["metrics", &job])
+            .iter()
+            .map(|it| json!([it["name"], it["step"], it["value"]]))
+            .collect();
+        assert_eq!((ours.len(), json!(ours)), (250, read_events(&cluster, "runs")));
+        assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
+
+        cluster.yard(&["tensorboard", &job, "--export", "export"]).ok();
+        // The export has 32-bit floats, and the series `double` comes first.
+        let exported = read_events(&cluster, &format!("export/{job}-a"));
+        assert_eq!(exported.as_array().unwrap()[50..], ours[50..]);
+    }
+}
+
+#[test]
+#[ignore = "slow: needs PyTorch 2 and transformers"]
+fn the_trainer_logs_give_the_steps_and_values_of_its_own_history() {
+    let cluster = Cluster::start(1);
+    let env = json!({"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"});
+    let job = run_python(&cluster, "training", "metrics: huggingface", env, TRAINER);
+    let history: Vec<Value> =
+        serde_json::from_slice(&fs::read(cluster.home.work().join("history.json")).unwrap())
+            .unwrap();
+    for (name, count) in [("loss", 8), ("eval_loss", 3), ("train_loss", 1)] {
+        let ours = items(&cluster, &["metrics", &job, name]);
+        assert_eq!(ours.len(), count, "{name}");
+        for (ours, theirs) in ours.iter().zip(history.iter().filter(|it| it[name].is_number())) {
+            let error = ours["value"].as_f64().unwrap() - theirs[name].as_f64().unwrap();
+            assert!(ours["step"] == theirs["step"] && error.abs() < 1e-3, "{ours} {theirs}");
+        }
+    }
+    let shown = cluster.json(&["show", &job]);
+    assert_eq!(
+        (&shown["progress"], &shown["warnings"]),
+        (&json!({"step": 60, "total_steps": 60}), &json!([]))
+    );
+}
+
+/// Two tasks, whose programs fail in their first attempts.
+const RETRIED: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
+
+#[test]
+#[ignore = "slow: needs an MLflow server"]
+fn all_attempts_of_a_task_continue_one_mlflow_run() {
+    let (cluster, port) = (Cluster::start(1), Port::reserve());
+    let address = port.address();
+    let serve = format!(
+        "MLFLOW_DISABLE_TELEMETRY=true DO_NOT_TRACK=true MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false \
+         exec {} server --backend-store-uri sqlite:///mlflow.db --workers 1 --host {}",
+        installed("trackers/bin/mlflow").display(),
+        address.replace(':', " --port ")
+    );
+    // As a job, the server is stopped with all of its processes.
+    super::submit(&cluster, "resources: {cpus: 1, memory: 2GiB}", &serve);
+    await_true("the server listens", || TcpStream::connect(&address).is_ok());
+    let uri = format!("http://{address}");
+    let env = json!({"MLFLOW_TRACKING_URI": uri, "MLFLOW_DISABLE_TELEMETRY": "true"});
+    let train = "import mlflow, os
+with mlflow.start_run():
+    attempt = int(os.environ['YARD_ATTEMPT'])
+    mlflow.log_metric('loss', 1 / attempt, step=attempt)
+    assert attempt == 2";
+    let job = run_python(
+        &cluster,
+        "trackers",
+        &format!("{RETRIED}\nname: a\ntracker: mlflow"),
+        env.clone(),
+        train,
+    );
+    let list = "import mlflow
+for run in reversed(mlflow.search_runs(search_all_experiments=True, output_format='list')):
+    history = mlflow.MlflowClient().get_metric_history(run.info.run_id, 'loss')
+    print(run.info.run_name, run.info.status, [point.step for point in history])";
+    let listed = cluster.yard(&["logs", &run_python(&cluster, "trackers", "", env, list)]).ok().out;
+    assert_eq!(listed, format!("a-{job}-0 FINISHED [1, 2]\na-{job}-1 FINISHED [1, 2]\n"));
+}
+
+/// Weights & Biases has no server that runs here, so this checks the client in offline mode.
+#[test]
+#[ignore = "slow: needs wandb"]
+fn all_attempts_of_a_task_have_one_wandb_run_id() {
+    let cluster = Cluster::start(1);
+    let train = "import os, wandb
+with wandb.init() as run:
+    print(run.id, run.group, run.settings.resume, file=open('runs', 'a'), flush=True)
+assert os.environ['YARD_ATTEMPT'] == '2'";
+    let env = json!({"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DIR": "."});
+    run_python(&cluster, "trackers", &format!("{RETRIED}\ntracker: wandb"), env, train);
+    let text = fs::read_to_string(cluster.home.work().join("runs")).unwrap();
+    let mut runs: Vec<&str> = text.lines().collect();
+    runs.sort_unstable();
+    assert!(runs[0] == runs[1] && runs[1] != runs[2] && runs[2] == runs[3], "{text}");
+    assert!(runs[0].starts_with("yard-") && runs[0].ends_with(" e allow"), "{text}");
+}
