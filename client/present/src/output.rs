@@ -59,7 +59,7 @@ impl Tone {
 /// A column of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    title: Cow<'static, str>,
+    pub(crate) title: Cow<'static, str>,
     wide: bool,
     right: bool,
     cause: bool,

@@ -7,27 +7,37 @@ use std::collections::VecDeque;
 
 /// Regular expressions whose named groups are metrics, `step` or `total_steps`.
 #[derive(Debug)]
-pub struct Patterns(Vec<Regex>);
+pub struct Patterns {
+    patterns: Vec<Regex>,
+    /// The last values of these groups. They also apply to later lines.
+    step: Option<u64>,
+    total_steps: Option<u64>,
+}
 
 impl Patterns {
     /// Compiles patterns that were validated with the job.
     #[must_use]
     pub fn new(patterns: &[String]) -> Patterns {
-        Patterns(patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect())
+        let patterns = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
+        Patterns { patterns, step: None, total_steps: None }
     }
 
     /// The groups of all patterns that match a line, as one report.
     #[must_use]
-    pub fn parse(&self, line: &str) -> Option<Report> {
+    pub fn parse(&mut self, line: &str) -> Option<Report> {
+        let line = anstream::adapter::strip_str(line).to_string();
         let mut fields = serde_json::Map::new();
-        for pattern in &self.0 {
-            let Some(found) = pattern.captures(line) else { continue };
+        for pattern in &self.patterns {
+            let Some(found) = pattern.captures(&line) else { continue };
             let names = pattern.capture_names().flatten();
             fields.extend(
                 names.filter_map(|name| Some((name.into(), found.name(name)?.as_str().into()))),
             );
         }
-        (!fields.is_empty()).then(|| Report::from_fields(fields))
+        let report = (!fields.is_empty()).then(|| Report::from_fields(fields))?;
+        self.step = report.step.or(self.step);
+        self.total_steps = report.total_steps.or(self.total_steps);
+        Some(Report { step: self.step, total_steps: self.total_steps, ..report })
     }
 }
 
@@ -123,12 +133,15 @@ mod tests {
     use crate::report::Lines;
 
     #[test]
-    fn the_patterns_that_match_a_line_share_its_step() {
+    fn a_step_applies_to_its_line_and_to_later_ones() {
         let patterns = [r"iter (?P<step>\d+)", r"loss (?P<loss>\S+)(, acc (?P<acc>\S+))?"];
-        let patterns = Patterns::new(&patterns.map(String::from));
+        let mut patterns = Patterns::new(&patterns.map(String::from));
         let report = patterns.parse("iter 30: loss 2.5").unwrap();
         assert_eq!((report.step, report.values), (Some(30), vec![("loss".into(), 2.5)]));
         assert_eq!(patterns.parse("loading"), None);
+        assert!(patterns.parse("iter 40").is_some());
+        let report = patterns.parse("loss \x1b[1m4\x1b[0m").unwrap();
+        assert_eq!((report.step, report.values), (Some(40), vec![("loss".into(), 4.0)]));
     }
 
     #[test]

@@ -56,6 +56,11 @@ impl Report {
 
     fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
         fields.retain(|_, value| !is_null(value));
+        if let Some(Value::String(time)) =
+            fields.get_mut("_time_ms").filter(|it| !it.to_string().contains(['e', 'E']))
+        {
+            time.truncate(time.find('.').unwrap_or(time.len()));
+        }
         let step_key = STEP_KEYS.into_iter().find(|key| fields.contains_key(*key));
         let mut take = |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
         let mut report = Report {

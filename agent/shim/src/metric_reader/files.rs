@@ -1,5 +1,6 @@
 //! Follows a JSON Lines file, and the event files below a TensorBoard directory.
 
+use super::event_writer::other_writer;
 use super::{Order, READ_BYTES, Sink};
 use crate::limits::METRIC_DIRECTORY_ENTRIES_MAX;
 use minicbor::{Decode, Encode};
@@ -7,11 +8,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use yard_metrics::limits::SERIES_MAX;
 use yard_metrics::report::{Lines, Report};
 use yard_metrics::tfevents::{EventReader, name_prefix};
 
 /// The bytes before a position by which a file that was rewritten is recognized.
 const TAIL_BYTES: u64 = 256;
+const OVERLAP: &str = "several event files have the same steps of a metric, so its series mixes \
+                       them; give each job its own directory, and each run in it its own name";
 
 /// How far a file was read.
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
@@ -30,6 +34,8 @@ pub(super) struct Files<'a> {
     followed: BTreeMap<String, Followed>,
     /// The job fields whose files had values.
     productive: BTreeSet<&'static str>,
+    /// The event file and step of each metric's last value.
+    last_events: BTreeMap<String, (String, Option<u64>)>,
 }
 
 #[derive(Default)]
@@ -37,6 +43,8 @@ struct Followed {
     position: Position,
     lines: Lines,
     events: EventReader,
+    /// Who writes this event file, if not the attempt.
+    other_writer: Option<&'static str>,
 }
 
 /// A file as the ranks name it.
@@ -61,12 +69,16 @@ pub(super) fn baseline(order: &Order) -> BTreeMap<String, Position> {
 impl Files<'_> {
     pub(super) fn new(order: &Order) -> Files<'_> {
         let resume = |(path, at): (&String, &Position)| {
-            (path.clone(), Followed { position: *at, ..Followed::default() })
+            // A TensorBoard writer always starts a new file.
+            let is_events = order.sources.file.as_ref() != Some(path);
+            let other_writer = is_events.then_some("another job or an earlier attempt");
+            (path.clone(), Followed { position: *at, other_writer, ..Followed::default() })
         };
         Files {
             order,
             followed: order.baseline.iter().map(resume).collect(),
             productive: BTreeSet::new(),
+            last_events: BTreeMap::new(),
         }
     }
 
@@ -85,9 +97,15 @@ impl Files<'_> {
                     });
                 }
                 report.problems.iter_mut().for_each(|it| *it = format!("{path}: {it}"));
+                if event_prefix.is_some() && overlaps(&mut self.last_events, path, &report) {
+                    report.problems.push(OVERLAP.into());
+                }
                 sink(report)
             };
-            let followed = self.followed.entry(path.clone()).or_default();
+            let followed = self.followed.entry(path.clone()).or_insert_with(|| Followed {
+                other_writer: event_prefix.as_ref().and_then(|_| other_writer(path)),
+                ..Followed::default()
+            });
             match open(self.order, &source)
                 .and_then(|file| followed.read(&file, &source, &mut send))
             {
@@ -103,11 +121,9 @@ impl Files<'_> {
         let sources = &self.order.sources;
         for (field, path) in [("file", &sources.file), ("tensorboard", &sources.tensorboard)] {
             let path = path.as_ref().filter(|_| is_last && !self.productive.contains(field));
-            problems.extend(
-                path.map(|path| {
-                    format!("the job wrote no values to {path}; check metrics.{field}")
-                }),
-            );
+            problems.extend(path.map(|path| {
+                format!("the command wrote no values to {path}; check metrics.{field}")
+            }));
         }
         sink(Report { problems, ..Report::default() })
     }
@@ -116,6 +132,12 @@ impl Files<'_> {
 impl Followed {
     fn read(&mut self, file: &File, source: &Source, sink: &mut Sink<'_>) -> io::Result<()> {
         let (metadata, at) = (file.metadata()?, self.position);
+        if let Some(writer) = self.other_writer {
+            let problem = (metadata.len() != at.offset)
+                .then(|| format!("ignored, because {writer} writes it"));
+            self.position.offset = metadata.len();
+            return problem.map(Report::problem).map_or(Ok(()), sink);
+        }
         // A job that runs again may write the very same bytes.
         let is_repeated = metadata.len() == at.offset
             && at.modified_ns.is_some_and(|ns| ns != modified_ns(&metadata));
@@ -138,6 +160,22 @@ impl Followed {
         }
         Ok(())
     }
+}
+
+/// Records the step of an event. Returns whether another file had reached it already.
+fn overlaps(
+    last: &mut BTreeMap<String, (String, Option<u64>)>,
+    path: &str,
+    event: &Report,
+) -> bool {
+    let mut found = false;
+    for (name, _) in &event.values {
+        if last.len() < SERIES_MAX || last.contains_key(name) {
+            let previous = last.insert(name.clone(), (path.into(), event.step));
+            found |= previous.is_some_and(|(other, step)| other != path && step >= event.step);
+        }
+    }
+    found
 }
 
 /// The files, in the order of their names. That of an event file starts with its creation time.

@@ -4,6 +4,7 @@
 //! `baseline` runs before the ranks, and notes how long the files are. `follow` then reads only
 //! newer data: older data is from another job, or from an attempt that has reported it.
 
+mod event_writer;
 mod files;
 mod logs;
 

@@ -31,9 +31,9 @@ impl FromStr for PastTime {
             .iter()
             .find_map(|end| read_rfc3339(&format!("{text}{end}")));
         let duration = || {
-            text.parse()
-                .map(PastTime::Ago)
-                .map_err(|why| format!("{why}; or write a date such as 2027-01-31"))
+            text.parse().map(PastTime::Ago).map_err(|_| {
+                "write a valid date such as 2027-01-31, or a duration such as 7d".into()
+            })
         };
         time.map_or_else(duration, |wall_ms| Ok(PastTime::At(wall_ms)))
     }

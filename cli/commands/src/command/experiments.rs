@@ -1,16 +1,20 @@
 //! `experiment`: the jobs that share the job field of that name.
 
 use super::history::{self, Page};
-use super::{metrics, remove};
+use super::{inspect, metrics, remove};
 use crate::args::{ExperimentArgs, ExperimentCommand, JobsArgs, SortArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
+use crate::output::say;
 use crate::session::Session;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::spec::JobSpec;
+use yard_present::view::history::Run;
 use yard_present::{text, view};
 use yard_proto::v1;
 
 const EXPERIMENTS_MAX: usize = 200_000;
+const RUNS_MAX: u64 = 200_000;
 const REMOVALS_PER_CALL: usize = 1_000;
 
 pub(crate) async fn experiment(
@@ -79,19 +83,42 @@ async fn show(
     sort: &SortArgs,
 ) -> Result<u8, Failure> {
     let jobs = jobs_of(session, experiment).await?;
-    let tasks = metrics::latest(session, &jobs.iter().map(|job| job.id).collect::<Vec<_>>()).await;
-    let (mut tasks, mut runs) =
-        (tasks.chunk_by(|a, b| a.job_id == b.job_id).peekable(), Vec::new());
-    for job in &jobs {
-        match tasks.next_if(|own| own[0].job_id == job.id) {
-            Some(own) => runs.extend(own.iter().map(|task| (job, Some(task)))),
-            None => runs.push((job, None)),
-        }
+    if jobs.iter().map(|job| u64::from(job.task_count)).sum::<u64>() > RUNS_MAX {
+        let message = format!("experiment {} has more than {RUNS_MAX} runs", experiment.name);
+        return Err(Failure::usage(message, "show one job at a time: yard results JOB"));
     }
-    let (listing, tasks) =
-        (view::history::runs(&runs), runs.iter().map(|(_, task)| *task).collect::<Vec<_>>());
+    let tasks = metrics::latest(session, &jobs.iter().map(|job| job.id).collect::<Vec<_>>()).await;
+    let by_task: BTreeMap<_, _> = tasks.iter().map(|it| ((it.job_id, it.task), it)).collect();
+    let mut runs = Vec::new();
+    for job in &jobs {
+        runs.extend(runs_of(session, job).await?);
+    }
+    let key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task, _)| task));
+    let tasks: Vec<_> = runs.iter().map(|run| by_task.get(&key(run)).copied()).collect();
+    let listing = view::history::runs(&runs);
     let at = listing.columns.len();
     metrics::print_table(session, listing, at, &tasks, sort).map(|()| 0)
+}
+
+async fn runs_of<'a>(session: &Session, job: &'a v1::Job) -> Result<Vec<Run<'a>>, Failure> {
+    if !job.is_array {
+        return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
+    }
+    let spec = session.client.job(v1::GetJobRequest { job_id: job.id }).await?.spec;
+    let (spec, mut runs) = (JobSpec::from_json(&spec).ok(), Vec::new());
+    for group in inspect::task_runs(session, job.id, &[]).await? {
+        let range = group.tasks.unwrap_or_default();
+        for task in range.first..range.first.saturating_add(range.len) {
+            let parameters = spec.iter().flat_map(|spec| spec.parameters(task));
+            let parameters = parameters.map(|(name, value)| (name.into(), value)).collect();
+            runs.push(Run { job, task: Some((task, group.state)), parameters });
+        }
+    }
+    let missing = (job.task_count as usize).saturating_sub(runs.len());
+    if missing > 0 {
+        say(&format!("note: {missing} further tasks of job {} are not shown", job.id));
+    }
+    Ok(runs)
 }
 
 async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
+use yard_sdk::select::resolve_one;
 
 /// Jobs that are listed without `--limit`.
 const JOBS_MAX: usize = 200_000;
@@ -45,7 +46,10 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
 
 pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) = period(args.since, args.until)?;
-    let (user, object) = (args.user.clone().unwrap_or_default(), args.object.join(" "));
+    let (user, mut object) = (args.user.clone().unwrap_or_default(), args.object.join(" "));
+    if let Some(job) = object.strip_prefix("job ") {
+        object = format!("job {}", resolve_one(session, job).await?.job);
+    }
     let request = v1::AuditRequest { page: None, user, object, since_wall_ms, until_wall_ms };
     let page = async |page| {
         let answer =
@@ -54,6 +58,9 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
     };
     let mut records = collect(args.limit as usize, page).await?.rows;
     records.reverse();
+    if records.is_empty() {
+        say("note: no records match; `yard audit` without filters shows the users and objects");
+    }
     session.list(&view::history::audit(&records)).map(|()| 0)
 }
 

@@ -62,8 +62,12 @@ pub(crate) async fn metrics(
         ));
     }
     if names.is_empty() {
+        let is_filtered = !job.tasks.is_empty()
+            || args.attempt.or(args.rank).is_some()
+            || args.from.or(args.to).is_some();
         let hint = match args.system {
             true => "a task is sampled once it has run for 5 to 10 seconds",
+            false if is_filtered => "check the selected tasks, attempt, rank and steps",
             false => "a job reports them with `yard report`, or with the job field `metrics`",
         };
         say(&format!("note: job {job} has no matching metrics; {hint}"));

@@ -75,6 +75,9 @@ fn chart(name: &str, curves: &Curves, size: Size) -> String {
     for (points, color) in curves.values().zip(COLORS) {
         draw(&mut cells, points.iter().map(place), color);
     }
+    // The ends of a narrow range need more digits.
+    let is_narrow = !is_system && low < high && label(low) == label(high);
+    let label = |value| if is_narrow { format!("{:?}", value as f32) } else { label(value) };
     for (at, row) in cells.iter().enumerate() {
         let value = [(0, high), (rows - 1, low)].into_iter().find(|(row, _)| *row == at);
         let (text, axis) = value.map_or((String::new(), '│'), |(_, value)| (label(value), '┤'));

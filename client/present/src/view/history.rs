@@ -3,6 +3,7 @@
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
 const BAR_COLUMNS: f64 = 20.0;
@@ -136,33 +137,45 @@ pub fn experiments(all: &[v1::ExperimentSummary]) -> Listing {
     Listing { kind: "Experiment", columns, rows: all.iter().map(row).collect() }
 }
 
-/// The runs of an experiment: its jobs, and of an array each task that has metrics.
+/// A job of an experiment, or one task of an array.
+#[derive(Debug)]
+pub struct Run<'a> {
+    /// The job.
+    pub job: &'a v1::Job,
+    /// The index and state of the task.
+    pub task: Option<(u32, i32)>,
+    /// The task's sweep parameters.
+    pub parameters: BTreeMap<String, String>,
+}
+
+/// A row per run, with a column per parameter.
 #[must_use]
-pub fn runs(runs: &[(&v1::Job, Option<&v1::TaskMetrics>)]) -> Listing {
-    let row = |(job, metrics): &(&v1::Job, Option<&v1::TaskMetrics>)| {
-        let task = metrics.filter(|_| job.is_array).map(|it| it.task);
-        let name = task.map_or(job.id.to_string(), |task| format!("{}[{task}]", job.id));
-        let (state, submitted) = (text::job_state(job.state), job.submitted.unwrap_or_default());
-        Row {
-            value: json!({
-                "job": job.id,
-                "task": task,
-                "name": job.name,
-                "owner": job.owner,
-                "job_state": state,
-                "submitted": super::stamp(Some(&submitted)),
-            }),
-            cells: vec![
-                name.clone(),
-                job.name.clone(),
-                job.owner.clone(),
-                state,
-                text::moment(submitted.wall_ms),
-            ],
-            name,
-            tones: Vec::new(),
-        }
+pub fn runs(runs: &[Run<'_>]) -> Listing {
+    let names: BTreeSet<&String> = runs.iter().flat_map(|run| run.parameters.keys()).collect();
+    let row = |Run { job, task, parameters }: &Run<'_>| {
+        let name = task.map_or(job.id.to_string(), |(task, _)| format!("{}[{task}]", job.id));
+        let state = task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
+        let submitted = job.submitted.unwrap_or_default();
+        let value = json!({
+            "job": job.id,
+            "task": task.map(|(task, _)| task),
+            "name": job.name,
+            "owner": job.owner,
+            "state": state,
+            "submitted": super::stamp(Some(&submitted)),
+            "parameters": parameters,
+        });
+        let mut cells = vec![
+            name.clone(),
+            job.name.clone(),
+            job.owner.clone(),
+            state,
+            text::moment(submitted.wall_ms),
+        ];
+        cells.extend(names.iter().map(|name| parameters.get(*name).cloned().unwrap_or_default()));
+        Row { value, cells, name, tones: Vec::new() }
     };
-    let columns = ["RUN", "NAME", "OWNER", "JOB-STATE", "SUBMITTED"].map(column).into();
+    let mut columns = Vec::from(["RUN", "NAME", "OWNER", "STATE", "SUBMITTED"].map(column));
+    columns.extend(names.iter().map(|name| column(name.to_string())));
     Listing { kind: "Run", columns, rows: runs.iter().map(row).collect() }
 }

@@ -144,7 +144,13 @@ pub fn add_columns(
     tasks: &[Option<&TaskMetrics>],
     format: Format,
 ) {
-    listing.columns.splice(at..at, names.iter().map(|name| column(name.to_string()).right()));
+    let title =
+        |name: &str| match listing.columns.iter().any(|it| it.title.eq_ignore_ascii_case(name)) {
+            true => format!("metrics.{name}"),
+            false => name.into(),
+        };
+    let columns: Vec<_> = names.iter().map(|name| column(title(name)).right()).collect();
+    listing.columns.splice(at..at, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {
             Format::Csv => value_of(*task, name).map(exact).unwrap_or_default(),

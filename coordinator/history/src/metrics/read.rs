@@ -216,14 +216,21 @@ impl Reader<'_> {
 }
 
 impl Overview {
-    fn latest(self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
+    fn latest(mut self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
         let recency = self.sources.iter().map(|((_, attempt), it)| (*attempt, it.last.step));
-        let step = recency.max().map_or(0, |(_, step)| step);
+        let (newest, step) = recency.max().unwrap_or_default();
         let mut values: Vec<v1::MetricValue> = Vec::new();
         for ((name, attempt), Source { last, .. }) in self.sources {
             values.pop_if(|earlier| earlier.name == name);
             values.push(v1::MetricValue { name, value: last.value, step: last.step, attempt });
         }
+        let ahead = values.iter().filter(|it| it.step > step).take(WARNINGS_MAX);
+        self.warnings.extend(ahead.map(|v1::MetricValue { name, step, attempt, .. }| {
+            format!(
+                "{name} of {job}[{task}] is from step {step} of attempt {attempt}, which attempt \
+                 {newest} has not reached"
+            )
+        }));
         let (warnings, packages) = (self.warnings.into_iter().collect(), self.packages);
         v1::TaskMetrics {
             job_id: job,

@@ -96,13 +96,17 @@ fn faults_by_chance_lose_nothing() {
     let mut trio = Trio::start(Setup { wired: Some(seed), node: true, ..Setup::default() });
     let load = Load::start(&trio, seed);
     load.await_more(ENOUGH);
-    let (began, before) = (Instant::now(), load.answered());
+    let before = load.answered();
     let mut dead = Vec::new();
-    for (at_ms, fault) in plan(seed, ms) {
-        let due = began + Duration::from_millis(at_ms);
-        std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        println!("at {} ms: {fault:?}", load.now_ms());
-        inject(&mut trio, &mut dead, fault);
+    // A busy machine answers too few calls during one run of the plan.
+    for _ in (0..5).take_while(|_| load.answered() - before < MEANWHILE) {
+        let began = Instant::now();
+        for (at_ms, fault) in plan(seed, ms) {
+            let due = began + Duration::from_millis(at_ms);
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            println!("at {} ms: {fault:?}", load.now_ms());
+            inject(&mut trio, &mut dead, fault);
+        }
     }
     let meanwhile = load.answered() - before;
     let healed = Instant::now();

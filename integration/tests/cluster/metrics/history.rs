@@ -67,6 +67,7 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
     assert_eq!(points(&cluster, &[&old]), "loss@0=7.0 loss@0=5.0");
     let experiment = &items(&cluster, &["experiment", "ls"])[0];
     assert_eq!((&experiment["jobs"], &experiment["unfinished_jobs"]), (&json!(2), &json!(1)));
+    assert_eq!(items(&cluster, &["audit", "job", "old"]).len(), 1);
     cluster.yard(&["logs", &old]).exits(66).says(&["only in the history"]);
 
     assert!(!colleague.yard(&["show", &old, "-o", "json"]).ok().out.contains("abc123"));

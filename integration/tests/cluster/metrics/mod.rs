@@ -76,6 +76,29 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
     cluster.yard(&["results", &job, "--sort", "loss"]).exits(64).says(&["use one of: score"]);
 }
 
+#[test]
+fn an_experiment_lists_every_task_with_its_parameters() {
+    let cluster = Cluster::start(1);
+    run(
+        &cluster,
+        "experiment: e\nsweep: {lr: [7, 5]}",
+        "[ $YARD_PARAM_LR = 5 ] || yard report lr=3",
+    );
+    let csv = cluster.yard(&["experiment", "show", "e", "-o", "csv"]).ok().out;
+    let ends: Vec<_> = csv.lines().filter_map(|line| line.splitn(6, ',').last()).collect();
+    assert_eq!(ends, ["lr,metrics.lr", "7,3.0", "5,"]);
+}
+
+#[test]
+fn values_of_mixed_ranks_or_of_abandoned_steps_cause_warnings() {
+    let cluster = Cluster::start(1);
+    let program = r#"s.sendall(b'{"a": 1, "_time_ms": 1798000000000.5}')"#;
+    fs::write(cluster.home.work().join("a.py"), [CONNECT, program].concat()).unwrap();
+    let script = "[ $YARD_ATTEMPT = 2 ] && exec python3 a.py; yard report best=9 --step 30; false";
+    let job = run(&cluster, "ranks_per_node: 2\nretry: {user: 1, backoff: 1s..1s}", script);
+    cluster.yard(&["results", &job]).ok().says(&["without a rank", "from step 30 of attempt 1"]);
+}
+
 const CONNECT: &str = "import os, socket
 s = socket.socket(socket.AF_UNIX)
 directory, name = os.path.split(os.environ['YARD_METRICS_SOCKET'])

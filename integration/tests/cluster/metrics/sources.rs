@@ -1,8 +1,10 @@
 //! Metrics from the logs and files of programs that know nothing about Trainyard.
 
-use super::{points, run};
+use super::{points, run, submit};
 use crate::world::Cluster;
+use crate::world::gate::Gate;
 use std::fs;
+use yard_metrics::tfevents::{file_header, scalar_record};
 
 #[test]
 fn only_what_an_attempt_writes_to_a_file_is_read() {
@@ -37,4 +39,22 @@ fn a_source_without_values_is_reported() {
         let field = format!("metrics.patterns=['{pattern}']");
         cluster.yard(&["submit", "--set", &field, "--", "true"]).exits(64).says(&[problem]);
     }
+}
+
+#[test]
+fn the_event_files_of_others_are_ignored_with_a_warning() {
+    let cluster = Cluster::start(1);
+    let (gate, work) = (Gate::new(&cluster, "other"), cluster.home.work());
+    submit(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
+    gate.only_process(0);
+    fs::write(work.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat()).unwrap();
+    fs::write(work.join("events.out.tfevents.1.old"), "").unwrap();
+    let script = "h=$(uname -n); for end in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
+                    cat data >> events.out.tfevents.1.$end
+                  done";
+    let job = run(&cluster, "metrics: {tensorboard: .}", script);
+    assert_eq!(points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");
+    let expected =
+        ["earlier attempt writes", "another host writes", "another job writes", "same steps"];
+    cluster.yard(&["metrics", &job]).ok().says(&expected);
 }

@@ -170,7 +170,8 @@ impl Shim {
     /// Reads reports, and writes a batch if one is due. Returns whether more reports may wait.
     pub(super) fn serve_metrics(&mut self) -> bool {
         let Some(mut socket) = self.metrics.socket.take() else { return false };
-        let is_busy = socket.serve(|report| {
+        let node = self.sandbox.as_ref().and_then(|it| it.orders.assignment.node());
+        let is_busy = socket.serve(node.is_some_and(|node| node.ranks > 1), |report| {
             let Some((task, sandbox)) = self.task_metrics() else {
                 return vec!["the task has finished".into()];
             };
@@ -229,6 +230,7 @@ impl Shim {
     pub(super) fn finish_metrics(&mut self) -> bool {
         let mut turns = 0..LAST_TURNS;
         while turns.next().is_some() && self.serve_metrics() {}
+        self.metrics.socket.iter_mut().for_each(|socket| socket.unranked = None);
         let (Some(task), Some(sandbox)) = (&mut self.metrics.task, &self.sandbox) else {
             return false;
         };

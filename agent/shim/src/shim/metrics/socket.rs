@@ -12,20 +12,26 @@ use yard_metrics::report::{Lines, Report};
 
 /// Bytes that are read before the shim attends to its deadlines again.
 const TURN_BYTES: usize = 32 * 1024;
+const MIXED_RANKS: &str = "several processes report one metric without a rank, so its series mixes \
+                           their values; add \"_rank\" to each line, or report from one rank";
 
 pub(super) struct Socket {
     listener: UnixListener,
     clients: VecDeque<Client>,
+    /// The newest [`Client::unranked`] of the current task.
+    pub(super) unranked: Option<String>,
 }
 
 struct Client {
     stream: UnixStream,
     lines: Lines,
+    /// The first metric that it reported without a rank.
+    unranked: Option<String>,
 }
 
 impl Socket {
     pub(super) fn new(listener: UnixListener) -> Socket {
-        Socket { listener, clients: VecDeque::new() }
+        Socket { listener, clients: VecDeque::new(), unranked: None }
     }
 
     pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
@@ -34,7 +40,11 @@ impl Socket {
     }
 
     /// Passes new reports to `record`, which returns their errors. Returns whether more may wait.
-    pub(super) fn serve(&mut self, mut record: impl FnMut(Report) -> Vec<String>) -> bool {
+    pub(super) fn serve(
+        &mut self,
+        has_several_ranks: bool,
+        mut record: impl FnMut(Report) -> Vec<String>,
+    ) -> bool {
         let mut take = |mut stream: &UnixStream, report| {
             for problem in record(report) {
                 // A client need not read its errors: they are also in the job's logs.
@@ -45,7 +55,7 @@ impl Socket {
         let (mut is_busy, mut total) = (accepted.is_some(), 0);
         if let Some((stream, _)) = accepted.filter(|(it, _)| it.set_nonblocking(true).is_ok()) {
             if self.clients.len() < METRIC_CLIENTS_MAX {
-                self.clients.push_back(Client { stream, lines: Lines::default() });
+                self.clients.push_back(Client { stream, lines: Lines::default(), unranked: None });
             } else {
                 let problem = format!(
                     "the metrics socket already has {METRIC_CLIENTS_MAX} connections; reuse one"
@@ -61,11 +71,20 @@ impl Socket {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => (&[][..], true),
                 Ok(0) | Err(_) => (&b"\n"[..], false),
             };
-            client
-                .lines
-                .push(bytes)
-                .iter()
-                .for_each(|line| take(&client.stream, Report::parse(line)));
+            for line in client.lines.push(bytes) {
+                let mut report = Report::parse(&line);
+                let is_first = report.rank.is_none() && client.unranked.is_none();
+                if let Some((name, _)) = report.values.first().filter(|_| is_first) {
+                    client.unranked = Some(name.clone());
+                    let is_repeated = self.unranked.replace(name.clone()) == client.unranked;
+                    if (is_repeated && has_several_ranks)
+                        || self.clients.iter().any(|other| other.unranked == client.unranked)
+                    {
+                        report.problems.push(MIXED_RANKS.into());
+                    }
+                }
+                take(&client.stream, report);
+            }
             total += bytes.len();
             is_busy |= !bytes.is_empty();
             self.clients.extend(is_open.then_some(client));

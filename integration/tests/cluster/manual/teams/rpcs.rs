@@ -113,6 +113,8 @@ fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
         case!(Hidden "JobService/Requeue" RequeueRequest { request_id: id(), job_id: job }),
         case!(Hidden "JobService/Resume" ResumeRequest { request_id: id(), job_id: job }),
         case!(Hidden "JobService/Suspend" SuspendRequest { request_id: id(), job_id: job }),
+        case!(Hidden "MetricService/Read" ReadMetricsRequest { job_id: job }),
+        case!(Filtered "MetricService/Latest" LatestMetricsRequest { job_ids: vec![job] }),
         case!(Hidden "SampleService/Latest" LatestSamplesRequest { job_ids: vec![job] }),
         case!(Hidden "InteractiveService/Checkpoint" CheckpointRequest { job_id: job }),
         case!(Hidden "InteractiveService/Exec" ExecInput { what: exec }),
@@ -172,6 +174,8 @@ fn workspaces(target: &Target) -> Vec<Case> {
         case!(Hidden "HolderService/GetReferences" GetReferencesRequest {
             workspace: name(), target: referenced
         }),
+        case!(Hidden "HistoryService/ListExperiments" ExperimentsRequest { workspace: name() }),
+        case!(Hidden "HistoryService/Usage" UsageReportRequest { workspace: name(), group: 1 }),
         case!(Hidden "JobService/List" ListJobsRequest { workspace: name() }),
         case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: name() }),
         case!(Hidden "SecretService/List" ListSecretsRequest { workspace: name() }),
@@ -194,6 +198,9 @@ fn lists() -> Vec<Case> {
     vec![
         case!(Filtered "ClusterService/Status" StatusRequest {}),
         case!(Filtered "ClusterService/Usage" UsageRequest {}),
+        case!(Filtered "HistoryService/ListAudit" AuditRequest {}),
+        case!(Filtered "HistoryService/ListExperiments" ExperimentsRequest {}),
+        case!(Filtered "HistoryService/Usage" UsageReportRequest { group: 1 }),
         case!(Filtered "HolderService/GetPool" GetPoolRequest { pool: "shared".into() }),
         case!(Filtered "HolderService/GetQueue" GetQueueRequest { queue: "default".into() }),
         case!(Filtered "HolderService/ListExperiments" ListExperimentsRequest {}),
