@@ -92,17 +92,16 @@ impl HuggingFace {
             self.unpaired.len().saturating_sub(UNPAIRED_LINES_MAX)
         };
         let count = self.redrawn.len().max(given_up).min(self.unpaired.len());
-        let with_step = |report: Report| match self.redrawn.pop_front().or(self.latest) {
-            Some(at) => Report {
-                step: report.step.or(Some(at.step)),
-                total_steps: Some(at.total),
-                ..report
-            },
-            None if report.step.is_some() => report,
-            None => Report {
-                problems: [report.problems.clone(), vec![NO_BAR.into()]].concat(),
-                ..report
-            },
+        let with_step = |mut report: Report| {
+            let redrawn = self.redrawn.pop_front();
+            if redrawn.is_none() && report.step.is_none() {
+                report.problems.push(if self.latest.is_some() { UNPAIRED } else { NO_BAR }.into());
+            }
+            if let Some(at) = redrawn.or(self.latest) {
+                report.step = report.step.or(Some(at.step));
+                report.total_steps = Some(at.total);
+            }
+            report
         };
         let reports = self.unpaired.drain(..count).map(with_step).collect();
         self.overdue = self.overdue.saturating_sub(count);
@@ -115,6 +114,9 @@ impl HuggingFace {
     }
 }
 
+const UNPAIRED: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
+                        steps may be wrong; do not print the result of trainer.evaluate(), or \
+                        use metrics.tensorboard";
 const NO_BAR: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
                       its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
@@ -157,8 +159,8 @@ mod tests {
             .push((stderr.concat() + stdout).as_bytes())
             .iter()
             .for_each(|line| trainer.line(line));
-        let mut steps =
-            || trainer.reports(true).iter().map(|it| it.step.unwrap()).collect::<Vec<_>>();
-        assert_eq!([steps(), steps()], [vec![10, 20], vec![25]]);
+        let step_and_warnings = |it: &Report| (it.step.unwrap(), it.problems.len());
+        let mut round = || trainer.reports(true).iter().map(step_and_warnings).collect::<Vec<_>>();
+        assert_eq!([round(), round()], [vec![(10, 0), (20, 0)], vec![(25, 1)]]);
     }
 }

@@ -56,10 +56,11 @@ impl Report {
 
     fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
         fields.retain(|_, value| !is_null(value));
-        if let Some(Value::String(time)) =
-            fields.get_mut("_time_ms").filter(|it| !it.to_string().contains(['e', 'E']))
+        // Python's `time.time() * 1000` has a fraction.
+        if let Some(Value::String(time)) = fields.get_mut("_time_ms")
+            && let Ok(ms) = time.parse::<f64>()
         {
-            time.truncate(time.find('.').unwrap_or(time.len()));
+            *time = ms.trunc().to_string();
         }
         let step_key = STEP_KEYS.into_iter().find(|key| fields.contains_key(*key));
         let mut take = |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
@@ -215,6 +216,7 @@ mod tests {
             ("{\"a\": \"1", "cannot parse", 0),
             (&"{a:".repeat(2_000), "cannot parse", 0),
             (r#"{"step": -1, "a": 1}"#, "step is \"-1\"", 0),
+            (r#"{"_time_ms": "27.12.2026", "a": 1}"#, "_time_ms is \"27.12.2026\"", 0),
             (r#"{"a": [1], "b": 2}"#, "\"a\" is not a number", 1),
         ] {
             let report = Report::parse(line);
