@@ -70,10 +70,10 @@ pub const COMMON: &[&str] = &[
 
 /// Points that the first [`CI_SEEDS`] seeds do not reach. Keep this list short: CI does not cover
 /// them.
-pub const RARE: &[&str] = &["two leaders in one term"];
+pub const RARE: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach every point that is not [`RARE`].
-pub const CI_SEEDS: u64 = 100;
+pub const CI_SEEDS: u64 = 400;
 
 /// Any run of this many seeds must reach every point.
 pub const FULL_SEEDS: u64 = 1_000;
