@@ -7,7 +7,7 @@ use std::path::PathBuf;
 /// Where the files lie.
 const ROOT: &str = "proto";
 /// What everybody may see, and what reflection tells of.
-const PUBLIC: [&str; 18] = [
+const PUBLIC: [&str; 19] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
@@ -21,6 +21,7 @@ const PUBLIC: [&str; 18] = [
     "yard/v1/machines.proto",
     "yard/v1/metrics.proto",
     "yard/v1/nodes.proto",
+    "yard/v1/progress.proto",
     "yard/v1/samples.proto",
     "yard/v1/secrets.proto",
     "yard/v1/services.proto",

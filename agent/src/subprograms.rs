@@ -38,6 +38,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "pmix-server" => pmix::main(args),
         "python-packages" => packages::main(),
         "read-metrics" => metric_reader::main(args),
+        "run-batches" => helper::batch::main(args),
         "secret-files" => secret_files::main(args),
         "shim-dial" => helper::call::dial(args),
         "sweep" => tree::main(args),

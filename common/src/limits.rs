@@ -360,3 +360,14 @@ const _: () = assert!(3 * LOOKS_MAX * LOOK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_
 const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "grants come in quarters");
 const _: () = assert!(GPU_PARTS_FIT, "parts of all devices of a node fit 32 bits");
 const GPU_PARTS_FIT: bool = NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;
+
+/// Trials of a search, including those of the searches that it extends. More are rejected.
+pub const SEARCH_TRIALS_MAX: u32 = 2_000;
+/// Parameters of a search. More are rejected.
+pub const SEARCH_PARAMS_MAX: usize = 32;
+/// The size of all trials of a search in the state. A larger search is rejected.
+pub const SEARCH_BYTES_MAX: u64 = 1 << 20;
+/// Workers of a batch scoring job. More are rejected.
+pub const BATCH_WORKERS_MAX: u32 = 1_000;
+/// Items per batch. More are rejected.
+pub const BATCH_SIZE_MAX: u32 = 100_000;

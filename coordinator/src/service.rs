@@ -162,6 +162,8 @@ pub fn features() -> Features {
         Feature::Mig,
         Feature::GpuViews,
         Feature::Metrics,
+        Feature::Searches,
+        Feature::Batches,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -462,6 +464,7 @@ impl Service {
             sessions: Default::default(),
             instances: Default::default(),
             provisioning: Default::default(),
+            searches: Default::default(),
             program: Default::default(),
             tickets: Default::default(),
             relays: Default::default(),
@@ -734,6 +737,8 @@ mod tests {
             Feature::Inputs => Some("command: a\ninputs: {a: /a}".into()),
             Feature::Images => Some("command: a\nimage: a".into()),
             Feature::Packages => Some("command: a\ncode: .\npython: uv.lock".into()),
+            Feature::Searches => Some("command: a\nsearch: {a: [1], metric: m, goal: min}".into()),
+            Feature::Batches => Some("command: a\nbatch: {items: /a, output: /b}".into()),
             Feature::Metrics => Some("command: a\ntracker: wandb".into()),
             other => panic!("write down a job with {}, or why nodes need nothing", other.name()),
         }

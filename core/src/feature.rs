@@ -46,6 +46,7 @@ levels! {
     11 PROVISIONING "0.4.0" "Managed pools, provider services, and spot machines.",
     12 OPERATIONS "0.5.0" "Checkpoints and attempt numbers that survive a restore; access control.",
     13 METRICS "0.6.0" "Jobs with metric sources or an external tracker.",
+    14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
 }
 
 /// The highest feature level that this version supports.

@@ -45,6 +45,7 @@
 
 pub mod agent;
 mod apply;
+pub mod batch;
 pub mod clock;
 pub mod command;
 mod detail;
@@ -62,6 +63,7 @@ pub mod mutant;
 pub mod notice;
 pub mod provision;
 pub mod retry;
+pub mod search;
 pub mod stall;
 pub mod state;
 pub mod table;

@@ -280,3 +280,10 @@ const _: () = assert!(
 const _: () = assert!(SETUP_MS_MIN <= SETUP_MS && SETUP_MS <= SETUP_MS_MAX);
 const _: () = assert!(STALL_GAP_MS_MAX < STALL_AGAIN_MS);
 const _: () = assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_MS < REPAIR_HOLD_MS);
+
+/// Trials that get their parameters in one command. The others follow in the next.
+pub const SEARCH_DRAWS_MAX: usize = 64;
+/// Rungs of successive halving. A trial that has passed all of them runs to its end.
+pub const SEARCH_RUNGS_MAX: usize = 24;
+/// Trials that may complete before any has reported the metric. The search then fails.
+pub const SEARCH_UNREPORTED_MAX: u32 = 3;

@@ -122,6 +122,33 @@ def layers(parts: dict[str, Floats], pixels: Floats) -> tuple[Floats, Floats, Fl
     return first, second, second @ parts["w3"] + parts["b3"]
 
 
+def add_gradient(
+    parts: dict[str, Floats], gradient: dict[str, Floats], pixels: Floats, labels: Labels
+) -> tuple[float, int]:
+    """Puts the gradient, summed over the images, into `gradient`. Returns loss and right answers.
+
+    A sum and not a mean: ranks have unequal numbers of images, and the mean of means would give
+    some images more weight than others.
+    """
+    first, second, out = layers(parts, pixels)
+    out -= out.max(axis=1, keepdims=True)  # exp() must not overflow
+    log_of_sum = np.log(np.exp(out).sum(axis=1, keepdims=True))
+    rows = np.arange(len(labels))
+    loss = float((log_of_sum[:, 0] - out[rows, labels]).sum())
+    right = int((out.argmax(axis=1) == labels).sum())
+
+    at_out = np.exp(out - log_of_sum)
+    at_out[rows, labels] -= 1.0
+    at_second = (at_out @ parts["w3"].T) * (second > 0.0)
+    at_first = (at_second @ parts["w2"].T) * (first > 0.0)
+    for layer, (entering, leaving) in enumerate(
+        [(pixels, at_first), (first, at_second), (second, at_out)], start=1
+    ):
+        gradient[f"w{layer}"][:] = entering.T @ leaving
+        gradient[f"b{layer}"][:] = leaving.sum(axis=0)
+    return loss, right
+
+
 def save(folder: Path, flat: Floats, test_accuracy: float) -> Path:
     """Writes the model."""
     return write(folder / MODEL_FILE, test_accuracy=test_accuracy, **views(flat))

@@ -22,34 +22,7 @@ from mpi4py import MPI
 import checkpoints
 import digits
 from checkpoints import State
-from digits import Floats, Images, Labels, tell
-
-
-def add_gradient(
-    parts: dict[str, Floats], gradient: dict[str, Floats], pixels: Floats, labels: Labels
-) -> tuple[float, int]:
-    """Puts the gradient, summed over the images, into `gradient`. Returns loss and right answers.
-
-    A sum and not a mean: ranks have unequal numbers of images, and the mean of means would give
-    some images more weight than others.
-    """
-    first, second, out = digits.layers(parts, pixels)
-    out -= out.max(axis=1, keepdims=True)  # exp() must not overflow
-    log_of_sum = np.log(np.exp(out).sum(axis=1, keepdims=True))
-    rows = np.arange(len(labels))
-    loss = float((log_of_sum[:, 0] - out[rows, labels]).sum())
-    right = int((out.argmax(axis=1) == labels).sum())
-
-    at_out = np.exp(out - log_of_sum)
-    at_out[rows, labels] -= 1.0
-    at_second = (at_out @ parts["w3"].T) * (second > 0.0)
-    at_first = (at_second @ parts["w2"].T) * (first > 0.0)
-    for layer, (entering, leaving) in enumerate(
-        [(pixels, at_first), (first, at_second), (second, at_out)], start=1
-    ):
-        gradient[f"w{layer}"][:] = entering.T @ leaving
-        gradient[f"b{layer}"][:] = leaving.sum(axis=0)
-    return loss, right
+from digits import Floats, Images, tell
 
 
 def train(comm: MPI.Comm, shard: Images, count: int, state: State, pace: float) -> None:
@@ -62,7 +35,7 @@ def train(comm: MPI.Comm, shard: Images, count: int, state: State, pace: float) 
         for batch in range(state.step % per_epoch, per_epoch):
             own, images = batches[batch], digits.batch_len(batch, count)
             sums = np.array(
-                add_gradient(parts, gradient_parts, shard.pixels[own], shard.labels[own])
+                digits.add_gradient(parts, gradient_parts, shard.pixels[own], shard.labels[own])
             )
             comm.Allreduce(MPI.IN_PLACE, gradient, op=MPI.SUM)
             comm.Allreduce(MPI.IN_PLACE, sums, op=MPI.SUM)

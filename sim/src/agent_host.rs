@@ -203,6 +203,7 @@ impl World {
         self.check_machine(at);
         self.fall_silent(at);
         self.report_checkpoints(at);
+        self.report_progress(at);
     }
 
     /// Now and then the ranks of an assignment fall silent, or do something again, as far as its
@@ -401,5 +402,6 @@ fn not_made(id: AssignmentId) -> Found {
         endings: Vec::new(),
         failed: None,
         checkpoint: None,
+        progress: None,
     }
 }

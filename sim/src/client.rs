@@ -149,7 +149,8 @@ impl World {
         let nth = self.requests.len() as u64;
         let wall_ms = 1_800_000_000_000 + self.now_us / 1_000;
         let known = std::mem::take(&mut self.known);
-        let submit = self.workload.submit(nth, wall_ms, &known);
+        let mut submit = self.workload.submit(nth, wall_ms, &known);
+        self.add_progress(&mut submit.0.plan, &mut submit.1);
         let submits = known.is_empty() || self.workload.choose(100) < 62;
         let command = if submits {
             let command = Command::Job(JobCommand::Submit(Box::new(submit.0)));

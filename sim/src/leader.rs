@@ -173,6 +173,7 @@ impl World {
             }
             LeaderWork::Sweep => {
                 self.sweep(at);
+                self.advance_searches(at);
                 self.after(500 * MS, again);
             }
             LeaderWork::Tick => {

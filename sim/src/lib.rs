@@ -41,6 +41,7 @@ pub mod net;
 pub mod observer;
 pub mod operator_changes;
 pub mod pools;
+mod progress;
 pub mod raft;
 pub mod relay;
 pub mod replay;

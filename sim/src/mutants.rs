@@ -1,6 +1,7 @@
 //! Deliberate bugs, to test the tests: each is one line of the core, or of what drives it here,
 //! behind `mutant!("name")`. The simulator must find every one of them.
 
+use crate::progress::FIRST_SEED;
 use crate::{cuts, pools};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -27,6 +28,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
     mutant("arbiters_not_asked", "nodes are given up that may win polls", "fenced_cut"),
     mutant("attempt_reused", "a retry has the number of the attempt before", "attempts_rise"),
+    mutant("batches_not_returned", "a lost worker keeps its batches", "state_check"),
     mutant("calendar_ignored", "dates are kept by the cluster's time", "dates_kept"),
     mutant("cancel_lost", "a cancel of what runs is a requeue", "cancel_sticks"),
     mutant("capability_ignored", "jobs start where agents cannot run them", "capable_only"),
@@ -44,6 +46,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("drain_keeps_dealt", "what a drained node was given starts there", "waits_respected"),
     mutant("notice_stops_nothing", "jobs stay on a machine that goes", "notice_empties_node"),
     mutant("drain_ignored", "nodes that are drained take work", "waits_respected"),
+    mutant("drawn_twice", "a repeated proposal replaces a trial", "trials_once"),
+    mutant("rung_judged_again", "a new attempt replaces its scores", "trials_once"),
     mutant("fence_ignored", "an agent obeys sets that are older", "fences_rise"),
     mutant("fence_not_persisted", "a restart forgets which set was obeyed", "fences_rise"),
     mutant(
@@ -191,9 +195,18 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
         false => ("run", SEEDS),
     };
     let recorded = recorded_seed(mutant.name).map(|seed| vec![command, "--seed", seed]);
-    for arguments in
-        recorded.into_iter().chain([vec![command, "--seeds", seeds, "--threads", &threads]])
-    {
+    let is_of_search =
+        recorded_seed(mutant.name).and_then(|it| it.parse().ok()) >= Some(FIRST_SEED);
+    let from = if is_of_search { FIRST_SEED } else { 1 }.to_string();
+    for arguments in recorded.into_iter().chain([vec![
+        command,
+        "--from",
+        &from,
+        "--seeds",
+        seeds,
+        "--threads",
+        &threads,
+    ]]) {
         let Some(line) = violation(&arguments, Some(mutant.name))? else { continue };
         let without_bug = violation(&[command, "--seed", seed_of(&line)], None)?;
         return Ok(without_bug.map_or(Verdict::Caught(line), Verdict::FailsAnyway));

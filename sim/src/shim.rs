@@ -126,6 +126,7 @@ impl Shim {
             endings: self.endings.clone(),
             failed: self.failed,
             checkpoint: None,
+            progress: None,
         }
     }
 }

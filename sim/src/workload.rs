@@ -175,6 +175,8 @@ impl Workload {
             code: None,
             locality: None,
             checkpoint: None,
+            search: None,
+            batch_size: None,
             sizing: None,
         }
     }

@@ -19,6 +19,8 @@ pub const GANG: &str = "gang.sock";
 
 /// The socket to which the job writes its metrics.
 pub const METRICS_SOCKET: &str = "metrics";
+/// The socket on which a batch worker receives its work.
+pub const WORK_SOCKET: &str = "work.sock";
 
 /// Locked for as long as the shim runs.
 pub const LOCK: &str = "lock";

@@ -18,8 +18,8 @@ use yard_agent_base::shim_dir::{DETAIL, RECORD};
 use yard_agent_shim::launch::{Assignment, Orders};
 use yard_agent_shim::prepare::{Finished, undo};
 use yard_agent_shim::shim::message::{FromShim, State};
-use yard_agent_shim::shim::read_checkpoint;
 use yard_agent_shim::shim::record::History;
+use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::agent::{
@@ -212,6 +212,7 @@ impl EventLoop {
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
+            FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
             FromShim::Cut(len) => self.tell(id, ShimEvent::Cut(len)),
             FromShim::Reaped => self.tell(id, ShimEvent::Reaped),
             FromShim::Stuck(text) => {
@@ -246,6 +247,7 @@ impl EventLoop {
             self.tell(id, ShimEvent::Started(state.started));
         }
         self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
+        self.inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
         let endings: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
         if !endings.is_empty() {
             self.tell(id, ShimEvent::Ended { first: 0, endings });
@@ -314,6 +316,7 @@ impl EventLoop {
             endings: history.endings.iter().map(|ending| (*ending).into()).collect(),
             reaped: history.reaped,
             checkpoint: read_checkpoint(&directory),
+            progress: read_progress(&directory),
             ..State::default()
         };
         self.hear_state(id, state);

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_agent_base::shim_dir::RECORD;
-use yard_agent_shim::shim::message::FromShim;
-use yard_agent_shim::shim::read_checkpoint;
+use yard_agent_shim::shim::message::{FromShim, State};
 use yard_agent_shim::shim::record::History;
+use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
-use yard_core::agent::{AssignmentId, CheckpointReport, Found, Order, PersistentState, Record};
+use yard_core::agent::{AssignmentId, Found, Order, PersistentState, Record};
 
 /// How long a living shim may take to answer. One that does not is taken by its record, and
 /// connected to later.
@@ -39,8 +39,8 @@ pub(super) fn look(
         let entry = entry?;
         let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
         let mut shim = Shim::found(entry.path());
-        let mut told = None;
-        let alive = !shim.lock_is_free() && answers(&mut shim, &mut told);
+        let mut latest = State::default();
+        let alive = !shim.lock_is_free() && answers(&mut shim, &mut latest);
         let record = entry.path().join(RECORD);
         let record_of = kept.records.get(&id);
         if !alive && !record.exists() {
@@ -67,10 +67,11 @@ pub(super) fn look(
         });
         // After the record, so that no end is known without the checkpoint before it. On a full
         // disk only the shim knows the last one.
-        let known = read_checkpoint(&entry.path()).into_iter().chain(told);
+        let known = read_checkpoint(&entry.path()).into_iter().chain(latest.checkpoint);
         let checkpoint = known.max_by_key(|report| report.number);
         let found = history.found(id, alive, boot, chain_len, ordered, ended);
-        adopted.found.push(Found { checkpoint, ..found });
+        let progress = read_progress(&entry.path()).or(latest.progress);
+        adopted.found.push(Found { checkpoint, progress, ..found });
         if !alive {
             shim = Shim::dead(entry.path());
         }
@@ -86,7 +87,7 @@ fn is_expected(record: &Record) -> bool {
 
 /// Whether the shim lives. Waits for its first word, which comes after it has heard all that an
 /// earlier agent said.
-fn answers(shim: &mut Shim, checkpoint: &mut Option<CheckpointReport>) -> bool {
+fn answers(shim: &mut Shim, latest: &mut State) -> bool {
     let end = Instant::now() + ANSWER;
     while Instant::now() < end {
         if shim.lock_is_free() {
@@ -103,8 +104,9 @@ fn answers(shim: &mut Shim, checkpoint: &mut Option<CheckpointReport>) -> bool {
         let mut has_answered = false;
         for message in shim.receive() {
             match message {
-                FromShim::State(state) => (has_answered, *checkpoint) = (true, state.checkpoint),
-                FromShim::Checkpoint(report) => *checkpoint = Some(report),
+                FromShim::State(state) => (has_answered, *latest) = (true, state),
+                FromShim::Checkpoint(report) => latest.checkpoint = Some(report),
+                FromShim::Progress(progress) => latest.progress = Some(progress),
                 FromShim::Stuck(text) => shim.stuck = Some(text),
                 FromShim::Preparing(step, since) => shim.preparing = Some((step, since)),
                 // What else it says is in its record too.

@@ -230,16 +230,17 @@ impl EventLoop {
         for action in actions {
             self.act(action);
         }
-        self.tell_time_limits();
+        self.send_limits();
         self.tell_checkpoints();
         Ok(())
     }
 
-    /// Tells shims how long their tasks may run. They keep to it whoever else is away.
-    fn tell_time_limits(&mut self) {
+    /// Sends shims how long and how far their tasks may run. They enforce that without the agent.
+    fn send_limits(&mut self) {
         for (id, record) in &self.agent.kept().records {
             if let Some(shim) = self.shims.get_mut(id) {
                 shim.tell_time_limit(record.assignment.time_limit_ms);
+                record.assignment.permit.iter().for_each(|permit| shim.send_permit(permit));
             }
         }
     }

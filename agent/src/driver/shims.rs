@@ -16,7 +16,7 @@ use yard_agent_shim::shim::assign_standby;
 use yard_agent_shim::shim::message::{FromShim, ToShim};
 use yard_agent_sys::boot_ms;
 use yard_common::ExitCause;
-use yard_core::agent::AssignmentId;
+use yard_core::agent::{AssignmentId, Permit};
 
 /// One shim.
 #[derive(Debug)]
@@ -36,6 +36,7 @@ pub(super) struct Shim {
     time_limit_ms: Option<u64>,
     ask_before_stop: Option<(ExitCause, u64)>,
     published: Option<u64>,
+    permit: Option<Permit>,
     /// How long it has taken to end everything; none: it was not told to, or has.
     end: Option<KillProgress>,
     /// It has ended everything, and waits to be let go.
@@ -63,6 +64,7 @@ impl Shim {
             time_limit_ms: None,
             ask_before_stop: None,
             published: None,
+            permit: None,
             end: None,
             is_done: false,
             saved: 0,
@@ -121,6 +123,7 @@ impl Shim {
         // What was called back meanwhile was given back, and must not start.
         let len = before.start.map(|len| before.cut.map_or(len, |cut| len.min(cut)));
         (self.start, self.cut) = (len, before.cut);
+        self.permit = before.permit;
         (self.stop, self.kill, self.saved) = (before.stop, before.kill, before.saved);
         self.repeat();
     }
@@ -268,6 +271,13 @@ impl Shim {
         }
     }
 
+    pub(super) fn send_permit(&mut self, permit: &Permit) {
+        if self.permit.as_ref() != Some(permit) {
+            self.permit = Some(permit.clone());
+            self.tell(&ToShim::Permit(permit.clone()));
+        }
+    }
+
     pub(super) fn tell_lease_moved(&mut self) {
         self.tell(&ToShim::LeaseMoved);
     }
@@ -285,6 +295,7 @@ impl Shim {
             self.cut.map(ToShim::Cut),
             self.ask_before_stop.map(|(cause, by_ms)| ToShim::AskBeforeStop(cause, by_ms)),
             self.published.map(ToShim::Published),
+            self.permit.clone().map(ToShim::Permit),
             self.stop.then_some(ToShim::SignalStop),
             self.kill.then_some(ToShim::Kill),
             (self.saved > 0).then_some(ToShim::Saved(self.saved)),

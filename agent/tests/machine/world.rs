@@ -114,6 +114,7 @@ pub(crate) fn wanted(allocation: u64, chain: Chain, phase: DesiredPhase) -> Desi
         time_limit_ms: None,
         lease_extra_ms: None,
         checkpoint_ms: None,
+        permit: None,
     }
 }
 

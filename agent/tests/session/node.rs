@@ -103,6 +103,7 @@ pub(crate) fn set(generation: u64, allocations: &[u64]) -> Desired {
         time_limit_ms: None,
         lease_extra_ms: None,
         checkpoint_ms: None,
+        permit: None,
     };
     let assignments = allocations.iter().map(one).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }

@@ -231,8 +231,8 @@ impl UncheckedJob {
     fn within(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         // A root that the job names itself: what is relative is below it.
         let fields = match self.draft.has("code") {
-            true => &["checkpoint.dir", "logs.dir"][..],
-            false => &["workdir", "checkpoint.dir", "logs.dir"],
+            true => &["checkpoint.dir", "logs.dir", "batch.output"][..],
+            false => &["workdir", "checkpoint.dir", "logs.dir", "batch.output"],
         };
         for field in fields {
             // What begins otherwise may be no path at all, or none of this system, which its check

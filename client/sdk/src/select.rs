@@ -1,4 +1,4 @@
-//! Job selectors: `812`, `812[3-7]`, `last`, `@2`, a name, `-`.
+//! Job selectors: `812`, `812[3-7]`, `812:best`, `last`, `@2`, a name, `-`.
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -6,6 +6,8 @@ use std::fmt;
 use yard_common::id::TaskRange;
 use yard_common::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
 use yard_common::name::is_name;
+use yard_common::spec::producer::strip_best;
+use yard_present::view;
 use yard_proto::v1;
 
 /// Jobs that one command line may name.
@@ -31,6 +33,8 @@ pub struct Selector {
     pub job: JobRef,
     /// Empty: all tasks.
     pub tasks: Vec<TaskRange>,
+    /// Whether it names the best trial of a search.
+    pub is_best: bool,
 }
 
 /// A job that exists, or tasks of it.
@@ -92,7 +96,8 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
         let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
         Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
-    let (head, tasks) = match text.split_once('[') {
+    let (text, is_best) = strip_best(text);
+    let (head, tasks) = match text.split_once('[').filter(|_| !is_best) {
         Some((head, rest)) => {
             let list = rest.strip_suffix(']').ok_or_else(bad)?;
             (head, ranges(list).ok_or_else(bad)?)
@@ -112,7 +117,7 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
     } else {
         return Err(bad());
     };
-    Ok(Selector { job, tasks })
+    Ok(Selector { job, tasks, is_best })
 }
 
 /// Reads `3`, `3-7`, `0,3-7`.
@@ -183,7 +188,10 @@ pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<Selected
             JobRef::Recent(count) => recent(cluster, *count).await?,
             JobRef::Name(name) => newest_named(cluster, name).await?,
         };
-        chosen.push(SelectedJob { job, tasks: selector.tasks });
+        chosen.push(match selector.is_best {
+            true => best_trial(cluster, job).await?,
+            false => SelectedJob { job, tasks: selector.tasks },
+        });
     }
     Ok(chosen)
 }
@@ -198,6 +206,25 @@ pub async fn resolve_one(cluster: &Cluster, text: &str) -> Result<SelectedJob, E
         (Some(one), true) => Ok(one),
         _ => Err(Error::invalid("this command takes exactly one job", "give one job id or name")),
     }
+}
+
+async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error> {
+    let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
+    let Some(search) = details.search else {
+        let fix =
+            format!("find a task with yard results {job_id} --sort METRIC, and name its index");
+        return Err(Error::invalid(format!("job {job_id} is not a search"), fix));
+    };
+    let best = view::search::best(&search).ok_or_else(|| {
+        let message =
+            format!("no trial of job {job_id} has succeeded with a finite {}", search.metric);
+        Error::new(ErrorKind::NotFound, message, format!("list the trials: yard results {job_id}"))
+    })?;
+    if details.job.is_some_and(|job| job.ended.is_none()) {
+        cluster
+            .note(format!("job {job_id} has not finished; trial {} is the best so far", best.task));
+    }
+    Ok(SelectedJob { job: best.job_id, tasks: vec![TaskRange::one(best.task)] })
 }
 
 async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
@@ -241,7 +268,7 @@ mod tests {
 
     fn shown(text: &str) -> String {
         match parse(text) {
-            Ok(Selector { job, tasks }) => {
+            Ok(Selector { job, tasks, .. }) => {
                 let tasks: Vec<String> = tasks.iter().map(TaskRange::to_string).collect();
                 format!("{job:?} {}", tasks.join(","))
             }

@@ -190,6 +190,12 @@ impl Recorder {
         is_new
     }
 
+    /// The last value of a metric from a rank.
+    #[must_use]
+    pub fn latest(&self, name: &str, rank: u32) -> Option<Point> {
+        self.last.get(&SeriesKey { name: name.into(), rank }).copied()
+    }
+
     /// Whether there is a batch to take.
     #[must_use]
     pub fn has_changes(&self) -> bool {

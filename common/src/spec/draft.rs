@@ -36,8 +36,8 @@ pub struct Draft {
 }
 
 /// Mappings whose keys users choose: what follows in a path is one key, dots and all.
-const USER_KEYED: [&str; 7] =
-    ["env", "labels", "secrets", "inputs", "outputs", "sweep", "place.labels"];
+const USER_KEYED: [&str; 8] =
+    ["search.params", "env", "labels", "secrets", "inputs", "outputs", "sweep", "place.labels"];
 
 impl Draft {
     /// Nothing yet.

@@ -184,6 +184,12 @@ features! {
     /// Metrics from logs and files, and external trackers.
     Metrics = "metric sources and trackers" ["metrics", "tracker"],
         "leave the field out, and read the values with `yard logs JOB`";
+    /// Hyperparameter searches.
+    Searches = "hyperparameter searches" ["search"],
+        "use sweep for a grid of parameters";
+    /// Batch scoring.
+    Batches = "batch scoring jobs" ["batch"],
+        "use an array, and let each task pick its items by YARD_TASK_INDEX";
     /// Messages to webhooks.
     Notifications = "notifications" ["notify"],
         "leave the field out, and send the notification from a script after `yard wait JOB`";

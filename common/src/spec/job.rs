@@ -1,6 +1,7 @@
 //! The job spec: every field, with its name and default, in the order in which it is written.
 
 use super::array::{Array, Sweep};
+use super::batch::Batch;
 use super::declare::record;
 use super::gang::{Alternative, NodeSelector, Nodes, RanksPerNode, Resources, Role};
 use super::json::Json;
@@ -13,6 +14,7 @@ use super::run::{
     Command, Image, InheritEnv, Launch, LaunchOptions, Limits, SecretRef, default_shell,
 };
 use super::scalar::{Auto, Count};
+use super::search::Search;
 use super::storage::{Input, Logs, Mount, Outputs};
 use super::text::Word;
 use super::text::{AnyPath, EnvName, Ident, LabelKey, LabelValue, LocalPath, Name, Text, Umask};
@@ -158,7 +160,22 @@ record! {
         /// Runs one task per combination of parameters. Each parameter is a list, or an inclusive
         /// integer range such as `0..9`.
         sweep: Option<Sweep> = None,
+        /// Hyperparameter search: runs one task per trial, and ranks the trials by a metric.
+        search: Option<Search> = None,
+        /// Batch scoring: runs the command as workers that receive batches of items on stdin.
+        batch: Option<Batch> = None,
         /// Reserved for webhooks that receive job events.
         notify: Vec<Notify> = Vec::new(),
+    }
+}
+
+impl JobFields {
+    /// Whether its tasks have indices.
+    #[must_use]
+    pub fn is_array(&self) -> bool {
+        self.array.is_some()
+            || self.sweep.is_some()
+            || self.search.is_some()
+            || self.batch.is_some()
     }
 }

@@ -39,6 +39,7 @@ mod typography;
 mod walk;
 
 pub mod array;
+pub mod batch;
 pub mod confidential;
 pub mod each;
 pub mod feature;
@@ -55,6 +56,7 @@ pub mod python;
 pub mod retry;
 pub mod run;
 pub mod scalar;
+pub mod search;
 pub mod storage;
 pub mod text;
 pub mod time;
@@ -149,7 +151,10 @@ impl JobSpec {
                 None => array.rows(),
             },
             (None, Some(sweep)) => Some(sweep.count()),
-            (None, None) => Some(1),
+            (None, None) => {
+                let workers = self.batch.as_ref().map_or(1, |batch| batch.workers.get());
+                Some(self.search.as_ref().map_or(workers, search::Search::count))
+            }
         }
     }
 
@@ -194,6 +199,6 @@ impl JobSpec {
     #[must_use]
     pub fn has_parameters(&self) -> bool {
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
-        self.sweep.is_some() || each.is_some()
+        self.sweep.is_some() || self.search.is_some() || each.is_some()
     }
 }

@@ -10,6 +10,8 @@ use crate::id::JobId;
 use crate::name::is_name;
 use std::fmt;
 
+const BEST: &str = ":best";
+
 /// A job, or one task of it, as the command line names it: `812`, `train`, `last`, `sweep[3]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
@@ -17,6 +19,8 @@ pub struct Producer {
     pub job: ProducerJob,
     /// The index of a task; `None`: all tasks.
     pub task: Option<u32>,
+    /// Whether it is the best trial of a search, which is known once that has finished.
+    pub is_best: bool,
 }
 
 /// How a job is named. The coordinator replaces the other forms by the id at submission.
@@ -34,7 +38,8 @@ impl Producer {
     fn read(text: &str) -> Option<Producer> {
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
-        let (job, task) = match text.split_once('[') {
+        let (text, is_best) = strip_best(text);
+        let (job, task) = match text.split_once('[').filter(|_| !is_best) {
             Some((job, rest)) => (job, Some(number(rest.strip_suffix(']')?)?)),
             None => (text, None),
         };
@@ -44,7 +49,7 @@ impl Producer {
             None if is_number(job) => ProducerJob::Id(JobId(job.parse().ok()?)),
             None => ProducerJob::Name(is_name(job).then(|| job.to_string())?),
         };
-        Some(Producer { job, task })
+        Some(Producer { job, task, is_best })
     }
 
     /// The id of the job, once the coordinator has resolved it.
@@ -64,6 +69,9 @@ impl fmt::Display for Producer {
             ProducerJob::Recent(1) => f.write_str("last")?,
             ProducerJob::Recent(count) => write!(f, "@{count}")?,
             ProducerJob::Name(name) => f.write_str(name)?,
+        }
+        if self.is_best {
+            return f.write_str(BEST);
         }
         self.task.map_or(Ok(()), |task| write!(f, "[{task}]"))
     }
@@ -92,11 +100,27 @@ impl Input {
         let (producer, path) = match &self.job {
             Some(producer) => (producer.clone(), path),
             None => {
-                path.split_once(':').and_then(|(job, path)| Some((Producer::read(job)?, path)))?
+                job_and_path(path).and_then(|(job, path)| Some((Producer::read(job)?, path)))?
             }
         };
         Ident::parse(output_and_path(path).0).is_ok().then_some((producer, path))
     }
+}
+
+/// Splits `tune:best` or `tune[best]` into the job, and whether its best trial is meant.
+#[must_use]
+pub fn strip_best(text: &str) -> (&str, bool) {
+    text.strip_suffix(BEST).or(text.strip_suffix("[best]")).map_or((text, false), |job| (job, true))
+}
+
+/// Splits `train:model` or `tune:best:model` at the colon before the path.
+#[must_use]
+pub fn job_and_path(text: &str) -> Option<(&str, &str)> {
+    let (job, path) = text.split_once(':')?;
+    Some(
+        path.strip_prefix("best:")
+            .map_or((job, path), |path| (&text[..job.len() + BEST.len()], path)),
+    )
 }
 
 /// Splits `model/best.pt` into the name of an output and the path below it.

@@ -48,6 +48,8 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     rules.launcher();
     rules.words();
     rules.tasks();
+    rules.search();
+    rules.batch();
     rules.environment();
     rules.paths();
     rules.mounts();
@@ -339,7 +341,11 @@ impl<'n> Rules<'_, '_, 'n> {
                 Some(Value::Scalar(..)) => true,
                 Some(Value::Map(_)) | None => false,
             };
-            in_rows || names("sweep", param)
+            let mut searched = self.job.search.iter().flat_map(|search| search.params.iter());
+            in_rows
+                || names("sweep", param)
+                || searched.any(|it| it.variable.upper() == param)
+                || !self.is_clean("search")
         } else if let Some(input) = name.strip_prefix(INPUT_PREFIX) {
             names("inputs", input)
         } else {
@@ -359,6 +365,41 @@ impl<'n> Rules<'_, '_, 'n> {
         if !job.after.each.is_empty() && single && is_clean {
             let message = "after.each waits index by index, and this job has no array";
             self.conflict("after", message, "use after.ok, or add an array");
+        }
+    }
+
+    fn search(&mut self) {
+        let (job, Some(search)) = (self.job, &self.job.search) else { return };
+        if job.array.is_some() || job.sweep.is_some() || job.batch.is_some() {
+            let fix = "keep one; search.max_running limits the concurrent trials";
+            self.conflict("search", "search cannot be combined with array, sweep or batch", fix);
+        }
+        let pauses = search.early_stop.as_ref().is_some_and(|it| it.pause);
+        if pauses && job.checkpoint.is_none() && self.is_clean("checkpoint") {
+            let fix = "add checkpoint: {dir: /shared/path, mode: published}, or remove pause";
+            self.conflict("search", "a paused trial needs a checkpoint to resume from", fix);
+        }
+        let mut resources = job.roles.iter().map(|role| &role.resources).chain([&job.resources]);
+        let has_gpus = resources.any(|it| it.gpu_request().count != GpuCount::None);
+        if search.max_gpu_hours.is_some() && !has_gpus && self.is_clean("resources") {
+            let fix = "add resources.gpus, or limit the trials by samples and time_limit";
+            self.conflict("search", "max_gpu_hours has no effect on a job without GPUs", fix);
+        }
+    }
+
+    fn batch(&mut self) {
+        let job = self.job;
+        let excluded = [
+            ("array", job.array.is_some()),
+            ("sweep", job.sweep.is_some()),
+            ("nodes", job.nodes != Nodes::ONE),
+            ("roles", !job.roles.is_empty()),
+            ("launch", job.launch != Launch::Plain),
+            ("ranks_per_node", job.ranks_per_node.fixed().is_some_and(|ranks| ranks.get() > 1)),
+        ];
+        for (key, _) in excluded.into_iter().filter(|(_, is_set)| *is_set && job.batch.is_some()) {
+            let fix = format!("remove {key}, and set batch.workers");
+            self.conflict(key, "each worker of a batch scoring job is one task with one rank", fix);
         }
     }
 

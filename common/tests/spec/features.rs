@@ -7,6 +7,8 @@ use yard_common::spec::{Draft, Feature, Features};
 /// A job that needs the feature, the field that is refused, and no other feature.
 fn job(feature: Feature) -> (&'static str, &'static str) {
     match feature {
+        Feature::Searches => ("search: {a: [1], metric: m, goal: min}", "search"),
+        Feature::Batches => ("batch: {items: /a, output: /b}", "batch"),
         Feature::Metrics => ("metrics: huggingface", "metrics"),
         Feature::Arrays => ("array: 0-9", "array"),
         Feature::Sweeps => ("sweep: {a: 0..1}", "sweep"),

@@ -12,6 +12,7 @@ mod pages;
 mod props;
 mod reference;
 mod rules;
+mod search;
 mod tables;
 
 use std::path::{Path, PathBuf};

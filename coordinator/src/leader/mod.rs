@@ -9,6 +9,7 @@ mod clock;
 mod failure_detection;
 mod membership;
 mod planner;
+mod search;
 mod services;
 
 use crate::member::Member;
@@ -59,6 +60,7 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
         tasks.spawn("silence", failure_detection::run(Arc::clone(member), id, own.clone()));
         tasks.spawn("services", services::run(Arc::clone(member), own.clone()));
         tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), own.clone()));
+        tasks.spawn("searches", search::run(Arc::clone(member), own.clone()));
         let broken = tokio::select! {
             // A stop ends the parts as well, and is not their fault.
             biased;

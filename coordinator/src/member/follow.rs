@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{MachineId, NodeId};
-use yard_core::command::{Cluster, Command, NodeCommand, Object, Reply, Stamp};
+use yard_core::command::{Cluster, Command, JobCommand, NodeCommand, Object, Reply, Stamp};
 use yard_core::event::{Applied, Event};
 use yard_core::state::State;
 
@@ -44,6 +44,7 @@ fn start_anew(member: &Member) {
     member.sessions.file_servers.learn(&state);
     member.sessions.wake_all();
     member.provisioning.notify_one();
+    member.searches.notify_one();
 }
 
 /// Marks the new allocations of jobs that save files, and records their nodes and networks.
@@ -68,6 +69,11 @@ fn take(member: &Member, entry: &AppliedEntry) {
         happened.events.extend(applied.events.iter().filter(|event| is_told(event)).cloned());
         member.attempts.learn(envelope, command, applied);
         news.learn(command, applied);
+        if let Command::Job(JobCommand::Submit(new) | JobCommand::Replace { new, .. }) = command
+            && new.plan.search.is_some()
+        {
+            member.searches.notify_one();
+        }
         if matches!(command, Command::Provision(_)) {
             member.provisioning.notify_one();
         }

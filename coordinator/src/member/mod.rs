@@ -88,6 +88,8 @@ pub(crate) struct Member {
     pub(crate) instances: Instances,
     /// Notified when a pool may have become managed.
     pub(crate) provisioning: Notify,
+    /// Wakes the sampler when a search may have been submitted.
+    pub(crate) searches: Notify,
     /// Its own program, which new machines download.
     pub(crate) program: Program,
     /// Questions that wait for an agent to dial back.

@@ -304,6 +304,11 @@ fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Ve
     if !view.queues[job.queue].set.starts {
         found.push(Constraint::QueueClosed(job.queue));
     }
+    if found.is_empty() && job.awaits_search(task) {
+        let running = job.tasks.counts().active();
+        let max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        found.push(Constraint::Throttle { running, max: max.unwrap_or(running) });
+    }
     found
 }
 

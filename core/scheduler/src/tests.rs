@@ -154,6 +154,8 @@ fn job(tasks: Tasks) -> Job {
         code: None,
         locality: None,
         checkpoint: None,
+        search: None,
+        batch_size: None,
         sizing: None,
     };
     Job {
@@ -178,6 +180,8 @@ fn job(tasks: Tasks) -> Job {
         checkpoints: None,
         image: None,
         attempt_floor: None,
+        search: None,
+        batch: None,
         bytes: None,
     }
 }

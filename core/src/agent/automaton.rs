@@ -83,6 +83,7 @@ impl Agent {
             Input::Full(id) => self.on_full(id, &mut turn),
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut turn),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut turn),
+            Input::Progress(id, progress) => self.on_progress(id, progress, &mut turn),
             Input::Silence { id, position, news } => {
                 self.on_silence(id, position, news, &mut turn);
             }

@@ -2,6 +2,7 @@
 
 use super::chain::Chain;
 use super::machine::Lease;
+use super::progress::Permit;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -111,6 +112,9 @@ pub struct DesiredAssignment {
     /// set comes without this, at most for so many milliseconds. The grace counts from the signal.
     #[n(8)]
     pub checkpoint_ms: Option<u64>,
+    /// What a trial or a batch worker may do next.
+    #[n(9)]
+    pub permit: Option<Box<Permit>>,
 }
 
 /// How long an attempt goes on while its node is out of touch. The holder of the node's lease
@@ -267,6 +271,7 @@ mod tests {
             time_limit_ms: None,
             lease_extra_ms: None,
             checkpoint_ms: None,
+            permit: None,
         };
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
         let assignments = (0..count).map(assignment).collect();

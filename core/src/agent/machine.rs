@@ -14,6 +14,7 @@
 use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, Desired, Isolation};
 use super::persistent_state::Change;
+use super::progress::Progress;
 use super::report::Report;
 use crate::stall::StallReport;
 use yard_common::ExitCause;
@@ -60,6 +61,8 @@ pub enum Input {
         /// What is new.
         news: StallReport,
     },
+    /// A trial or a batch worker has made progress.
+    Progress(AssignmentId, Progress),
 }
 
 /// The deadlines of the node's lease. All are of the boot clock. A deadline has passed when
@@ -228,4 +231,6 @@ pub struct Found {
     pub failed: Option<ExitCause>,
     /// The last checkpoint that its job has reported.
     pub checkpoint: Option<CheckpointReport>,
+    /// The last progress of a trial or a batch worker.
+    pub progress: Option<Progress>,
 }

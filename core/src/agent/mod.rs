@@ -39,6 +39,7 @@ mod desired;
 mod log_replicas;
 mod machine;
 mod persistent_state;
+mod progress;
 mod reconcile;
 mod record;
 mod recovery;
@@ -56,5 +57,6 @@ pub use desired::{
 pub use log_replicas::log_replica_members;
 pub use machine::{Action, Ending, Found, Input, Lease, ShimEvent};
 pub use persistent_state::{Change, PersistentState};
+pub use progress::{Permit, Progress};
 pub use record::{Order, Record, Stop};
 pub use report::{Exit, Report, ReportKind};

@@ -50,6 +50,9 @@ impl Agent {
         if let Some(report) = found.as_ref().and_then(|shim| shim.checkpoint.as_ref()) {
             self.on_checkpoint(id, report, turn);
         }
+        if let Some(progress) = found.as_ref().and_then(|shim| shim.progress.clone()) {
+            self.on_progress(id, progress, turn);
+        }
         let now_ms = self.now_ms;
         let Some(record) = self.kept.records.get_mut(&id) else { return };
         if record.state == AssignmentState::Reaped {

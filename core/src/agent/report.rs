@@ -3,6 +3,7 @@
 use super::chain::{Chain, ChainLink};
 use super::checkpoint::CheckpointReport;
 use super::desired::AssignmentId;
+use super::progress::Progress;
 use crate::feature;
 use crate::retry::{CREDENTIALS_EXPIRED, SECRET_KEY_LOST};
 use minicbor::{Decode, Encode};
@@ -61,6 +62,9 @@ pub enum ReportKind {
     /// It is writing one, and gets on.
     #[n(8)]
     CheckpointProgress,
+    /// The progress of a trial or a batch worker.
+    #[n(9)]
+    Progress(#[n(0)] Progress),
 }
 
 impl Report {
@@ -99,6 +103,7 @@ impl Report {
             | ReportKind::Silent { .. }
             | ReportKind::Active => feature::INITIAL,
             ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::RECOVERY,
+            ReportKind::Progress(_) => feature::SEARCH,
         }
     }
 
@@ -111,6 +116,7 @@ impl Report {
             | ReportKind::Silent { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
+            | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => 1,
             ReportKind::Started(chain) | ReportKind::Recalled(chain) => chain.0.len(),
             ReportKind::Exited(exits) => exits.len(),

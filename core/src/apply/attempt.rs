@@ -179,7 +179,7 @@ impl State {
         cause: ExitCause,
         verdict: Verdict,
     ) {
-        let blocked = self.jobs[id].waits.any();
+        let blocked = self.jobs[id].is_blocked(part.first);
         let (phase, tries) = match verdict {
             Verdict::End(TaskEnd::Succeeded) => (Phase::Succeeded, status.tries),
             Verdict::End(TaskEnd::Failed) => (Phase::Failed, status.tries),
@@ -311,6 +311,9 @@ impl State {
             let key = UsageKey { day: 0, owner, queue, model: model.into() };
             let held = Held { amounts, gpu_parts, lost };
             self.usage.add(&key, &held, for_ms, context.wall_ms);
+            if let Some(search) = &mut self.jobs[allocation.job].search {
+                search.gpu_time = search.gpu_time.saturating_add(gpu_parts.saturating_mul(for_ms));
+            }
         }
     }
 

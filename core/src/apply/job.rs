@@ -40,6 +40,9 @@ impl State {
             JobCommand::Suspend { job, reason } => self.suspend(context, *job, reason),
             JobCommand::Resume(job) => self.resume(context, *job),
             JobCommand::Interact { job, task, .. } => self.interact(*job, *task),
+            JobCommand::AdvanceSearch { job, revision, draws } => {
+                self.advance_search(context, *job, *revision, draws)
+            }
             JobCommand::Remove(job) => self.remove(context, *job),
         }
     }

@@ -238,7 +238,8 @@ impl State {
     }
 
     fn give_back(&mut self, context: &mut Context, id: JobId, tasks: TaskRange, free: bool) {
-        let phase = if self.jobs[id].waits.any() { Phase::Blocked } else { Phase::Queued };
+        let phase =
+            if self.jobs[id].is_blocked(tasks.first) { Phase::Blocked } else { Phase::Queued };
         let mut from = tasks.first;
         while let Some((run, status)) = self.jobs[id].tasks.next_run(from, tasks.end()) {
             from = run.end();

@@ -70,6 +70,7 @@ impl State {
             }
             ReportKind::Active => self.share_silent(context, id, share, None),
             ReportKind::Checkpoint(report) => self.checkpoint_reported(context, node, id, report),
+            ReportKind::Progress(progress) => self.progress_reported(context, id, progress),
             ReportKind::CheckpointProgress => self.checkpoint_progressed(context, id),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::Context;
 use super::validation::{between, legal_name, reached};
+use crate::batch::WorkQueue;
 use crate::command::{Actor, Object, Rejection, Reply, Submit};
 use crate::detail;
 use crate::event::Event;
@@ -41,10 +42,12 @@ impl State {
         self.queues[submit.queue].jobs += 1;
         let shape = self.shapes.acquire(&plan.shape);
         let waits = self.waits_of(context, id, &plan);
-        let blocked = waits.any() || !plan.after.each.is_empty();
+        let blocked = waits.any() || !plan.after.each.is_empty() || plan.search.is_some();
         let phase = if blocked { Phase::Blocked } else { Phase::Queued };
         let range = plan.tasks();
         self.jobs.push(Job {
+            search: self.new_search(&plan),
+            batch: plan.batch_size.map(|size| Box::new(WorkQueue::new(size))),
             owner,
             workspace: submit.workspace,
             queue: submit.queue,
@@ -131,9 +134,11 @@ impl State {
         let shape = self.shapes.acquire(&plan.shape);
         self.shapes.release(old_shape);
         let waits = self.waits_of(context, id, &plan);
-        let blocked = waits.any() || !plan.after.each.is_empty();
+        let blocked = waits.any() || !plan.after.each.is_empty() || plan.search.is_some();
         let phase = if blocked { Phase::Blocked } else { Phase::Queued };
+        self.jobs[id].search = self.new_search(&plan);
         let job = &mut self.jobs[id];
+        job.batch = plan.batch_size.map(|size| Box::new(WorkQueue::new(size)));
         job.tasks = Tasks::new(plan.tasks(), phase);
         (job.queue, job.experiment, job.shape, job.waits) = (new.queue, experiment, shape, waits);
         (job.plan, job.spec) = (Shared::from(plan), Shared::from(new.spec.clone()));
@@ -260,6 +265,7 @@ impl State {
         self.check_time_limit(submit.queue, plan.time_limit_ms)?;
         check_texts(self.feature_level, submit)?;
         check_durations(&plan)?;
+        self.check_search(submit.workspace, &mut plan)?;
         for shape in std::iter::once(&plan.shape).chain(&plan.any_of) {
             self.check_shape(shape)?;
         }

@@ -32,6 +32,7 @@ impl State {
         let old = job.tasks.get(run.first).map(|status| status.phase.state());
         job.tasks.set(run, new);
         let state = new.phase.state();
+        job.update_progress(run, state);
         if old != Some(state) {
             context.events.push(Event::Tasks { job: id, tasks: run, state, cause: new.cause });
         }
@@ -83,6 +84,9 @@ impl State {
         range: TaskRange,
     ) -> u32 {
         let job = &self.jobs[id];
+        if job.search.is_some() {
+            return self.queue_trials(context, id, range);
+        }
         let free = !job.waits.any();
         if job.plan.after.each.is_empty() {
             let blocked = |phase| phase == Phase::Blocked;
@@ -165,6 +169,10 @@ impl State {
 
     /// Brings place in the queue and state of a job up to date with its tasks.
     fn settle_job(&mut self, context: &mut Context, id: JobId) {
+        if self.jobs.get(id).is_some_and(|job| job.plan.reports_progress()) {
+            self.settle_search(context, id);
+            self.settle_batch(context, id);
+        }
         let Some(job) = self.jobs.get(id) else { return };
         let place = job.place(id);
         let queued = job.tasks.counts().of(TaskState::Queued) > 0;

@@ -25,7 +25,10 @@ impl State {
     /// for, since they stay as long as it does.
     pub(super) fn bytes_of(&self, submit: &Submit) -> Option<u64> {
         let waits_for = submit.plan.after.all().filter_map(|other| self.jobs.get(other));
-        let bytes = weight_of(&submit.spec) + waits_for.map(Job::weight).sum::<u64>();
+        let extended = submit.plan.search.as_ref().and_then(|it| self.jobs.get(it.extends?));
+        let trial_bytes =
+            submit.plan.trial_bytes() + extended.map_or(0, |it| it.plan.trial_bytes());
+        let bytes = weight_of(&submit.spec) + trial_bytes + waits_for.map(Job::weight).sum::<u64>();
         (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
     }
 

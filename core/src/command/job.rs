@@ -1,6 +1,7 @@
 //! Commands about the life of a job.
 
 use crate::job::JobPlan;
+use crate::search::Draw;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
 
@@ -100,6 +101,19 @@ pub enum JobCommand {
     /// Forgets a job that has ended, before its time.
     #[n(10)]
     Remove(#[n(0)] JobId),
+    /// Gives trials of a search their parameters, and checks the search's limits.
+    #[n(11)]
+    AdvanceSearch {
+        /// The job.
+        #[n(0)]
+        job: JobId,
+        /// The revision for which the values were sampled.
+        #[n(1)]
+        revision: u32,
+        /// The values.
+        #[n(2)]
+        draws: Vec<Draw>,
+    },
 }
 
 /// What somebody does beside the ranks of a task.

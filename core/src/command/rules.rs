@@ -283,6 +283,9 @@ fn of_job(command: &JobCommand) -> Rule {
         | JobCommand::Hold { job, .. }
         | JobCommand::Release(job)
         | JobCommand::Suspend { job, .. } => Rule::of(Need::Job(*job)),
+        JobCommand::AdvanceSearch { draws, .. } => {
+            Rule { is_new_work: !draws.is_empty(), ..LEADER.since(feature::SEARCH) }
+        }
         JobCommand::Remove(job) => Rule::of(Need::Job(*job)).since(feature::POOL_VOLUMES),
         JobCommand::Interact { job, .. } => Rule::of(Need::Interact(*job)).new_work(),
     }
@@ -291,7 +294,9 @@ fn of_job(command: &JobCommand) -> Rule {
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
     let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
     let spot = plan.shape.place.spot.map(|_| feature::PROVISIONING);
-    if let Some(level) = needs().filter_map(capability::level_of).chain(spot).max() {
+    let progress = plan.reports_progress().then_some(feature::SEARCH);
+    if let Some(level) = needs().filter_map(capability::level_of).chain(spot).chain(progress).max()
+    {
         return level;
     }
     // An earlier leader would tell nodes of the job without it.

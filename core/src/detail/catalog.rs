@@ -599,4 +599,8 @@ catalog! {
         key "machine_not_drained {machine}"
         message "it may hold jobs or the only copy of their results; drain it with `yard machine \
                  rm {machine}`, or add --force to lose them";
+    search_differs(job)
+        key "search_differs {job}"
+        message "job {job} must be a finished search with the same parameter names, metric, goal \
+                 and early_stop";
 }

@@ -114,6 +114,8 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             max_grace_ms: checkpoint.max_grace.ms(),
         }),
         sizing,
+        search: spec.search.as_ref().map(|search| Box::new(search.into())),
+        batch_size: spec.batch.as_ref().map(|batch| batch.size.get()),
         shape: main,
     }
 }
@@ -295,9 +297,13 @@ fn array(spec: &JobSpec, rows: u32) -> Option<Array> {
             failures_max: array.max_failures.map(|count| count.get()),
         });
     }
-    let sweep = spec.sweep.as_ref()?;
-    let tasks = TaskRange { first: 0, len: sweep.count() };
-    Some(Array { tasks, running_max: None, failures_max: None, shown: Vec::new() })
+    let search = spec.search.as_ref();
+    Some(Array {
+        tasks: TaskRange { first: 0, len: spec.task_count().filter(|_| spec.is_array())? },
+        running_max: search.and_then(|search| search.running_max()),
+        failures_max: search.and_then(|search| search.max_failures).map(|count| count.get()),
+        shown: Vec::new(),
+    })
 }
 
 /// The positions of an array: its indices, if they have no gaps.

@@ -17,6 +17,7 @@ use crate::command::capability;
 use crate::launch::CodeRef;
 use crate::locality::LocalityKeys;
 use crate::retry::RetryPolicy;
+use crate::search::SearchPolicy;
 use minicbor::{Decode, Encode};
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::GpuRequest;
@@ -89,6 +90,12 @@ pub struct JobPlan {
     /// Its spares, and how it changes its size; none: it has none, and does not.
     #[n(20)]
     pub sizing: Option<Sizing>,
+    /// Present for a hyperparameter search.
+    #[n(21)]
+    pub search: Option<Box<SearchPolicy>>,
+    /// Present for a batch scoring job: the items per batch.
+    #[n(22)]
+    pub batch_size: Option<u32>,
 }
 
 /// How long a stop waits for a checkpoint.
@@ -159,6 +166,18 @@ impl JobPlan {
         needs.any(|name| **name == *capability::SAVE)
     }
 
+    /// Whether its tasks are trials or batch workers.
+    #[must_use]
+    pub fn reports_progress(&self) -> bool {
+        self.search.is_some() || self.batch_size.is_some()
+    }
+
+    /// The memory that the trials of a search count for.
+    #[must_use]
+    pub fn trial_bytes(&self) -> u64 {
+        self.search.as_ref().map_or(0, |search| search.bytes)
+    }
+
     /// Whether its ranks run in an image.
     #[must_use]
     pub fn has_image(&self) -> bool {
@@ -190,6 +209,7 @@ impl JobPlan {
             && !self.saves()
             && self.checkpoint.is_none()
             && !self.has_image()
+            && !self.reports_progress()
             && !self.shape.place.needs.iter().flatten().any(|name| **name == *capability::METRICS)
     }
 }

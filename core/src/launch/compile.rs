@@ -7,7 +7,7 @@ use super::spec::{
     Bound, Checkpoint, GpuView, LaunchSpec, Limits, Output, Prepare, Program, RankPort, Starts,
     Stop, Variable,
 };
-use super::{Gang, Network, Tracker, Wiring, launcher, shared};
+use super::{Gang, Network, Tracker, Wiring, launcher, progress, shared};
 use crate::retry::CausePattern;
 use thiserror::Error;
 use yard_common::spec::JobSpec;
@@ -79,11 +79,7 @@ pub fn compile(
         workdir: spec.workdir.as_ref().map(|path| path.as_str().into()),
         umask: spec.umask.bits(),
         limits: limits(&spec.limits),
-        stop: Stop {
-            signal: number(spec.stop.signal),
-            grace_ms: spec.stop.grace.ms(),
-            to_all: spec.stop.to == StopTo::All,
-        },
+        stop: stop(&spec.stop),
         checkpoint: spec.checkpoint.as_ref().map(checkpoint),
         output: output(spec),
         gpus: GpuView {
@@ -111,19 +107,29 @@ pub fn compile(
         gang_devices: network.map(Network::devices),
         metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
         tracker: spec.tracker.map(tracker),
+        trial: progress::trial(spec),
+        worker: spec.batch.as_ref().map(progress::worker),
     })
 }
 
-/// The command of the ranks. With `checkpoint.resume_flag` it must accept further arguments, which
-/// the node appends once it has chosen the checkpoint.
+/// The command of the ranks, with the parameters of a trial. With `checkpoint.resume_flag` it must
+/// accept further arguments, which the node appends once it has chosen the checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
-    let flag = spec.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume_flag.as_ref());
-    let Some(flag) = flag.and_then(|flag| flag.as_str().parse::<Text>().ok()) else {
+    let parameters = progress::parameter_arguments(spec);
+    let resumes = spec.checkpoint.as_ref().is_some_and(|it| it.resume_flag.is_some());
+    // A shell line passes arguments on only if it is compiled with one.
+    let Some(dummy) = "--".parse::<Text>().ok().filter(|_| resumes || !parameters.is_empty())
+    else {
         return program(spec, command, &spec.args);
     };
-    let mut with_flag = program(spec, command, &[&spec.args[..], &[flag]].concat());
-    with_flag.words.pop();
-    with_flag
+    let mut extended = program(spec, command, &[&spec.args[..], &[dummy]].concat());
+    extended.words.pop();
+    extended.words.extend(parameters);
+    extended
+}
+
+fn stop(stop: &policy::Stop) -> Stop {
+    Stop { signal: number(stop.signal), grace_ms: stop.grace.ms(), to_all: stop.to == StopTo::All }
 }
 
 /// Agents ask this of ends of processes alone, and might not know a newer cause of another kind.
@@ -191,7 +197,7 @@ fn output(spec: &JobSpec) -> Output {
         bytes_max: logs.max_per_rank.0,
         keep_ms: logs.keep.ms(),
         dir: logs.dir.as_ref().map(|dir| dir.as_str().into()),
-        by_task: spec.array.is_some() || spec.sweep.is_some(),
+        by_task: spec.is_array(),
     }
 }
 

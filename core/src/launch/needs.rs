@@ -36,6 +36,8 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
+        (spec.search.is_some(), capability::SEARCH),
+        (spec.batch.is_some(), capability::BATCH),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (
@@ -55,7 +57,7 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
 /// Whether each task gets its own directory below `checkpoint.dir` in simple mode. A command that
 /// builds such a path itself keeps the path that it has always had.
 fn has_task_directories(spec: &JobSpec) -> bool {
-    let is_array = spec.array.is_some() || spec.sweep.is_some();
+    let is_array = spec.is_array();
     let is_own_path = |text: &str| {
         let mut paths = text.split_whitespace().filter(|word| word.contains("YARD_CHECKPOINT_DIR"));
         paths.any(|path| path.contains("YARD_TASK_INDEX"))

@@ -120,6 +120,12 @@ pub struct LaunchSpec {
     /// The job's external tracker.
     #[n(33)]
     pub tracker: Option<Box<super::Tracker>>,
+    /// Present for a trial of a search.
+    #[n(34)]
+    pub trial: Option<Box<super::TrialSpec>>,
+    /// Present for a worker of a batch scoring job.
+    #[n(35)]
+    pub worker: Option<Box<super::WorkerSpec>>,
 }
 
 /// A program that adds something to the words that it is called with, and runs the next one of its

@@ -1,7 +1,7 @@
 //! The desired state of a node, as its agent is told.
 
 use super::{Allocation, Leftover, Share, State};
-use crate::agent::{AssignmentId, Desired, DesiredAssignment, DesiredPhase, Fence};
+use crate::agent::{AssignmentId, Desired, DesiredAssignment, DesiredPhase, Fence, Permit};
 use crate::feature;
 use crate::job::IsolationClass;
 use crate::mutant;
@@ -77,7 +77,14 @@ impl State {
             }),
             lease_extra_ms: Some(plan.isolation.extra_ms(lease_ms)).filter(|ms| *ms > 0),
             checkpoint_ms: times.and_then(|times| times.wait_ms()),
+            permit: self.permit(allocation).map(Box::new),
         })
+    }
+
+    fn permit(&self, allocation: &Allocation) -> Option<Permit> {
+        let (job, (task, _)) = (&self.jobs[allocation.job], allocation.chain.tasks().next()?);
+        let rungs = job.trial(task).map(|trial| Permit::Rungs(trial.passed));
+        rungs.or_else(|| job.batch.as_ref()?.grant(task).map(Permit::Work))
     }
 
     /// What is left of an ended attempt: nothing of it may remain.
@@ -93,6 +100,7 @@ impl State {
             time_limit_ms: None,
             lease_extra_ms: None,
             checkpoint_ms: None,
+            permit: None,
         }
     }
 }

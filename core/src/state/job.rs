@@ -6,9 +6,11 @@ use super::image::ImagePins;
 use super::quota_usage::Holding;
 use super::task::Tasks;
 use super::task_duration::TaskDuration;
+use crate::batch::WorkQueue;
 use crate::command::{Actor, Stamp};
 use crate::job::JobPlan;
 use crate::limits::{CANCELS_KEPT_MAX, ENDED_JOB_BYTES_LEAST, JOB_RECORD_BYTES};
+use crate::search::Search;
 use crate::table::{Ordered, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
@@ -88,6 +90,12 @@ pub struct Job {
     /// been used after the backup. None below feature level 12.
     #[n(21)]
     pub attempt_floor: Option<AttemptNumber>,
+    /// Its trials, if it is a search.
+    #[n(22)]
+    pub search: Option<Box<Search>>,
+    /// Its work queue, if it is a batch scoring job.
+    #[n(23)]
+    pub batch: Option<Box<WorkQueue>>,
 }
 
 /// What a job with this file takes of the memory of each member, in bytes.
@@ -145,7 +153,7 @@ impl Job {
     /// What it takes of the memory of each member, in bytes.
     #[must_use]
     pub fn weight(&self) -> u64 {
-        weight_of(&self.spec)
+        weight_of(&self.spec) + self.plan.trial_bytes()
     }
 
     /// What it counts for its owner once it has ended, in bytes. One measure for number and size:
@@ -174,7 +182,9 @@ impl Job {
         let counts = self.tasks.counts();
         let has = |state| counts.of(state) > 0;
         if counts.ended() == self.tasks.range().len {
-            return if has(TaskState::Failed) {
+            return if self.plan.reports_progress() {
+                self.state_by_result()
+            } else if has(TaskState::Failed) {
                 JobState::Failed
             } else if has(TaskState::Cancelled) {
                 JobState::Cancelled
@@ -191,6 +201,26 @@ impl Job {
         } else {
             JobState::Queued
         }
+    }
+
+    /// The final state of a search or a batch scoring job, which does not need all its tasks.
+    fn state_by_result(&self) -> JobState {
+        let (all, failed) = (self.tasks.range(), self.tasks.counts().of(TaskState::Failed));
+        if self.batch.as_ref().is_some_and(|queue| queue.is_merged) {
+            JobState::Succeeded
+        } else if self.cancels.iter().any(|cancel| cancel.tasks == all) {
+            JobState::Cancelled
+        } else if self.best_trial().is_some() && failed < all.len && !self.has_failed_too_often() {
+            JobState::Succeeded
+        } else {
+            JobState::Failed
+        }
+    }
+
+    /// Whether the job keeps a task out of its queue.
+    #[must_use]
+    pub fn is_blocked(&self, task: TaskIndex) -> bool {
+        self.waits.any() || self.awaits_search(task)
     }
 
     /// Remembers who cancelled tasks.

@@ -67,6 +67,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::PROVISIONING, 45),
     (feature::OPERATIONS, 45),
     (feature::METRICS, 45),
+    (feature::SEARCH, 45),
 ];
 
 /// How the state is hashed at a feature level.

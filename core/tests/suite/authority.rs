@@ -128,6 +128,7 @@ fn who(command: &Command) -> &'static str {
             | JobCommand::Remove(_)
             | JobCommand::Resume(_) => "AOaou",
             JobCommand::Interact { .. } => "Aau",
+            JobCommand::AdvanceSearch { .. } => "L",
         },
     }
 }
@@ -283,6 +284,7 @@ fn job_commands(cast: &Cast, job: JobId) -> Vec<Command> {
         JobCommand::Suspend { job, reason: reason() },
         JobCommand::Resume(job),
         JobCommand::Remove(job),
+        JobCommand::AdvanceSearch { job, revision: 0, draws: Vec::new() },
         JobCommand::Interact { job, task: 0, interaction: Interaction::Exec },
     ];
     all.into_iter().map(Command::Job).collect()

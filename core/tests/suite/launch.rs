@@ -106,6 +106,8 @@ fn text(launch: &LaunchSpec) -> (String, Vec<String>) {
         gang_devices: _,
         metrics: _,
         tracker: _,
+        trial: _,
+        worker: _,
     } = launch;
     let mut what = starts_of(starts);
     what += &format!("  program\n{}", program_of(program));

@@ -389,6 +389,8 @@ pub fn single() -> JobPlan {
         code: None,
         locality: None,
         checkpoint: None,
+        search: None,
+        batch_size: None,
         sizing: None,
     }
 }

@@ -16,6 +16,7 @@ mod agent_return;
 mod api_example;
 mod array;
 mod badday;
+mod batch;
 #[path = "../shared/calls.rs"]
 mod calls;
 #[path = "../shared/chance.rs"]
@@ -62,6 +63,7 @@ mod restore;
 mod restore_checkpoints;
 mod run;
 mod sdk;
+mod search;
 mod secrets;
 mod setup;
 mod shim;

@@ -22,9 +22,10 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 31] = [
+const PAGES: [&str; 33] = [
     "README.md",
     "docs/README.md",
+    "docs/batch-scoring.md",
     "docs/checkpoints.md",
     "docs/code.md",
     "docs/coming-from-batch-ai.md",
@@ -49,6 +50,7 @@ const PAGES: [&str; 31] = [
     "docs/python.md",
     "docs/pytorch.md",
     "docs/running-jobs.md",
+    "docs/search.md",
     "docs/secrets.md",
     "docs/storage.md",
     "docs/sweeps.md",
@@ -219,6 +221,8 @@ guides! {
     outputs: "docs/outputs.md",
     pipelines: "docs/pipelines.md",
     running_jobs: "docs/running-jobs.md",
+    search: "docs/search.md",
+    batch_scoring: "docs/batch-scoring.md",
     secrets: "docs/secrets.md",
     storage: "docs/storage.md",
     sweeps: "docs/sweeps.md",

@@ -225,7 +225,7 @@ fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
                     continue;
                 };
                 told.extend(positions.indices().zip(shown.indices()).map(|(position, index)| {
-                    let parameters = parameters(spec, index);
+                    let parameters = parameters(job, spec, index);
                     DetailTask { parameters, ..task(TaskRange::one(position), index) }
                 }));
             }
@@ -234,8 +234,8 @@ fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
     told
 }
 
-fn parameters(spec: &JobSpec, index: u32) -> Vec<TaskParameter> {
-    let told = crate::parameters(spec, index).into_iter();
+fn parameters(job: &Job, spec: &JobSpec, index: u32) -> Vec<TaskParameter> {
+    let told = crate::parameters(job, spec, index).into_iter();
     told.map(|parameter| TaskParameter { key: parameter.key, value: parameter.value }).collect()
 }
 

@@ -139,11 +139,11 @@ fn cause<'a>(job: &Job, runs: impl Iterator<Item = &'a TaskStatus>) -> Option<Ex
     let decides = |status: &TaskStatus| match job.state {
         JobState::Failed => status.phase == Phase::Failed,
         JobState::Cancelled => status.phase == Phase::Cancelled,
-        JobState::Queued
-        | JobState::Preparing
-        | JobState::Running
-        | JobState::Stopping
-        | JobState::Succeeded => true,
+        JobState::Succeeded => status.phase == Phase::Succeeded,
+        // A search stops and pauses its trials as a matter of routine.
+        JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
+            job.search.is_none() || !matches!(status.phase, Phase::Cancelled | Phase::Blocked)
+        }
     };
     let failed = |cause: &ExitCause| job.state == JobState::Succeeded || !cause.is_success();
     let mut causes = runs.filter(|status| decides(status)).filter_map(|status| status.cause);

@@ -80,8 +80,10 @@ impl TaskIndices {
 
 /// The parameters of a task, by the index that people know it by; empty without any.
 #[must_use]
-pub fn parameters(spec: &JobSpec, index: TaskIndex) -> Vec<v1::Parameter> {
-    let task = spec.parameters(index).into_iter();
+pub fn parameters(job: &Job, spec: &JobSpec, index: TaskIndex) -> Vec<v1::Parameter> {
+    let names = spec.search.iter().flat_map(|it| it.params.iter()).map(|it| it.variable.as_str());
+    let values = job.trial(index).into_iter().flat_map(|trial| &trial.values);
+    let task = spec.parameters(index).into_iter().chain(names.zip(values.map(ToString::to_string)));
     task.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
 }
 
@@ -108,7 +110,7 @@ pub fn task_runs(
         for shown in indices.shown(run) {
             let mut row = task_run(state, shown, status);
             if let Some(spec) = spec.as_ref().filter(|_| run.len == 1) {
-                row.parameters = parameters(spec, shown.first);
+                row.parameters = parameters(job, spec, shown.first);
             }
             rows.push(row);
         }

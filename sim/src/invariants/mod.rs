@@ -61,6 +61,7 @@ pub mod stopped_is_no_success;
 pub mod time_limits_kept;
 pub mod time_never_falls;
 pub mod time_not_lost;
+pub mod trials_once;
 pub mod usage_adds_up;
 pub mod waits_respected;
 
@@ -205,6 +206,7 @@ pub fn all() -> Checks {
         Box::<start_once::StartOnce>::default(),
         Box::<state_check::StateCheck>::default(),
         Box::<stopped_is_no_success::StoppedIsNoSuccess>::default(),
+        Box::<trials_once::TrialsOnce>::default(),
         Box::<time_limits_kept::TimeLimitsKept>::default(),
         Box::<time_never_falls::TimeNeverFalls>::default(),
         Box::<time_not_lost::TimeNotLost>::default(),

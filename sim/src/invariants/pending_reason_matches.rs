@@ -130,6 +130,9 @@ impl Records<'_> {
         if let Some(own) = self.own(job, task, phase) {
             return expect(said, Outlook::Waits(own));
         }
+        if job.awaits_search(task) {
+            return expect(said, Outlook::Waits(Reason::ArrayThrottle));
+        }
         if phase != Phase::Queued {
             return Err("nothing keeps it back, and it is not queued".into());
         }

@@ -95,6 +95,8 @@ pub(super) fn job(rng: &mut Rng, pool: PoolId) -> JobPlan {
         code: None,
         locality: None,
         checkpoint: None,
+        search: None,
+        batch_size: None,
         sizing: None,
     }
 }

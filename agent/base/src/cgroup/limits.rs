@@ -105,6 +105,14 @@ impl Group {
         }
     }
 
+    /// Lets the OOM killer kill one process rather than all, for a job that restarts it.
+    ///
+    /// # Errors
+    /// If the setting cannot be written.
+    pub fn kill_singly(&self) -> Result<(), CgroupError> {
+        self.file("memory.oom.group").map_or(Ok(()), |path| set(path, 0))
+    }
+
     /// Whether the kernel ends all of its processes when it ends one for lack of memory.
     #[must_use]
     pub fn ends_together(&self) -> bool {

@@ -1,5 +1,6 @@
 //! `yard` as jobs find it in an image. `build.rs` builds it; it is no module of the agent.
 
+mod batch;
 mod call;
 mod metrics;
 mod record;
@@ -14,6 +15,7 @@ fn main() -> ExitCode {
     let mut words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     let reported = match words.next().as_deref() {
         Some("shim-dial") => return call::dial(words),
+        Some("run-batches") => return batch::main(words),
         Some("report") => report(words),
         _ => Err(usage("inside an image, the only available command is yard report".into())),
     };

@@ -5,6 +5,7 @@
 //! library there: `build.rs` makes it of `main.rs` and the same [`call`], which so uses nothing but
 //! the standard library.
 
+pub mod batch;
 pub mod call;
 pub mod message;
 pub mod metrics;

@@ -81,6 +81,7 @@ impl Sandbox {
         let words = front
             .cloned()
             .chain(self.tracker_wrapper())
+            .chain(self.worker_wrapper())
             .chain(self.words(self.program(), variables));
         words.chain(self.resume_arguments().into_iter().flatten()).collect()
     }

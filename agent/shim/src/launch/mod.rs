@@ -27,6 +27,7 @@ mod sandbox;
 mod task;
 mod tracker;
 mod virtual_env;
+mod worker;
 
 pub use assignment::{Assignment, GangNode, ShownTasks, TaskParams};
 pub(crate) use checkpoint::CheckpointRequest;

@@ -50,6 +50,9 @@ fn make_group(sandbox: &Sandbox) -> Result<Group, PrepareError> {
         },
     };
     let group = settings.cgroups().group(&tag(*id), &limits)?;
+    if sandbox.launch.worker.is_some() {
+        group.kill_singly()?;
+    }
     if let Some(rule) = settings.gpu_nodes.rule(&assignment.gpus) {
         group.allow_devices(&rule, settings.cgroup_programs)?;
     }

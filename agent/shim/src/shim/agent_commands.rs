@@ -68,6 +68,10 @@ impl Shim {
                 self.reports.published = *number;
                 Ok(())
             }
+            ToShim::Permit(permit) => {
+                self.permit = Some(permit.clone());
+                Ok(())
+            }
             // The loop looks at it.
             ToShim::LeaseMoved => {
                 self.fence.has_moved = true;

@@ -10,7 +10,7 @@ use super::record::{Entry, History, Writer};
 use crate::limits::SHIM_FLUSH_MS;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
-use yard_core::agent::CheckpointReport;
+use yard_core::agent::{CheckpointReport, Progress};
 
 /// How often a record that waits for room on the disk is tried again.
 const ROOM_LOOK_MS: u64 = 500;
@@ -30,6 +30,8 @@ pub(super) struct Journal {
     pub(super) flush_at_ms: Option<u64>,
     /// The last checkpoint that the job has reported.
     pub(super) checkpoint: Option<CheckpointReport>,
+    /// The last progress of a trial or a batch worker.
+    pub(super) progress: Option<Progress>,
 }
 
 impl Journal {
@@ -42,6 +44,7 @@ impl Journal {
             durable: 0,
             flush_at_ms: None,
             checkpoint: None,
+            progress: None,
         }
     }
 
@@ -112,6 +115,7 @@ impl Journal {
             reaped: history.reaped,
             version: env!("CARGO_PKG_VERSION").to_string(),
             checkpoint: self.checkpoint.clone(),
+            progress: self.progress.clone(),
         }
     }
 

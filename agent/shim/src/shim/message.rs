@@ -6,7 +6,7 @@
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
-use yard_core::agent::{CheckpointReport, Ending};
+use yard_core::agent::{CheckpointReport, Ending, Permit, Progress};
 
 /// From the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -44,6 +44,9 @@ pub enum ToShim {
     /// The checkpoint of this number is published.
     #[n(10)]
     Published(#[n(0)] u64),
+    /// What a trial or a batch worker may do next.
+    #[n(11)]
+    Permit(#[n(0)] Permit),
 }
 
 /// From the shim.
@@ -85,6 +88,9 @@ pub enum FromShim {
     /// It gets on with one.
     #[n(11)]
     CheckpointProgress,
+    /// A trial or a batch worker has made progress.
+    #[n(12)]
+    Progress(#[n(0)] Progress),
 }
 
 /// The state of a shim.
@@ -117,6 +123,9 @@ pub struct State {
     /// The last checkpoint that the job has reported.
     #[n(8)]
     pub checkpoint: Option<CheckpointReport>,
+    /// The last progress of a trial or a batch worker.
+    #[n(9)]
+    pub progress: Option<Progress>,
 }
 
 /// How a task ended.

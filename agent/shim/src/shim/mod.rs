@@ -42,15 +42,18 @@ pub mod record;
 mod remote_exec;
 mod reports;
 mod run;
+mod saved_report;
 mod signals;
 mod standby;
 mod startup;
 mod task;
 mod time_limit;
+mod trial;
+mod work;
 mod write_order;
 
 pub use mpi_watch::main as mpi_watch_main;
-pub use reports::read_checkpoint;
+pub use saved_report::{read_checkpoint, read_progress};
 pub use standby::assign_standby;
 
 use std::ffi::OsString;

@@ -344,6 +344,7 @@ impl History {
             failed: self.failed,
             // It has a file of its own: a record must not grow with the weeks that a job runs.
             checkpoint: None,
+            progress: None,
         };
         let rebooted = self.boot != Some(boot);
         if let (true, Some(len)) = (rebooted, ordered) {

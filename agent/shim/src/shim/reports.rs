@@ -8,6 +8,7 @@ use super::CHECKPOINT;
 use super::checkpoint_watcher::Watcher;
 use super::message::FromShim;
 use super::run::Shim;
+use super::saved_report;
 use crate::limits::{
     CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
 };
@@ -85,26 +86,6 @@ impl Reports {
         let again = |at_ms: u64| stop_waits.then_some(at_ms.saturating_add(pause_ms));
         self.progress_ms.map_or(Some(0), again).filter(|_| self.has_progress)
     }
-}
-
-/// The last checkpoint that the job of a shim has reported, by the file in its directory.
-pub fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
-    let bytes = std::fs::read(home.join(CHECKPOINT)).ok()?;
-    let (sum, body) = bytes.split_first_chunk::<4>()?;
-    // It is not flushed: a loss of power may leave anything there.
-    let is_whole = u32::from_le_bytes(*sum) == crc32fast::hash(body);
-    minicbor::decode(body).ok().filter(|_| is_whole)
-}
-
-fn write_checkpoint(home: &Path, report: &CheckpointReport) -> std::io::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    let body = minicbor::to_vec(report).map_err(std::io::Error::other)?;
-    let new = home.join(CHECKPOINT).with_extension("new");
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
-    std::fs::rename(new, home.join(CHECKPOINT))
 }
 
 /// Checks where a job says that its checkpoint is. `own`: the directory that a path must lie in.
@@ -259,7 +240,7 @@ impl Shim {
         }
         let number = last.map_or(0, |last| last.number) + 1;
         let new = CheckpointReport { number, uri, step, answers_stop: self.signal_by_ms.is_some() };
-        if let Err(error) = write_checkpoint(&sandbox.home, &new) {
+        if let Err(error) = saved_report::write(&sandbox.home.join(CHECKPOINT), &new) {
             log(format_args!(
                 "cannot save the checkpoint report for step {step}, keeping it in memory: \
                  {error}"
@@ -372,11 +353,11 @@ mod tests {
     #[test]
     fn a_damaged_file_names_no_checkpoint() {
         let home = tempfile::tempdir().unwrap();
-        write_checkpoint(home.path(), &nth(3, false)).unwrap();
-        assert_eq!(read_checkpoint(home.path()), Some(nth(3, false)));
+        saved_report::write(&home.path().join(CHECKPOINT), &nth(3, false)).unwrap();
+        assert_eq!(saved_report::read_checkpoint(home.path()), Some(nth(3, false)));
         let mut bytes = std::fs::read(home.path().join(CHECKPOINT)).unwrap();
         bytes[8] ^= 1;
         std::fs::write(home.path().join(CHECKPOINT), bytes).unwrap();
-        assert_eq!(read_checkpoint(home.path()), None);
+        assert_eq!(saved_report::read_checkpoint(home.path()), None);
     }
 }

@@ -16,6 +16,8 @@ use super::remote_exec::RemoteExec;
 use super::reports::Reports;
 use super::startup::Assigned;
 use super::task::Running;
+use super::trial::Trial;
+use super::work::WorkSocket;
 use super::{GROUP, ShimError};
 use crate::launch::Sandbox;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -31,6 +33,7 @@ use yard_agent_base::shim_dir::RECORD;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
+use yard_core::agent::Permit;
 
 /// How often a start that waits for the lease looks at it.
 const LEASE_POLL_MS: u64 = 100;
@@ -75,6 +78,10 @@ pub(super) struct Shim {
     /// What the job has reported of its checkpoints.
     pub(super) reports: Reports,
     pub(super) metrics: Metrics,
+    pub(super) trial: Trial,
+    pub(super) work: WorkSocket,
+    /// What a trial or a batch worker may do next.
+    pub(super) permit: Option<Permit>,
     /// A start waits for the lease.
     pub(super) waits_for_lease: bool,
     /// Processes are being killed, and looked at again.
@@ -120,6 +127,9 @@ impl Shim {
             signal_by_ms: None,
             reports: Reports::default(),
             metrics: Metrics::default(),
+            trial: Trial::default(),
+            work: WorkSocket::default(),
+            permit: None,
             waits_for_lease: false,
             is_killing: false,
             kill_timer: KillTimer::default(),
@@ -131,7 +141,8 @@ impl Shim {
 
     /// The orders can be carried out.
     pub(super) fn on_assigned(&mut self, assigned: Assigned) -> Result<(), ShimError> {
-        let Assigned { sandbox, jobs, gang, exec_sessions, metrics } = assigned;
+        let Assigned { sandbox, jobs, gang, exec_sessions, metrics, work } = assigned;
+        self.work.listener = work;
         self.metrics = Metrics::new(metrics);
         self.remote_exec = RemoteExec::new(jobs);
         self.gang = gang;
@@ -171,6 +182,7 @@ impl Shim {
             self.start_checkpoint_watcher();
             self.start_metric_reader();
             self.serve_metrics();
+            self.serve_work();
             self.look_at_output();
             self.make_durable()?;
             self.journal.tell_events(self.running.is_some() || self.may_start());
@@ -244,6 +256,7 @@ impl Shim {
             let out = if agent.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | out));
         }
+        self.work.add_to(&mut fds);
         self.remote_exec.add_to(&mut fds);
         self.gang.iter().for_each(|gang| gang.add_to(&mut fds));
         self.exec_sessions.add_to(&mut fds);

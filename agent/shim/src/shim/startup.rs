@@ -21,7 +21,9 @@ use yard_agent_base::cgroup::CgroupError;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::{DETAIL, EXEC_SOCKET, GANG, METRICS_SOCKET, RECORD, SOCKET};
+use yard_agent_base::shim_dir::{
+    DETAIL, EXEC_SOCKET, GANG, METRICS_SOCKET, RECORD, SOCKET, WORK_SOCKET,
+};
 use yard_agent_base::task_files::explain;
 use yard_agent_base::wire::{self, Wire, short_path};
 use yard_agent_sys as sys;
@@ -122,6 +124,7 @@ pub(super) struct Assigned {
     pub(super) gang: Option<Gang>,
     pub(super) exec_sessions: UnixListener,
     pub(super) metrics: UnixListener,
+    pub(super) work: Option<UnixListener>,
 }
 
 fn read_orders(directory: &Path) -> Result<Orders, PrepareError> {
@@ -165,11 +168,15 @@ fn assign_parts(orders: Orders, directory: &Path, home: &File) -> Result<Assigne
     let gang = is_linked.then(|| join_gang(orders, home, directory)).transpose()?;
     let failed = |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
     let exec_sessions = listen(home, directory, EXEC_SOCKET).map_err(failed)?;
-    let path = directory.join(METRICS_SOCKET);
-    let failed = |source| PrepareError::Scratch { path: path.clone(), source };
-    let metrics = listen(home, directory, METRICS_SOCKET).map_err(failed)?;
-    sandbox.account.give(&path)?;
-    Ok(Assigned { sandbox, jobs, gang, exec_sessions, metrics })
+    let listen_for_job = |name| {
+        let path = directory.join(name);
+        let failed = |source| PrepareError::Scratch { path: path.clone(), source };
+        let listener = listen(home, directory, name).map_err(failed)?;
+        sandbox.account.give(&path).map(|()| listener)
+    };
+    let metrics = listen_for_job(METRICS_SOCKET)?;
+    let work = sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
+    Ok(Assigned { sandbox, jobs, gang, exec_sessions, metrics, work })
 }
 
 /// Where the other nodes of the gang find this shim: on one machine by themselves, else through

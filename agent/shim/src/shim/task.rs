@@ -280,6 +280,7 @@ impl Shim {
         self.pipes.finish();
         self.sandbox.iter().for_each(|sandbox| running.explain_checkpoint_signal(sandbox));
         self.tell_checkpoint();
+        self.report_trial();
         // One that saves its work when a stop asks for it, and leaves with 0, is not done.
         let stopped = self.journal.is_stopping() || self.signal_by_ms.is_some();
         self.sandbox.iter().filter(|_| !stopped).for_each(|it| running.warn_of_early_success(it));

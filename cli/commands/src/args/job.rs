@@ -487,6 +487,9 @@ pub struct RetryArgs {
     /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,
+    /// Add this many trials to a finished search, in a new job that includes its results
+    #[arg(long, value_name = "N", conflicts_with = "failed")]
+    pub trials: Option<u32>,
 }
 
 #[derive(Debug, Args)]

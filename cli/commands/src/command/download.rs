@@ -46,12 +46,12 @@ pub(super) fn check_fetch(prepared: &PreparedJob, to: &Path) -> Result<(), Failu
 /// Downloads the outputs of a job for `--fetch`.
 pub(super) async fn fetch(
     session: &Session,
-    job: u64,
+    job: &str,
     to: &Path,
     per_node: bool,
 ) -> Result<u8, Failure> {
     let scope = FileScope::default();
-    Ok(exit_code(&download::outputs(session, &job.to_string(), &scope, to, per_node).await?))
+    Ok(exit_code(&download::outputs(session, job, &scope, to, per_node).await?))
 }
 
 fn exit_code(summary: &Summary) -> u8 {

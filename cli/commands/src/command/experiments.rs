@@ -97,20 +97,19 @@ async fn show(
     let tasks: Vec<_> = runs.iter().map(|run| by_task.get(&key(run)).copied()).collect();
     let listing = view::history::runs(&runs);
     let at = listing.columns.len();
-    metrics::print_table(session, listing, at, &tasks, sort).map(|()| 0)
+    metrics::print_table(session, listing, at, &tasks, sort, None).map(|()| 0)
 }
 
 async fn runs_of<'a>(session: &Session, job: &'a v1::Job) -> Result<Vec<Run<'a>>, Failure> {
     if !job.is_array {
         return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
     }
-    let spec = session.client.job(v1::GetJobRequest { job_id: job.id }).await?.spec;
-    let (spec, mut runs) = (JobSpec::from_json(&spec).ok(), Vec::new());
+    let details = session.client.job(v1::GetJobRequest { job_id: job.id }).await?;
+    let (spec, mut runs) = (JobSpec::from_json(&details.spec).ok(), Vec::new());
     for group in inspect::task_runs(session, job.id, &[]).await? {
         let range = group.tasks.unwrap_or_default();
         for task in range.first..range.first.saturating_add(range.len) {
-            let parameters = spec.iter().flat_map(|spec| spec.parameters(task));
-            let parameters = parameters.map(|(name, value)| (name.into(), value)).collect();
+            let parameters = view::results::parameters(&details, spec.as_ref(), task);
             runs.push(Run { job, task: Some((task, group.state)), parameters });
         }
     }

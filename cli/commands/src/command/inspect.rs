@@ -5,7 +5,7 @@ use crate::args::{LsArgs, PastTime, ResultsArgs, ShowArgs, SortArgs, WhyArgs};
 use crate::failure::Failure;
 use crate::output::{put, say};
 use crate::session::{Session, all_pages};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::spec::JobSpec;
 use yard_present::output::{Format, Row};
 use yard_present::view;
@@ -107,7 +107,10 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     };
     let request = v1::AttemptsRequest { job_id, tasks: None, page: Some(page) };
     let latest = session.client.attempts(request).await?;
-    let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
+    let mut answer = session.client.job(v1::GetJobRequest { job_id }).await?;
+    if let Some(search) = &mut answer.search {
+        view::search::update(search, &metrics::latest(session, &[job_id]).await);
+    }
     let job = answer.job.clone().unwrap_or_default();
     let outputs = match job.archived {
         true => v1::ListOutputsResponse::default(),
@@ -128,14 +131,17 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
 /// The warnings of a job's last attempt. A job that cannot have any costs no call.
 pub(super) async fn warnings(session: &Session, job_id: u64, spec: &JobSpec) -> Vec<String> {
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
-    if !is_gang && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none()) {
+    let has_progress = spec.search.is_some() || spec.batch.is_some();
+    if !is_gang && !has_progress && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none()) {
         return Vec::new();
     }
     // The rest of the output is useful without them.
     let answer = session.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
     let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
-    warnings.map(yard_present::text::harmless).collect()
+    // Workers report skipped files with their metrics.
+    let workers = metrics::latest(session, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
+    warnings.map(yard_present::text::harmless).chain(metrics::warnings(&workers)).collect()
 }
 
 async fn attempts(session: &Session, job_id: u64) -> Result<Rows<v1::Attempt>, Failure> {
@@ -197,6 +203,9 @@ pub(super) async fn print_results(
     sort: &SortArgs,
 ) -> Result<(), Failure> {
     let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
+    if let Some(search) = answer.search {
+        return print_trials(session, search, sort).await;
+    }
     let runs = task_runs(session, job_id, &[]).await?;
     let attempts = attempts(session, job_id).await?.rows;
     // The server's canonical text is a valid spec; without parameters there are still results.
@@ -207,12 +216,27 @@ pub(super) async fn print_results(
     let tasks: Vec<_> = listing.rows.iter().map(|row| by_task.get(&row.name).copied()).collect();
     // In CSV, the other columns keep their positions.
     let at = listing.columns.len() - usize::from(session.format != Format::Csv);
-    metrics::print_table(session, listing, at, &tasks, sort)?;
+    metrics::print_table(session, listing, at, &tasks, sort, None)?;
     let missing = answer.job.map_or(0, |job| (job.task_count as usize).saturating_sub(tasks.len()));
     if missing > 0 {
         say(&format!("note: {missing} further tasks are not shown"));
     }
     Ok(())
+}
+
+async fn print_trials(
+    session: &Session,
+    mut search: v1::SearchStatus,
+    sort: &SortArgs,
+) -> Result<(), Failure> {
+    let jobs: BTreeSet<u64> = search.trials.iter().map(|trial| trial.job_id).collect();
+    let latest = metrics::latest(session, &Vec::from_iter(jobs)).await;
+    view::search::update(&mut search, &latest);
+    let by_task: BTreeMap<_, _> = latest.iter().map(|it| (it.task, it)).collect();
+    let tasks: Vec<_> = search.trials.iter().map(|it| by_task.get(&it.task).copied()).collect();
+    let listing = view::search::listing(&search, session.format);
+    let at = listing.columns.len();
+    metrics::print_table(session, listing, at, &tasks, sort, Some(&search.metric))
 }
 
 #[cfg(test)]

@@ -188,6 +188,7 @@ pub(super) fn print_table(
     at: usize,
     tasks: &[Option<&v1::TaskMetrics>],
     order: &SortArgs,
+    already_shown: Option<&str>,
 ) -> Result<(), Failure> {
     let (mut names, sort) = (view::metrics::names(tasks), order.sort.as_deref());
     warn(&warnings(tasks.iter().flatten().copied()));
@@ -198,6 +199,7 @@ pub(super) fn print_table(
         };
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }
+    names.retain(|name| Some(*name) != already_shown);
     names.sort_by_key(|name| Some(*name) != sort);
     let (count, more) = match session.format {
         Format::Table => (view::metrics::COLUMNS_SHOWN, Some("wide")),

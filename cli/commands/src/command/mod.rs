@@ -30,6 +30,7 @@ mod output_report;
 mod owned_jobs;
 mod pools;
 mod printer;
+mod progress;
 mod provisioning;
 mod raise_level;
 mod references;

@@ -17,6 +17,7 @@ use yard_proto::v1;
 
 /// Takes a terminal to the beginning of its line, which it clears.
 const CLEAR: &str = "\r\x1b[K";
+const LINE_UP: &str = "\x1b[A";
 const BOTH: [Pipe; 2] = [Pipe::Out, Pipe::Err];
 
 /// What is wanted of the output.
@@ -211,24 +212,39 @@ impl Printer {
             let line_end = self.screen.end_line();
             self.writer.push(Pipe::Err, line_end);
         }
-        if !self.progress.is_empty() {
-            self.writer.push(Pipe::Err, CLEAR);
-        }
+        self.erase_progress();
         self.writer.push(Pipe::Err, text::harmless(text) + "\n");
         self.writer.push(Pipe::Err, self.progress.clone());
         BOTH.into_iter().for_each(|pipe| self.show(pipe));
     }
 
-    /// Says how far something is: on a terminal in one line that changes. Elsewhere there is a line
-    /// for each new `phase`.
+    /// Prints a line, unless it was printed this way before.
+    pub(crate) fn say_once(&mut self, text: &str) {
+        if self.phases.insert(text.into()) {
+            self.say(text);
+        }
+    }
+
+    /// Shows progress. A terminal updates it in place; elsewhere it is printed once per `phase`.
     pub(crate) fn show_progress(&mut self, text: &str, phase: &str) {
         if is_terminal(Pipe::Err) {
-            // A longer one would wrap, and be cleared in part.
-            let columns = (terminal::size().columns as usize).saturating_sub(1);
-            self.progress = text::harmless(text).chars().take(columns).collect();
+            // Text that wraps or scrolls would be erased only in part.
+            let (size, text) = (terminal::size(), text::harmless(text));
+            let clip =
+                |line: &str| line.chars().take((size.columns as usize).saturating_sub(1)).collect();
+            let lines: Vec<String> =
+                text.lines().take(size.rows.max(1) as usize).map(clip).collect();
+            self.erase_progress();
+            self.progress = lines.join("\n");
             self.writer.push(Pipe::Err, format!("{CLEAR}{}", self.progress));
         } else if self.phases.insert(phase.into()) {
             self.say(text);
+        }
+    }
+
+    fn erase_progress(&mut self) {
+        if !self.progress.is_empty() {
+            self.writer.push(Pipe::Err, vec![CLEAR; self.progress.lines().count()].join(LINE_UP));
         }
     }
 
@@ -241,9 +257,8 @@ impl Printer {
                 }
             });
         }
-        if !std::mem::take(&mut self.progress).is_empty() {
-            self.writer.push(Pipe::Err, CLEAR);
-        }
+        self.erase_progress();
+        self.progress.clear();
         if let Some(pipe) = self.screen.within {
             // A terminal's next line is somebody else's.
             let line_end = self.screen.end_line();

@@ -40,18 +40,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     check_hidden(&answer.spec, &job)?;
-    let mut before = Vec::new();
-    for one in resolve(session, &args.after).await? {
-        before.push(one.whole("retry --after")?);
-    }
-    let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
-    if cause == Some(v1::ExitKind::DependencyFailed) && before.is_empty() {
-        let message = format!("job {job_id} never ran: one of its dependencies was not satisfied");
-        let hint = format!(
-            "`yard why {job_id}` shows the dependency; then: yard retry {job_id} --after JOB"
-        );
-        return Err(Failure::new(exit::REFUSED, message, hint));
-    }
+    let before = dependencies(session, args, &job).await?;
     let tasks = match args.failed && job.is_array {
         true => failed(session, job_id, &chosen.tasks).await?,
         false => chosen.tasks,
@@ -73,6 +62,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     let spec = JobSpec::from_json(&answer.spec).ok();
     let spec = spec.filter(|_| job.isolation() == v1::IsolationClass::Fenced);
     let spec = spec.map_or(answer.spec.clone(), |spec| spec.to_json_with_class());
+    let spec = args.trials.map_or(Ok(spec.clone()), |count| extended(&spec, job_id, count))?;
     let specs: Result<Vec<String>, Failure> =
         parts.iter().map(|part| again(&spec, part, &before)).collect();
     let fresh = args.code.as_deref().map(|root| new_code(&spec, root, &tasks)).transpose()?;
@@ -90,6 +80,27 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         submit(session, spec, answer.code.clone(), fresh.as_ref(), &job, part).await?;
     }
     Ok(0)
+}
+
+/// The jobs of `--after`. A job whose dependency failed needs new ones.
+async fn dependencies(
+    session: &Session,
+    args: &RetryArgs,
+    job: &v1::Job,
+) -> Result<Vec<u64>, Failure> {
+    let (job_id, mut before) = (job.id, Vec::new());
+    for one in resolve(session, &args.after).await? {
+        before.push(one.whole("retry --after")?);
+    }
+    let cause = job.cause.as_ref().and_then(|cause| v1::ExitKind::try_from(cause.kind).ok());
+    if cause == Some(v1::ExitKind::DependencyFailed) && before.is_empty() {
+        let message = format!("job {job_id} never ran: one of its dependencies was not satisfied");
+        let hint = format!(
+            "`yard why {job_id}` shows the dependency; then: yard retry {job_id} --after JOB"
+        );
+        return Err(Failure::new(exit::REFUSED, message, hint));
+    }
+    Ok(before)
 }
 
 /// Scans the directory that replaces the code of a job.
@@ -198,6 +209,15 @@ fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Fail
     if !before.is_empty() {
         fields.insert("after".into(), json!({ "ok": before }));
     }
+    let hints = [
+        ("search", "add new trials with --trials N"),
+        ("batch", "submit a job with failed.jsonl as batch.items"),
+    ];
+    if let Some((field, hint)) =
+        hints.iter().find(|(it, _)| !tasks.is_empty() && fields.contains_key(*it))
+    {
+        return Err(Failure::usage(format!("cannot retry single tasks of a {field} job"), *hint));
+    }
     if !tasks.is_empty() {
         // Of a sweep, an array of its combinations has the same tasks, and some can be left out.
         if fields.remove("sweep").is_some() {
@@ -210,6 +230,17 @@ fn again(spec: &str, tasks: &[TaskRange], before: &[u64]) -> Result<String, Fail
         array.insert("indices".into(), listed(tasks).into());
     }
     Ok(Value::Object(fields).to_string())
+}
+
+/// The spec of a search that adds trials to a finished one.
+fn extended(spec: &str, job_id: u64, count: u32) -> Result<String, Failure> {
+    let mut spec: Value = serde_json::from_str(spec).unwrap_or_default();
+    let Some(search) = spec.get_mut("search").filter(|it| it.get("samples").is_some()) else {
+        let message = format!("--trials: job {job_id} is not a random or TPE search");
+        return Err(Failure::usage(message, "omit --trials to run the whole job again"));
+    };
+    (search["samples"], search["extends"]) = (count.into(), job_id.into());
+    Ok(spec.to_string())
 }
 
 /// The parameters of every task.

@@ -9,6 +9,7 @@ use super::download;
 use super::inspect::{print_results, warnings};
 use super::logs::{first_failed, relevant_ranks};
 use super::printer::{PrintOptions, Printer};
+use super::progress::LiveProgress;
 use crate::args::RunArgs;
 use crate::failure::{Failure, exit};
 use crate::outcome::exit_code;
@@ -67,13 +68,16 @@ pub(crate) async fn run(
             // The explanation of a failure has included them.
             if code == 0 {
                 for warning in warnings(session, answer.job_id, &prepared.spec).await {
-                    running.printer.say(&format!("warning: {warning}"));
+                    running.printer.say_once(&format!("warning: {warning}"));
                 }
             }
             running.close().await?;
             super::output_report::warn(session, answer.job_id).await?;
             let Some(to) = &args.fetch else { return Ok(code) };
-            let fetched = download::fetch(session, answer.job_id, to, args.per_node).await?;
+            let best = if prepared.spec.search.is_some() { ":best" } else { "" };
+            let fetched =
+                download::fetch(session, &format!("{}{best}", answer.job_id), to, args.per_node)
+                    .await?;
             Ok(if code == 0 { fetched } else { code })
         }
         Err(Stop::Detached) => Ok(0),
@@ -118,6 +122,7 @@ struct Running<'a> {
     pool_due: Option<Instant>,
     /// When its end should have been heard, as its output has ended; none: nothing is to be said.
     end_due: Option<Instant>,
+    progress: LiveProgress,
     printer: Printer,
     interrupts: Signal,
 }
@@ -171,6 +176,7 @@ impl<'a> Running<'a> {
             step_due: None,
             pool_due: None,
             end_due: None,
+            progress: LiveProgress::default(),
             printer: Printer::new(PrintOptions::default())?,
             interrupts: interrupts()?,
         })
@@ -211,10 +217,12 @@ impl<'a> Running<'a> {
             }
         }
         self.printer.end();
-        self.printer.say(&format!("job {} is {}", self.job, view::job::summary(&job)));
+        let summary = self.progress.summary.take().unwrap_or_else(|| view::job::summary(&job));
+        self.printer.say(&format!("job {} is {summary}", self.job));
         if self.is_array {
             self.table(&job).await?;
         }
+        self.progress.result.iter().for_each(|line| self.printer.say(line));
         match exit_code(&job) {
             0 if self.opened > 0 && (self.printer.lacks() || !self.complete) => {
                 Ok(self.incomplete())
@@ -273,7 +281,7 @@ impl<'a> Running<'a> {
     async fn next(&mut self) -> Result<RunEvent, Stop> {
         loop {
             let (start_due, step_due, end_due) = (self.start_due, self.step_due, self.end_due);
-            let pool_due = self.pool_due;
+            let refresh_due = self.progress.due.or(self.pool_due);
             let output = async {
                 match &mut self.logs {
                     Some(logs) => {
@@ -308,7 +316,7 @@ impl<'a> Running<'a> {
                     self.report_step().await?;
                     continue;
                 }
-                () = passed(pool_due) => {
+                () = passed(refresh_due) => {
                     self.refresh().await?;
                     continue;
                 }
@@ -391,11 +399,12 @@ impl<'a> Running<'a> {
     async fn refresh(&mut self) -> Result<(v1::Job, u64), Stop> {
         let job_id = self.job;
         let request = v1::GetJobRequest { job_id };
-        let answer = self.retry_call(async |at| Ok(at.client.job(request).await?)).await?;
+        let mut answer = self.retry_call(async |at| Ok(at.client.job(request).await?)).await?;
+        self.progress.show(self.session, &mut self.printer, &mut answer).await;
         let job = answer.job.unwrap_or_default();
         self.is_array = job.is_array;
         let phase = view::job::summary(&job);
-        if phase != self.last_phase && !has_ended(&job) {
+        if phase != self.last_phase && !has_ended(&job) && self.progress.summary.is_none() {
             let text = format!("job {job_id} is {phase}");
             match self.is_array {
                 true => self.printer.show_progress(&text, &text::job_state(job.state)),

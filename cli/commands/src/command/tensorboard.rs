@@ -82,8 +82,8 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
 impl<'a> Export<'a> {
     /// A name is that of an experiment if there is one, and otherwise that of a job.
     async fn select(&mut self, text: &'a str) -> Result<(), Failure> {
-        let Selector { job, tasks } = select::parse(text)?;
-        let is_name = matches!(job, JobRef::Name(_)) && tasks.is_empty();
+        let Selector { job, tasks, is_best } = select::parse(text)?;
+        let is_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
         if is_name && !jobs_named(self.session, text, "").await?.is_empty() {
             self.experiments.push(text);
             return Ok(());

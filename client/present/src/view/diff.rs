@@ -83,7 +83,7 @@ fn sections(side: &Side) -> [Fields; 6] {
         && let Ok(spec) = JobSpec::from_json(&side.details.spec)
     {
         parameters.extend(
-            spec.parameters(task.first)
+            super::results::parameters(&side.details, Some(&spec), task.first)
                 .into_iter()
                 .map(|(name, value)| (format!("parameters.{name}"), value)),
         );

@@ -105,7 +105,8 @@ pub fn summary(job: &v1::Job) -> String {
     format!("{}{tasks}", explained(job, None))
 }
 
-fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
+/// Its state, with the pending reason or the cause.
+pub fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let state = text::job_state(job.state);
     match why(job, now).as_str() {
         NONE => state,

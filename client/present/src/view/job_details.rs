@@ -14,7 +14,7 @@ pub fn item(
     metrics: Option<&v1::TaskMetrics>,
     warnings: &[String],
 ) -> Item {
-    let job = answer.job.unwrap_or_default();
+    let job = answer.job.clone().unwrap_or_default();
     let now = answer.now.unwrap_or_default();
     let mut row = job::row(&job, &now);
     super::metrics::add_json(&mut row.value, metrics);
@@ -29,6 +29,7 @@ pub fn item(
     }
     let more = latest.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
     let mut history = lines_of(&answer.leaving);
+    history.push_str(&super::progress::describe(&answer, &mut row.value));
     history.push_str(&timeline::render(&job, &latest.attempts, more));
     if !job.archived
         && let Ok(spec) = JobSpec::from_json(&answer.spec)

@@ -28,12 +28,12 @@ pub fn number(value: f64) -> String {
 }
 
 /// A value that Python's `float` and JavaScript's `Number` read back unchanged.
-fn exact(value: f64) -> String {
+pub(super) fn exact(value: f64) -> String {
     format!("{value:?}").replace("inf", "Infinity")
 }
 
 /// JSON has no NaN and no infinity, so these are strings.
-fn json_number(value: f64) -> Value {
+pub(super) fn json_number(value: f64) -> Value {
     if value.is_finite() { value.into() } else { exact(value).into() }
 }
 

@@ -55,6 +55,19 @@ pub fn listing(
     Listing { kind: "Result", columns, rows }
 }
 
+/// The parameters of a task, which are in the job's spec or were sampled by its search.
+pub fn parameters(
+    details: &v1::GetJobResponse,
+    spec: Option<&JobSpec>,
+    task: u32,
+) -> BTreeMap<String, String> {
+    let sampled = details.search.as_ref().and_then(|search| {
+        Some(super::search::parameters(search, search.trials.iter().find(|it| it.task == task)?))
+    });
+    let all = sampled.or(spec.map(|spec| spec.parameters(task))).unwrap_or_default();
+    all.into_iter().map(|(name, value)| (name.into(), value)).collect()
+}
+
 /// How long attempts took, by task and attempt.
 fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), Took> {
     let mut found = BTreeMap::new();

@@ -39,7 +39,7 @@ impl UncheckedJob {
 
 /// The program and arguments that run the job's command as its first rank would.
 fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
-    let is_single = spec.array.is_none() && spec.sweep.is_none();
+    let is_single = !spec.is_array();
     let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
     let Some(command) = spec.command.as_ref().filter(|_| is_single && !has_launcher) else {
         let message = "--pty runs one process, and the job has a launcher, roles or several tasks";

@@ -10,6 +10,7 @@ use crate::select::{SelectedJob, resolve_one};
 use crate::tasks;
 use yard_common::name::is_name;
 use yard_common::spec::JobSpec;
+use yard_common::spec::producer::job_and_path;
 use yard_common::spec::text::Ident;
 use yard_proto::v1;
 
@@ -57,7 +58,7 @@ impl Place {
         let fix = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
         let (first, rest) =
             words.split_first().ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
-        let Some((whose, path)) = first.split_once(':') else {
+        let Some((whose, path)) = job_and_path(first) else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
             return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
         };
@@ -241,6 +242,10 @@ async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Er
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");
             Err(Error::new(ErrorKind::NotFound, message, format!("yard show {job_id} prints it")))
+        }
+        None if name == "best" && spec.search.is_some() => {
+            let fix = format!("write {job_id}:best:OUTPUT, or {job_id}:best: for all outputs");
+            Err(Error::invalid(format!("job {job_id} has no output best"), fix))
         }
         found => Ok(found.is_some()),
     }

@@ -80,7 +80,8 @@ fn declared(job: &JobFields) -> Vec<String> {
     let each = job.array.as_ref().and_then(|array| array.each.as_ref()?.row(0));
     let of_rows = each.into_iter().flat_map(|row| row.params()).map(|(name, _)| name);
     let of_sweep = job.sweep.iter().flat_map(|sweep| sweep.params()).map(|(name, _)| name);
-    let parameters = of_rows.chain(of_sweep).map(|name| (PARAM_PREFIX, name));
+    let of_search = job.search.iter().flat_map(|it| it.params.iter()).map(|it| &it.variable);
+    let parameters = of_rows.chain(of_sweep).chain(of_search).map(|name| (PARAM_PREFIX, name));
     let inputs = job.inputs.keys().map(|name| (INPUT_PREFIX, name));
     let outputs = job.outputs.0.keys().map(|name| (OUTPUT_PREFIX, name));
     let all = parameters.chain(inputs).chain(outputs);

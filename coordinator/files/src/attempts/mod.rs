@@ -320,6 +320,7 @@ impl Books {
                 | ReportKind::Reaped
                 | ReportKind::Silent { .. }
                 | ReportKind::Checkpoint(_)
+                | ReportKind::Progress(_)
                 | ReportKind::CheckpointProgress
                 | ReportKind::Active => continue,
             };

@@ -91,6 +91,7 @@ fn job(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
             Interaction::Forward(port) => on("forward", job, &format!("port: {port}")),
             Interaction::Checkpoint => on("checkpoint", job, ""),
         },
+        JobCommand::AdvanceSearch { job, .. } => on("sample", job, ""),
         JobCommand::Remove(job) => on("remove", job, ""),
     }
 }

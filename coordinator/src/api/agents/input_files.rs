@@ -90,10 +90,15 @@ impl Api {
         let input = spec.inputs.iter().find(|(name, _)| name.as_str() == wanted.input);
         let bound = input.and_then(|(_, input)| {
             let producer = input.job.as_ref()?;
-            Some((producer.id()?, producer.task, output_and_path(input.path.as_str()).0))
+            let output = output_and_path(input.path.as_str()).0;
+            if !producer.is_best {
+                return Some((producer.id()?, producer.task, output));
+            }
+            let (task, best) = state.jobs.get(producer.id()?)?.best_trial()?;
+            Some((best.job, Some(task), output))
         });
-        let (producer, task, output) =
-            bound.ok_or_else(|| Refusal::no_such("input from a job", &wanted.input))?;
+        let (producer, task, output) = bound
+            .ok_or_else(|| Refusal::no_such("job or best trial for the input", &wanted.input))?;
         let place = v1::FilePlace {
             job_id: producer.0,
             task: task.or(wanted.task),

@@ -9,6 +9,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
+use yard_common::spec::search::Pass;
 use yard_common::spec::storage::Output;
 use yard_core::command::capability;
 use yard_core::job::{IsolationClass, JobPlan};
@@ -104,7 +105,11 @@ pub(crate) fn warnings(spec: &JobSpec, plan: &JobPlan) -> Vec<Warning> {
             unused_resume_flag(spec, own),
         ]
     });
-    of_checkpoint.flatten().chain(shared_outputs(spec, plan)).collect()
+    of_checkpoint
+        .flatten()
+        .chain(shared_outputs(spec, plan))
+        .chain(unused_parameters(spec))
+        .collect()
 }
 
 /// The warning for a `checkpoint.dir` in the submission directory, if the ranks start in the
@@ -200,9 +205,26 @@ fn empty_resume_path(command: &str) -> Option<Warning> {
     Some(warning("command", message, &fix))
 }
 
+const PASS_ARGUMENTS: &str =
+    "write the command as several lines, with \"$@\" after the program's arguments";
+
 fn unused_resume_flag(spec: &JobSpec, own: &Checkpoint) -> Option<Warning> {
     let flag = own.resume_flag.as_ref()?;
-    let is_lost = match spec.command.as_ref()? {
+    drops_arguments(spec.command.as_ref()?).then(|| {
+        let message = format!("{flag} may not reach the training program, which would not resume");
+        warning("checkpoint.resume_flag", message, PASS_ARGUMENTS)
+    })
+}
+
+fn unused_parameters(spec: &JobSpec) -> Option<Warning> {
+    let passes = spec.search.as_ref()?.pass != Pass::Env;
+    let message = "the parameters may not reach the training program".into();
+    (passes && drops_arguments(spec.command.as_ref()?))
+        .then(|| warning("search.pass", message, PASS_ARGUMENTS))
+}
+
+fn drops_arguments(command: &Command) -> bool {
+    match command {
         Command::Shell(script) => script_drops_arguments(script.as_str().trim()),
         // `bash -c SCRIPT` takes the next word for `$0`, and passes the others only on request.
         Command::Exec(words) => {
@@ -213,12 +235,7 @@ fn unused_resume_flag(spec: &JobSpec, own: &Checkpoint) -> Option<Warning> {
                 _ => false,
             }
         }
-    };
-    is_lost.then(|| {
-        let message = format!("{flag} may not reach the training program, which would not resume");
-        let fix = "write the command as several lines, with \"$@\" after the program's arguments";
-        warning("checkpoint.resume_flag", message, fix)
-    })
+    }
 }
 
 fn is_shell_option(program: &str, option: &str) -> bool {

@@ -82,6 +82,8 @@ impl Api {
             now: view.now(),
             code: job.plan.code.as_deref().map(code_message),
             leaving: drains::of_allocations(&view, allocations_of(job)),
+            search: yard_convert::search_status(&view.state, job, view.now_ms()),
+            batch: yard_convert::batch_status(job, view.now_ms()),
         })
     }
 
@@ -462,6 +464,8 @@ pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResp
     v1::GetJobResponse {
         job: Some(yard_convert::job(state, id, job)),
         spec: job.spec.to_string(),
+        search: yard_convert::search_status(state, job, state.now_ms()),
+        batch: yard_convert::batch_status(job, state.now_ms()),
         code: job.plan.code.as_deref().map(code_message),
         ..Default::default()
     }

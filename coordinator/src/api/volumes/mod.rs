@@ -208,7 +208,8 @@ fn persistent_paths<'a>(
     });
     let checkpoint = spec.checkpoint.as_ref();
     let checkpoint = checkpoint.map(|own| ("checkpoint.dir".to_string(), own.dir.as_str()));
-    let kept = outputs.chain(checkpoint).filter_map(|(field, path)| {
+    let results = spec.batch.iter().map(|it| ("batch.output".into(), it.output.as_str()));
+    let kept = outputs.chain(checkpoint).chain(results).filter_map(|(field, path)| {
         // The nearest one above it.
         let covering = spec.mounts.iter().filter(|mount| mount.covers(path));
         let mount = covering.max_by_key(|mount| mount.path.as_str().len())?;

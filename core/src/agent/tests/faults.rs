@@ -84,6 +84,7 @@ fn ranks_that_the_agent_killed_ended_for_the_stop() {
         endings: vec![KILLED],
         failed: None,
         checkpoint: None,
+        progress: None,
     };
     let kept = world.disk.clone();
     let boot = kept.boot;

@@ -214,6 +214,7 @@ impl Machine {
             endings: shim.endings.clone(),
             failed: shim.failed,
             checkpoint: None,
+            progress: None,
         };
         self.shims.iter().map(found).collect()
     }

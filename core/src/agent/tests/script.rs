@@ -69,7 +69,9 @@ pub(super) fn said(world: &mut World) -> Vec<String> {
             ReportKind::Silent { for_ms } => lines.push(format!("{id}: silent for {for_ms} ms")),
             ReportKind::Active => lines.push(format!("{id}: active")),
             ReportKind::Checkpoint(one) => lines.push(format!("{id}: checkpoint {}", one.step)),
-            ReportKind::CheckpointProgress => lines.push(format!("{id}: progress")),
+            ReportKind::CheckpointProgress | ReportKind::Progress(_) => {
+                lines.push(format!("{id}: progress"))
+            }
         }
         world.deliver_report();
     }

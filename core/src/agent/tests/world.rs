@@ -118,6 +118,7 @@ impl World {
             time_limit_ms,
             lease_extra_ms,
             checkpoint_ms: None,
+            permit: None,
         };
         self.made.insert(id, assignment.clone());
         self.wanted.insert(id, assignment);
@@ -191,6 +192,7 @@ impl World {
             ReportKind::Silent { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
+            | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {
                 let runs = told.started.iter().any(|at| !told.exits.contains_key(at));
                 assert!(runs, "{id}: {report:?} while nothing runs");

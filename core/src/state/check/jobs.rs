@@ -14,6 +14,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         check_end(state, id, job, findings);
         check_waiting(state, id, job, findings);
         check_blocked(state, id, job, findings);
+        check_progress(id, job, findings);
     }
     check_pending(state, findings);
     check_dependents(state, findings);
@@ -86,9 +87,27 @@ fn check_blocked(state: &State, id: JobId, job: &Job, findings: &mut Findings) {
             let what = || format!("tasks {run} of job {id} queued, but it waits: {:?}", job.waits);
             findings.expect(Rule::Blocked, !pending, what);
         } else if status.phase == Phase::Blocked {
-            let idle = run.indices().find(|index| !waits_by_index(state, job, *index));
+            let idle = run
+                .indices()
+                .find(|index| !job.awaits_search(*index) && !waits_by_index(state, job, *index));
             let what = || format!("task {idle:?} of job {id} waits for nothing");
             findings.expect(Rule::Blocked, idle.is_none(), what);
+        }
+    }
+}
+
+/// Trials and batches agree with the tasks that run them.
+fn check_progress(id: JobId, job: &Job, findings: &mut Findings) {
+    let adds_up = job.batch.as_ref().is_none_or(|queue| queue.adds_up());
+    findings.expect(Rule::JobState, adds_up, || format!("job {id} lost or repeated a batch"));
+    for (run, status) in job.tasks.iter().take_while(|_| job.plan.reports_progress()) {
+        let state = status.phase.state();
+        let may_wait =
+            state.is_terminal() || matches!(state, TaskState::Blocked | TaskState::Stopping);
+        for task in run.indices() {
+            let has_work = job.batch.as_ref().is_some_and(|queue| queue.grant(task).is_some());
+            let agrees = (may_wait || !job.awaits_search(task)) && (state.is_active() || !has_work);
+            findings.expect(Rule::Blocked, agrees, || format!("task {id}[{task}] is {state}"));
         }
     }
 }

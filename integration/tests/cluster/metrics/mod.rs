@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 /// Submits a job file with these fields and this script.
-fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
+pub(crate) fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
     fs::write(
         cluster.home.work().join("job.yaml"),
         format!("{fields}\ncommand: {}\n", json!(script)),
@@ -23,14 +23,14 @@ fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
 }
 
 /// Runs such a job, which must succeed.
-fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
+pub(crate) fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
     let job = submit(cluster, fields, script);
     let waited = cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
     assert_eq!(waited.code, 0, "{}", cluster.yard(&["logs", &job]).run());
     job
 }
 
-fn items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
+pub(crate) fn items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     cluster.json(arguments)["items"].as_array().unwrap().clone()
 }
 

@@ -249,26 +249,31 @@ impl Cluster {
     ///
     /// The nodes have a lease of one minute, so that a busy machine loses none of them.
     pub(crate) fn start(nodes: u16) -> Cluster {
-        Cluster::start_with_long_lease(Home::new(), nodes)
+        Cluster::start_with_long_lease(Home::new(), nodes, &[])
     }
 
     /// Starts one with the default lease of 3 seconds, for tests in which a lease matters.
     pub(crate) fn start_with_short_lease(nodes: u16) -> Cluster {
-        Cluster::start_in(Home::new(), nodes, "")
+        Cluster::start_in(Home::new(), nodes, "", &[])
+    }
+
+    /// Starts one with further flags of `yard dev`.
+    pub(crate) fn start_with(nodes: u16, flags: &[&str]) -> Cluster {
+        Cluster::start_with_long_lease(Home::new(), nodes, flags)
     }
 
     /// Starts one whose program can be replaced.
     pub(crate) fn start_to_upgrade(nodes: u16) -> Cluster {
-        Cluster::start_with_long_lease(Home::with_program(), nodes)
+        Cluster::start_with_long_lease(Home::with_program(), nodes, &[])
     }
 
-    fn start_with_long_lease(home: Home, nodes: u16) -> Cluster {
-        let cluster = Cluster::start_in(home, nodes, "longest_lease_ms = 60000\n");
+    fn start_with_long_lease(home: Home, nodes: u16, flags: &[&str]) -> Cluster {
+        let cluster = Cluster::start_in(home, nodes, "longest_lease_ms = 60000\n", flags);
         cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
         cluster
     }
 
-    fn start_in(home: Home, nodes: u16, settings: &str) -> Cluster {
+    fn start_in(home: Home, nodes: u16, settings: &str, flags: &[&str]) -> Cluster {
         let cluster = Cluster { home, port: Port::reserve() };
         let address = cluster.port.address();
         private_folder(&cluster.dev(""));
@@ -279,7 +284,7 @@ impl Cluster {
         let file = file.display().to_string();
         let words = ["coordinator", "init", &address, "--config", &file, "--name", "dev"];
         cluster.yard(&words).ok();
-        cluster.yard(&["dev", "--nodes", &nodes.to_string(), "--detach"]).ok();
+        cluster.yard(&[&["dev", "--nodes", &nodes.to_string(), "--detach"], flags].concat()).ok();
         // `yard dev` waits only briefly for this, and submissions warn without it.
         await_true("all nodes have reported their capabilities", || {
             let show = |node| cluster.json(&["node", "show", &format!("n{node}")]);

@@ -34,6 +34,7 @@ fn desired(count: u64) -> Desired {
         time_limit_ms: None,
         lease_extra_ms: None,
         checkpoint_ms: None,
+        permit: None,
     };
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
     let assignments = (0..count).map(assignment).collect();

@@ -350,8 +350,8 @@ fn a_task_of_rows_has_those_of_its_index() {
     assert_eq!(told, [(0, 1, "b".to_string())], "the chain has half of the tasks");
     assert_eq!(lab.job(id).task_count, 2);
     let spec = yard_common::spec::JobSpec::from_yaml(yaml).unwrap();
-    assert_eq!(yard_convert::parameters(&spec, 3)[0].value, "d");
-    assert!(yard_convert::parameters(&spec, 4).is_empty());
+    assert_eq!(yard_convert::parameters(&lab.state.jobs[id], &spec, 3)[0].value, "d");
+    assert!(yard_convert::parameters(&lab.state.jobs[id], &spec, 4).is_empty());
 }
 
 #[test]

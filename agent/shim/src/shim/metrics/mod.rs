@@ -10,6 +10,7 @@ use super::pipes::Pipes;
 use super::run::Shim;
 use super::task::start_one;
 use crate::launch::Sandbox;
+use crate::limits::METRIC_CLIENTS_MAX;
 use nix::poll::PollFd;
 use socket::Socket;
 use std::fs;
@@ -23,6 +24,7 @@ use yard_agent_base::task_files::open_output;
 use yard_agent_sys::{self as sys, WaitStatus};
 use yard_metrics::limits::SERIES_POINTS_MAX;
 use yard_metrics::recording::{Recorder, Recording};
+use yard_metrics::series::Point;
 
 /// How long reports are collected into one batch.
 const BATCH_MS: u64 = 500;
@@ -44,6 +46,8 @@ pub(super) struct Metrics {
     task: Option<TaskMetrics>,
     /// A file whose upload timed out. While it exists, later tasks do not wait.
     stuck: Option<PathBuf>,
+    /// Until when clients wait for the decision on a trial.
+    held_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
@@ -78,7 +82,17 @@ impl Metrics {
     }
 
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.task.iter().filter_map(|task| task.due_ms).chain(self.reader.due_ms()).min()
+        self.task
+            .iter()
+            .filter_map(|task| task.due_ms)
+            .chain(self.reader.due_ms())
+            .chain(self.held_ms)
+            .min()
+    }
+
+    /// The last value of a metric from a rank.
+    pub(super) fn latest(&self, name: &str, rank: u32) -> Option<Point> {
+        self.task.as_ref()?.recorder.latest(name, rank)
     }
 }
 
@@ -175,10 +189,14 @@ impl Shim {
             let Some((task, sandbox)) = self.task_metrics() else {
                 return vec!["the task has finished".into()];
             };
+            let total_steps = report.total_steps;
             let problems = task.recorder.record(report, sys::wall_ms());
             problems.iter().for_each(|problem| task.warn(sandbox, problem));
+            self.observe_trial(total_steps);
             problems
         });
+        self.metrics.held_ms = self.decision_due_ms();
+        socket.finished.truncate(self.metrics.held_ms.map_or(0, |_| METRIC_CLIENTS_MAX));
         self.metrics.socket = Some(socket);
         let task = self.metrics.task.as_mut().filter(|task| task.recorder.has_changes());
         if let Some((task, sandbox)) = task.zip(self.sandbox.as_ref()) {

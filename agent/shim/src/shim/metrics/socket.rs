@@ -20,6 +20,8 @@ pub(super) struct Socket {
     clients: VecDeque<Client>,
     /// The newest [`Client::unranked`] of the current task.
     pub(super) unranked: Option<String>,
+    /// Clients that have sent everything, and wait for the shim to close their connection.
+    pub(super) finished: Vec<UnixStream>,
 }
 
 struct Client {
@@ -31,7 +33,7 @@ struct Client {
 
 impl Socket {
     pub(super) fn new(listener: UnixListener) -> Socket {
-        Socket { listener, clients: VecDeque::new(), unranked: None }
+        Socket { listener, clients: VecDeque::new(), unranked: None, finished: Vec::new() }
     }
 
     pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
@@ -87,7 +89,10 @@ impl Socket {
             }
             total += bytes.len();
             is_busy |= !bytes.is_empty();
-            self.clients.extend(is_open.then_some(client));
+            match is_open {
+                true => self.clients.push_back(client),
+                false => self.finished.push(client.stream),
+            }
         }
         is_busy
     }

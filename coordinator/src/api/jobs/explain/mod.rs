@@ -29,6 +29,7 @@ use yard_common::state::{AssignmentState, AttemptState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
 use yard_core::stall::{Outliers, outliers};
 use yard_core::state::{Allocation, Job, Phase, State, TaskStatus};
+use yard_present::view::{progress, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 use yard_scheduler::{Explanation, Policy, explain};
@@ -132,6 +133,11 @@ impl Api {
                 .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
         });
         remarks.extend(notes);
+        if job.plan.reports_progress() {
+            let details = super::job_details(&view.state, id, job);
+            remarks.extend(details.search.as_ref().and_then(|it| search::decision(it, task)));
+            remarks.extend(progress::warnings(&details).iter().map(|it| format!("warning: {it}")));
+        }
         remarks
     }
 
@@ -254,10 +260,13 @@ impl Api {
 
 /// The task that tells most: one that failed, else one that waits, else one that runs.
 fn most_relevant_task(job: &Job) -> TaskIndex {
+    let is_routine = job.plan.reports_progress() && !job.waits.any() && job.cancels.is_empty();
     let order = |state: TaskState| match state {
         TaskState::Failed => 0,
         TaskState::Backoff => 1,
         TaskState::Queued => 2,
+        // Trials that are paused, stopped or not sampled yet, and workers that were not needed.
+        TaskState::Blocked | TaskState::Cancelled if is_routine => 9,
         TaskState::Blocked => 3,
         TaskState::Stopping => 4,
         TaskState::Running => 5,

@@ -14,6 +14,7 @@ use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_ROWS_MAX};
 use yard_convert::TaskIndices;
+use yard_core::search::TrialStatus;
 use yard_core::state::Job;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{
@@ -110,6 +111,11 @@ impl Api {
                 empty_on.get(&key(row)) == Some(&nodes.len())
             };
             row.name.is_empty() || is_last && (!row.note.is_empty() || is_empty())
+        });
+        // A trial that was stopped early is not expected to have saved anything.
+        response.outputs.retain(|row| {
+            row.name.is_empty()
+                || job.trial(row.task).is_none_or(|it| it.status == TrialStatus::Completed)
         });
         for rows in [&mut response.outputs, &mut response.undeclared] {
             rows.sort_by_key(|row| (row.task, row.attempt));

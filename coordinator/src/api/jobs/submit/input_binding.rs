@@ -118,8 +118,16 @@ impl Binder<'_> {
             return Err(self.invalid("a job's output is always copied to the node; remove cache"));
         }
         let (id, job) = self.find(&producer)?;
-        if matches!(producer.job, ProducerJob::Name(_)) && producer.task.is_none() {
+        if matches!(producer.job, ProducerJob::Name(_))
+            && producer.task.is_none()
+            && !producer.is_best
+        {
             self.check_not_partial(id, job)?;
+        }
+        if producer.is_best && job.search.is_none() {
+            return Err(
+                self.invalid(&format!("job {id} is not a search; name a task, as in {id}[0]"))
+            );
         }
         self.check(id, job, producer.task, output_and_path(path).0)?;
         if after.each.contains(&id) {

@@ -49,6 +49,7 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
     });
     let logs = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
     let checkpoints = spec.checkpoint.iter().map(|it| ("checkpoint.dir".into(), it.dir.as_str()));
+    let results = spec.batch.iter().map(|it| ("batch.output".into(), it.output.as_str()));
     let warning = |(field, path): (String, &str)| {
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
@@ -64,7 +65,7 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
         );
         Some(Warning { field, message, fix })
     };
-    outputs.chain(logs).chain(checkpoints).filter_map(warning).collect()
+    outputs.chain(logs).chain(checkpoints).chain(results).filter_map(warning).collect()
 }
 
 /// A pool of VMs in which the job may run, and which neither mounts nor requires `path`.

@@ -1,0 +1,115 @@
+//! `run-batches`: the main process of a batch worker (docs/adr/0074). It receives units of work
+//! from its shim, runs the job's command as its child, and stores the results.
+//!
+//! It runs as the job's user and in the job's image, so it uses only the standard library.
+
+mod glob;
+mod items;
+mod json;
+mod program;
+mod scorer;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use super::call::connect;
+use program::Program;
+use scorer::Scorer;
+use std::fmt::Display;
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::Duration;
+use store::Store;
+
+/// The arguments that the shim passes, in this order. The command follows them.
+struct Settings {
+    socket: PathBuf,
+    job: u64,
+    items: String,
+    output: PathBuf,
+    size: u32,
+    retries: u32,
+    timeout: Duration,
+}
+
+/// Runs the program with the arguments after its name.
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let outcome = settings(&mut arguments).and_then(|it| work(&it, arguments.collect()));
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    log(format_args!("error: {error}"));
+    ExitCode::FAILURE
+}
+
+fn settings(words: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
+    Ok(Settings {
+        socket: parse(words.next())?,
+        job: parse(words.next())?,
+        items: parse(words.next())?,
+        output: parse(words.next())?,
+        size: parse(words.next())?,
+        retries: parse(words.next())?,
+        timeout: Duration::from_millis(parse(words.next())?),
+    })
+}
+
+/// Sends `LISTED FAILED`, and receives `LIST UNIT`, until the unit is `exit`.
+fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
+    let shim = connect(&settings.socket)?;
+    let mut grants = BufReader::new(&shim).lines();
+    // It loads its model while the items are listed.
+    let mut program = Program::start(command, settings.timeout)?;
+    let mut scorer = Scorer::new(settings.retries, |items: &[String]| program.score(items));
+    let (mut listed, mut failed) = (0, 0);
+    loop {
+        let sent = (&shim).write_all(format!("{listed} {failed}\n").as_bytes());
+        let line = sent.ok().and_then(|()| grants.next()?.ok()).unwrap_or_default();
+        let (list, unit) =
+            line.split_once(' ').ok_or_else(|| error("the worker is being stopped"))?;
+        let store = Store::new(&settings.output, settings.job, list, settings.size);
+        let mut score = |batch| {
+            let outcomes = scorer.score(&store.items(batch)?, &|| store.samples())?;
+            store.save(batch, &outcomes)
+        };
+        match unit {
+            "exit" => break,
+            "list" => listed = store.list(&settings.items)?,
+            "merge" => failed = store.merge(&mut score)?,
+            batch => failed += score(parse(Some(batch.into()))?)?,
+        }
+    }
+    program.finish();
+    Ok(())
+}
+
+fn parse<T: FromStr>(word: Option<String>) -> io::Result<T> {
+    word.and_then(|word| word.parse().ok()).ok_or_else(|| error("invalid message from the shim"))
+}
+
+fn log(text: impl Display) {
+    let _ = io::stderr().write_all(format!("yard: batch: {text}\n").as_bytes());
+}
+
+/// Adds a warning to the task's metrics, from which `yard run` and `yard show` print it.
+fn warn(text: &str) {
+    let socket = std::env::var_os("YARD_METRICS_SOCKET").unwrap_or_default();
+    let line = format!("{{\"_warning\":{}}}\n", json::quote(text));
+    if connect(Path::new(&socket)).and_then(|mut it| it.write_all(line.as_bytes())).is_err() {
+        log(text);
+    }
+}
+
+fn error(text: impl Into<String>) -> io::Error {
+    io::Error::other(text.into())
+}
+
+/// Adds the operation and the path to an error.
+fn cannot<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> io::Error + 'a {
+    move |cause| io::Error::new(cause.kind(), format!("cannot {verb} {}: {cause}", path.display()))
+}
+
+/// The beginning of a text, for a message.
+fn excerpt(text: &str) -> &str {
+    &text[..text.floor_char_boundary(300)]
+}

@@ -1,0 +1,172 @@
+//! The job's command: it receives a line per batch on stdin, and replies with a line on stdout.
+//! It is restarted after a crash or a timeout.
+
+use super::{cannot, error, excerpt, json, log, warn};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const REPLY_BYTES_MAX: u64 = 256 << 20;
+const POLL: Duration = Duration::from_millis(10);
+/// How long the program's last output may take to arrive after its exit.
+const DRAIN: Duration = Duration::from_secs(1);
+const HINT_AFTER: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const FORMAT: &str = r#"print {"id": ID, "results": [...]} as one line of JSON, and flush stdout"#;
+
+/// A result per item, or the reason for a failure. All are JSON.
+pub(super) type Reply = Result<Vec<String>, String>;
+
+pub(super) struct Program {
+    command: Vec<String>,
+    timeout: Duration,
+    /// The id of the last request. It keeps a stray reply from being paired with other items.
+    id: u64,
+    process: Option<Process>,
+}
+
+/// Threads serve its pipes, so that a program that does not read cannot defeat the timeout.
+struct Process {
+    child: Child,
+    requests: Option<Sender<String>>,
+    replies: Receiver<io::Result<(String, Reply)>>,
+}
+
+impl Program {
+    pub(super) fn start(command: Vec<String>, timeout: Duration) -> io::Result<Program> {
+        Ok(Program { process: Some(Process::start(&command)?), command, timeout, id: 0 })
+    }
+
+    /// Scores items. An error means that the program does not follow the protocol.
+    pub(super) fn score(&mut self, items: &[String]) -> io::Result<Reply> {
+        let mut process = self.process.take().map_or_else(|| Process::start(&self.command), Ok)?;
+        self.id += 1;
+        let request = format!("{{\"id\":{},\"items\":[{}]}}\n", self.id, items.join(","));
+        let _ = process.requests.as_ref().map(|requests| requests.send(request));
+        let (start, mut needs_hint) = (Instant::now(), self.id == 1);
+        let (id, reply) = loop {
+            let status = process.child.try_wait()?;
+            let failure =
+                match (process.replies.recv_timeout(status.map_or(10 * POLL, |_| DRAIN)), status) {
+                    (Ok(reply), _) => break reply?,
+                    (_, Some(status)) if status.success() => {
+                        format!("the program exited without a reply; {FORMAT}")
+                    }
+                    (_, Some(status)) => format!("the program failed with {status}"),
+                    _ if start.elapsed() >= self.timeout => {
+                        "the program exceeded batch.timeout".into()
+                    }
+                    (Err(cause), None) => {
+                        if start.elapsed() >= HINT_AFTER && std::mem::take(&mut needs_hint) {
+                            warn(&format!(
+                                "the first reply took over 30 s; if none comes, {FORMAT}"
+                            ));
+                        }
+                        if cause == RecvTimeoutError::Disconnected {
+                            thread::sleep(POLL);
+                        }
+                        continue;
+                    }
+                };
+            return Ok(Err(json::quote(&failure)));
+        };
+        if id.trim_matches('"').parse() != Ok(self.id as f64) {
+            let problem = format!("the reply to request {} has the id {}", self.id, excerpt(&id));
+            return Err(error(format!("{problem}; for each request, {FORMAT}")));
+        }
+        self.process = Some(process);
+        Ok(reply.and_then(|results| match (results.len(), items.len()) {
+            (got, wanted) if got == wanted => Ok(results),
+            (got, wanted) => {
+                Err(json::quote(&format!("the reply has {got} results for {wanted} items")))
+            }
+        }))
+    }
+
+    /// Closes the program's stdin, and waits for its exit and its last output.
+    pub(super) fn finish(self) {
+        let (Some(mut process), start) = (self.process, Instant::now()) else { return };
+        process.requests = None;
+        while matches!(process.child.try_wait(), Ok(None)) {
+            if start.elapsed() >= EXIT_TIMEOUT {
+                return log(
+                    "killing the program, which has not exited 30 s after the end of its input",
+                );
+            }
+            thread::sleep(POLL);
+        }
+        let _ = process.replies.recv_timeout(DRAIN);
+    }
+}
+
+impl Process {
+    fn start(command: &[String]) -> io::Result<Process> {
+        let (name, arguments) = command.split_first().ok_or_else(|| error("no command"))?;
+        let mut command = Command::new(name);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        let mut child = command.spawn().map_err(cannot("run", name.as_ref()))?;
+        let (mut stdin, stdout) =
+            child.stdin.take().zip(child.stdout.take()).expect("both are piped");
+        let ((requests, queue), (sender, replies)) =
+            (mpsc::channel::<String>(), mpsc::sync_channel(1));
+        thread::Builder::new()
+            .spawn(move || queue.iter().try_for_each(|it| stdin.write_all(it.as_bytes())))?;
+        thread::Builder::new().spawn(move || read_replies(stdout, &sender))?;
+        Ok(Process { child, requests: Some(requests), replies })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Its children may hold GPU memory. The standard library cannot signal a process group.
+        let kill = format!("kill -9 -{}", self.child.id());
+        let _ = Command::new("/bin/sh").args(["-c", &kill]).stderr(Stdio::null()).status();
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// Sends the replies on, and copies all other output to the job's stdout.
+fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Reply)>>) {
+    let (mut reader, mut line) = (BufReader::new(stdout), Vec::new());
+    while let Ok(len @ 1..) = (&mut reader).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line) {
+        // A progress bar may have left an unfinished line in front of the reply.
+        let start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
+        let reply = match len as u64 {
+            REPLY_BYTES_MAX => Some(Err(error("a reply exceeds 256 MiB; lower batch.size"))),
+            _ => parse_reply(&line[start..]),
+        };
+        let _ = io::stdout().write_all(&line[..if reply.is_some() { start } else { len }]);
+        if reply.is_some_and(|reply| replies.send(reply).is_err()) {
+            return;
+        }
+        line.clear();
+    }
+}
+
+/// The id and the content of a reply; none: the line is a log message.
+fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
+    let text = String::from_utf8_lossy(line);
+    let invalid = || error(format!("invalid reply {}; {FORMAT}", excerpt(text.trim())));
+    let Some(members) = str::from_utf8(line).ok().and_then(json::parts) else {
+        let has =
+            |key| [format!("\"{key}\":"), format!("'{key}':")].iter().any(|it| text.contains(it));
+        // The second form is a line of indented JSON.
+        let is_meant =
+            has("id") && has("results") || text.trim_start().starts_with("\"results\": [");
+        return is_meant.then(|| Err(invalid()));
+    };
+    let get =
+        |key| members.iter().find(|it| it.key == key && it.value != "null").map(|it| it.value);
+    Some(match (get("\"id\""), get("\"error\""), get("\"results\"")) {
+        (Some(id), Some(reason), _) => Ok((id.into(), Err(reason.into()))),
+        (Some(id), None, Some(results)) if results.starts_with('[') => {
+            Ok((id.into(), Ok(json::parts(results)?.iter().map(|it| it.value.into()).collect())))
+        }
+        (Some(_), None, None) if get("\"result\"").is_some() => Err(invalid()),
+        (_, _, Some(_)) => Err(invalid()),
+        (_, _, None) => return None,
+    })
+}

@@ -1,0 +1,85 @@
+//! Isolates the bad items of a batch by bisection.
+//!
+//! **Invariant:** an item is listed as failed only if the program then scores another one. So a
+//! broken program or node fails its worker, and does not use up the items.
+
+use super::program::Reply;
+use super::{error, excerpt, log};
+use std::io;
+
+/// An item with its result, or with the reason for its failure. All are JSON.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Outcome {
+    pub(super) item: String,
+    pub(super) result: Result<String, String>,
+}
+
+/// Returns some items from all parts of the list.
+type Samples<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
+
+pub(super) struct Scorer<F> {
+    retries: u32,
+    program: F,
+    /// An item that this worker has scored.
+    known_good: Option<String>,
+}
+
+impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
+    pub(super) fn new(retries: u32, program: F) -> Scorer<F> {
+        Scorer { retries, program, known_good: None }
+    }
+
+    /// An outcome per item, in order.
+    pub(super) fn score(
+        &mut self,
+        items: &[String],
+        samples: &Samples<'_>,
+    ) -> io::Result<Vec<Outcome>> {
+        let mut reply = (self.program)(items)?;
+        if let (Err(reason), None) = (&reply, &self.known_good) {
+            self.check_program(reason, samples)?;
+        }
+        for _ in 0..self.retries {
+            if reply.is_err() && items.len() == 1 {
+                reply = (self.program)(items)?;
+            }
+        }
+        match (reply, items) {
+            (Ok(results), _) => {
+                self.known_good = items.last().cloned();
+                let pairs = items.iter().cloned().zip(results);
+                Ok(pairs.map(|(item, result)| Outcome { item, result: Ok(result) }).collect())
+            }
+            (Err(reason), [item]) => {
+                self.check_program(&reason, samples)?;
+                log(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
+                Ok(vec![Outcome { item: item.clone(), result: Err(reason) }])
+            }
+            (Err(reason), _) => {
+                log(format_args!("retrying {} items in halves: {}", items.len(), excerpt(&reason)));
+                let (first, second) = items.split_at(items.len() / 2);
+                let mut outcomes = self.score(first, samples)?;
+                outcomes.extend(self.score(second, samples)?);
+                Ok(outcomes)
+            }
+        }
+    }
+
+    fn check_program(&mut self, reason: &str, samples: &Samples<'_>) -> io::Result<()> {
+        let known = Vec::from_iter(self.known_good.take());
+        if self.scores_any(known)? || self.scores_any(samples()?)? {
+            return Ok(());
+        }
+        Err(error(format!("the program fails on every item that was tried: {}", excerpt(reason))))
+    }
+
+    fn scores_any(&mut self, items: Vec<String>) -> io::Result<bool> {
+        for item in items {
+            if (self.program)(std::slice::from_ref(&item))?.is_ok() {
+                self.known_good = Some(item);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

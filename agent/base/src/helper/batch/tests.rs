@@ -1,0 +1,159 @@
+use super::scorer::Outcome;
+use super::*;
+use std::fs;
+use std::time::Instant;
+
+fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+fn list(root: &Path, source: &str) -> Result<String, String> {
+    let (mut found, prefix) = (Vec::new(), format!("{}/", root.display()));
+    fs::create_dir_all(root.join("out")).unwrap();
+    let read = items::read(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
+        found.push(item.replace(&prefix, ""));
+        Ok(())
+    });
+    read.map(|()| found.join(" ")).map_err(|error| error.to_string())
+}
+
+#[test]
+fn json_validation_agrees_with_serde() {
+    let tokens =
+        ["{", "}", "[", "]", ",", "\"é\":", "\"", "\\", "0", "1", "-", ".", "e", "null", " "];
+    for mut code in 0..tokens.len().pow(5) / 7 {
+        code *= 7;
+        let text: String =
+            (0..5).map(|at| tokens[code / tokens.len().pow(at) % tokens.len()]).collect();
+        let expected = serde_json::from_str::<serde_json::Value>(&text).is_ok();
+        assert_eq!(json::parts(&text).is_some(), expected, "{text}");
+    }
+    let parts = json::parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
+    assert!(parts.iter().map(|it| it.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
+    assert!(json::parts(&"[".repeat(1_000_000)).is_none());
+    let text = "a\"\\\n\u{2028}é";
+    assert_eq!(serde_json::from_str::<String>(&json::quote(text)).unwrap(), text);
+}
+
+#[test]
+fn directories_and_patterns_list_each_file_once() {
+    let root = tempfile::tempdir().unwrap();
+    for name in ["a/a/1.png", "a/é2.png", "b.txt", ".git/x.png", "a/._3.png", "out/x.png"] {
+        let path = root.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "")).unwrap();
+    }
+    std::os::unix::fs::symlink(".", root.path().join("loop")).unwrap();
+    for (pattern, expected) in [
+        ("", "a/a/1.png a/é2.png b.txt"),
+        ("**/a/**/*.png", "a/a/1.png a/é2.png"),
+        ("*/?[0-9].p*g", "a/é2.png"),
+        ("*/[!a].txt", "loop/b.txt"),
+        ("a/.*", "a/._3.png"),
+        ("*.png", ""),
+    ] {
+        assert_eq!(list(root.path(), pattern).unwrap().replace('"', ""), expected, "{pattern}");
+    }
+    assert!(!glob::matches(&"*a".repeat(50), &("a".repeat(200) + "b")));
+}
+
+#[test]
+fn manifests_are_read_as_people_save_them() {
+    let root = tempfile::tempdir().unwrap();
+    let read = |name, bytes: &[u8]| {
+        fs::write(root.path().join(name), bytes).unwrap();
+        list(root.path(), name)
+    };
+    assert_eq!(read("a.txt", b"\xef\xbb\xbfa\"\r\n\r\n1").unwrap(), r#""a\"" "1""#);
+    assert_eq!(read("a.JSONL", b"{\"a\": 1}\r\n2\n").unwrap(), r#"{"a": 1} 2"#);
+    assert!(read("a.jsonl", b"1\n{a}").unwrap_err().contains("line 2 is not valid JSON"));
+    assert!(read("a.txt", b"a\0\n\0").unwrap_err().contains("line 1 is not UTF-8"));
+    assert!(read("a.txt", &vec![b'a'; 2 << 20]).unwrap_err().contains("exceeds 1 MiB"));
+    assert!(read("a.csv", b"path\na").unwrap_err().contains("convert it to .jsonl"));
+}
+
+#[test]
+fn bad_items_are_isolated_and_retried() {
+    let mut flaky = 0;
+    let mut scorer = Scorer::new(2, |items: &[String]| {
+        flaky += u32::from(items == ["5"]);
+        let is_bad = items.iter().any(|it| it == "0" || it == "7" || it == "5" && flaky < 3);
+        Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
+    });
+    let expected = numbers(0..10).into_iter().map(|item| {
+        let result = if item == "0" || item == "7" { Err("bad".into()) } else { Ok(item.clone()) };
+        Outcome { item, result }
+    });
+    assert_eq!(
+        scorer.score(&numbers(0..10), &|| Ok(numbers(7..9))).unwrap(),
+        Vec::from_iter(expected)
+    );
+}
+
+#[test]
+fn a_program_that_breaks_blames_no_item() {
+    let mut calls = 0;
+    let mut scorer = Scorer::new(2, |items: &[String]| {
+        calls += 1;
+        Ok(if calls > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
+    });
+    let samples = || Ok(numbers(0..3));
+    scorer.score(&numbers(0..4), &samples).unwrap();
+    let error = scorer.score(&numbers(4..8), &samples).unwrap_err();
+    assert!(error.to_string().contains("every item that was tried: no GPU"));
+}
+
+#[test]
+fn replies_are_distinguished_from_logs_and_mistakes() {
+    for (script, expected) in [
+        (r#"echo '{"error": "a log"}'; echo '50%{"results": [7], "id": 1}'"#, r#"Ok(Ok(["7"]"#),
+        (r#"echo '{"id": 1, "results": []}'"#, "0 results for 1 items"),
+        (r#"echo '{"id": 1, "error": 5}'"#, r#"Ok(Err("5"))"#),
+        (r#"echo '{"id": 0, "results": [7]}'"#, "request 1 has the id 0"),
+        (r#"echo '{"results": [7]}'"#, "invalid reply"),
+        (r#"echo "{'id': 1, 'results': [7]}""#, "invalid reply"),
+        ("sleep 600 & exit 3", "exit status: 3"),
+        ("sleep 600", "batch.timeout"),
+    ] {
+        let timeout = Duration::from_secs(if expected == "batch.timeout" { 0 } else { 60 });
+        let mut program =
+            Program::start(["sh", "-c", script].map(String::from).into(), timeout).unwrap();
+        let reply = format!("{:?}", program.score(&numbers(0..1)));
+        assert!(reply.contains(expected), "{script}: {reply}");
+    }
+}
+
+#[test]
+fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
+    let root = tempfile::tempdir().unwrap();
+    let (source, output) = (root.path().join("in.jsonl"), root.path().join("out"));
+    fs::write(&source, numbers(0..5).join("\n")).unwrap();
+    let [mut store, mut rival] = [7, 8].map(|job| Store::new(&output, job, "1", 2));
+    for one in [&mut store, &mut rival] {
+        one.deadline = Instant::now();
+        assert_eq!(one.list(source.to_str().unwrap()).unwrap(), 5);
+    }
+    let score = |store: &Store, batch| {
+        let outcome = |item| Outcome {
+            result: if item == "3" { Err("0".into()) } else { Ok("9".into()) },
+            item,
+        };
+        store.save(batch, &Vec::from_iter(store.items(batch)?.into_iter().map(outcome)))
+    };
+    score(&store, 0).unwrap();
+    fs::write(output.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
+    let mut again = Vec::new();
+    for _ in 0..2 {
+        assert_eq!(
+            store.merge(&mut |batch| score(&store, batch).inspect(|_| again.push(batch))).unwrap(),
+            1
+        );
+    }
+    assert_eq!(again, [1, 2]);
+    let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
+    let item = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
+    assert!(results.lines().map(item).eq(numbers(0..5)));
+    assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
+    assert!(!output.join(".yard-7").exists());
+    let refused = rival.merge(&mut |batch| score(&rival, batch)).unwrap_err();
+    assert!(refused.to_string().contains("already exists"));
+}

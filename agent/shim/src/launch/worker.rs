@@ -1,0 +1,23 @@
+//! Runs the command of a batch scoring job under `run-batches`.
+
+use super::Sandbox;
+use yard_agent_base::shim_dir::WORK_SOCKET;
+
+impl Sandbox {
+    /// The arguments in front of a worker's command; none for other jobs.
+    pub(super) fn worker_wrapper(&self) -> impl Iterator<Item = String> {
+        self.launch.worker.iter().flat_map(|worker| {
+            [
+                self.own_program().to_string_lossy().into(),
+                "run-batches".into(),
+                self.home.join(WORK_SOCKET).to_string_lossy().into(),
+                self.orders.assignment.job.to_string(),
+                worker.items.clone(),
+                worker.output.clone(),
+                worker.size.to_string(),
+                worker.retries.to_string(),
+                worker.timeout_ms.to_string(),
+            ]
+        })
+    }
+}

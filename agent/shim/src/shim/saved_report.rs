@@ -1,0 +1,56 @@
+//! The job's latest checkpoint and progress, in files for an agent that finds the shim dead.
+
+use super::CHECKPOINT;
+use super::message::FromShim;
+use super::run::Shim;
+use minicbor::{Decode, Encode};
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use yard_agent_base::shim_dir::log;
+use yard_core::agent::{CheckpointReport, Progress};
+
+const PROGRESS: &str = "progress";
+
+/// The last checkpoint that the job in a shim's directory has reported.
+pub fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
+    read(&home.join(CHECKPOINT))
+}
+
+/// The last progress of the job in a shim's directory.
+pub fn read_progress(home: &Path) -> Option<Progress> {
+    read(&home.join(PROGRESS))
+}
+
+impl Shim {
+    /// Saves the progress of a trial or a batch worker, and sends it to the agent.
+    pub(super) fn report_progress(&mut self, progress: Progress) {
+        let is_new = self.journal.progress.as_ref() != Some(&progress);
+        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };
+        if let Err(error) = write(&sandbox.home.join(PROGRESS), &progress) {
+            // An agent would prefer an older file to the report itself.
+            let _ = fs::remove_file(sandbox.home.join(PROGRESS));
+            log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
+        }
+        self.journal.progress = Some(progress.clone());
+        self.journal.report(FromShim::Progress(progress));
+    }
+}
+
+fn read<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
+    let bytes = fs::read(path).ok()?;
+    let (sum, body) = bytes.split_first_chunk::<4>()?;
+    // It is not flushed: a loss of power may leave anything there.
+    let is_whole = u32::from_le_bytes(*sum) == crc32fast::hash(body);
+    minicbor::decode(body).ok().filter(|_| is_whole)
+}
+
+pub(super) fn write(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
+    let body = minicbor::to_vec(report).map_err(io::Error::other)?;
+    let new = path.with_extension("new");
+    let mut file =
+        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
+    fs::rename(new, path)
+}

@@ -1,0 +1,35 @@
+//! The `batch` field: batch scoring by long-lived workers.
+
+use super::declare::record;
+use super::json::Json;
+use super::policy::not_zero;
+use super::scalar::Count;
+use super::text::{AbsPath, Word};
+use super::time::DurationMs;
+use super::tree::Node;
+use super::walk::{Detail, MapView, Part, Walk};
+use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX};
+
+record! {
+    /// The items of a batch scoring job, and where their results go.
+    pub struct Batch check check_batch {
+        /// Directory, glob pattern, or manifest file with one item per line. A relative path
+        /// starts at the working directory.
+        items: Word,
+        /// Directory for `results.jsonl` and `failed.jsonl`, which all workers must share. A
+        /// relative path starts at the submission directory.
+        output: AbsPath,
+        /// Number of workers. Each is a task with the job's `resources`.
+        workers: Count<1, BATCH_WORKERS_MAX> = Count::LEAST,
+        /// Items per batch.
+        size: Count<1, BATCH_SIZE_MAX> = Count::constant(100),
+        /// How often an item that fails on its own is retried before it is listed as failed.
+        retries: Count<0, 10> = Count::constant(2),
+        /// Time limit for one reply, including the start of the program.
+        timeout: DurationMs = DurationMs::minutes(30),
+    }
+}
+
+fn check_batch(batch: &Batch, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    not_zero("timeout", Some(batch.timeout), map, walk);
+}

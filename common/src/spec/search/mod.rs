@@ -1,0 +1,231 @@
+//! The `search` field: a hyperparameter search.
+
+mod space;
+
+pub use space::{Distribution, Parameter, Real, Space};
+
+use super::declare::{record, words};
+use super::json::Json;
+use super::nearest::nearest;
+use super::problem::Issue;
+use super::scalar::Count;
+use super::text::Word;
+use super::tree::{Key, Node, Value};
+use super::walk::{Detail, MapView, Outline, Part, Walk};
+use crate::ErrorCode;
+use crate::id::JobId;
+use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
+
+/// TPE learns only from trials that have reported, so it must not start all of them together.
+const TPE_RUNNING: u32 = 4;
+/// What a trial takes in the state, apart from its parameters.
+const TRIAL_BYTES: u64 = 160;
+
+type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
+
+record! {
+    /// A hyperparameter search. Every key that is not a setting is a parameter.
+    pub struct Search manual check check_search {
+        /// Parameters, each a list or a range such as `2..8`, `0.0..0.5` or `log 1e-5..1e-1`. You
+        /// can write them directly in `search`, unless they have the name of a setting.
+        params: Space = Space::default(),
+        /// Metric that ranks the trials. A trial's result is the last value that it reports.
+        metric: Word,
+        /// Whether the lowest or the highest value is best.
+        goal: Goal,
+        /// Sampling method. Defaults to `random` with `samples`, and otherwise to `grid`.
+        method: Option<Method> = None,
+        /// Number of trials of a random or TPE search.
+        samples: Option<TrialCount> = None,
+        /// Seed of the sampler.
+        seed: Count<0, { u32::MAX }> = Count::LEAST,
+        /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`.
+        /// `YARD_PARAM_<NAME>` is always set.
+        pass: Pass = Pass::Env,
+        /// Stops or pauses losing trials by asynchronous successive halving (ASHA).
+        early_stop: Option<EarlyStop> = None,
+        /// Maximum number of concurrent trials; 4 for TPE, and otherwise unlimited by default.
+        max_running: Option<TrialCount> = None,
+        /// Number of failed trials after which no more start, and the search fails.
+        max_failures: Option<TrialCount> = None,
+        /// GPU-hours of all trials together, after which the unfinished ones are canceled.
+        max_gpu_hours: Option<Real> = None,
+        /// Id of a finished search to which this one adds trials. `yard retry --trials` sets it.
+        extends: Option<JobId> = None,
+    }
+}
+
+record! {
+    /// The settings of successive halving.
+    pub struct EarlyStop {
+        /// Step of the metric at which trials are first compared.
+        min_steps: Count<1, { u32::MAX }>,
+        /// One in this many trials continues, to a step that is this many times higher.
+        factor: Count<2, 16> = Count::constant(3),
+        /// Whether losing trials are paused, so that they can be promoted later. Requires
+        /// `checkpoint`.
+        pause: bool = false,
+    }
+}
+
+words! {
+    /// The direction of a search.
+    pub enum Goal ("a goal") {
+        /// The lowest value is best.
+        Min = "min",
+        /// The highest value is best.
+        Max = "max",
+    }
+}
+
+words! {
+    /// How parameter values are chosen.
+    pub enum Method ("a sampling method") {
+        /// Every combination.
+        Grid = "grid",
+        /// Independent samples.
+        Random = "random",
+        /// The tree-structured Parzen estimator.
+        Tpe = "tpe",
+    }
+}
+
+words! {
+    /// How parameters reach the program.
+    pub enum Pass ("a way to pass parameters") {
+        /// Only as environment variables.
+        Env = "env",
+        /// As `--NAME=VALUE`.
+        Flags = "flags",
+        /// As `NAME=VALUE`.
+        Hydra = "hydra",
+    }
+}
+
+impl Search {
+    /// The sampling method, with its default.
+    #[must_use]
+    pub fn sampling(&self) -> Method {
+        self.method.unwrap_or(if self.samples.is_some() { Method::Random } else { Method::Grid })
+    }
+
+    /// The number of trials.
+    #[must_use]
+    pub fn count(&self) -> u32 {
+        self.samples.map(Count::get).or(self.params.grid_size()).unwrap_or(0)
+    }
+
+    /// The limit on concurrent trials, with its default.
+    #[must_use]
+    pub fn running_max(&self) -> Option<u32> {
+        self.max_running.map(Count::get).or((self.sampling() == Method::Tpe).then_some(TPE_RUNNING))
+    }
+
+    /// An estimate of the memory that its trials take in each coordinator.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let values = self.params.iter().map(|it| it.distribution.value_bytes_max());
+        u64::from(self.count()) * (TRIAL_BYTES + values.sum::<u64>())
+    }
+}
+
+fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    // A field that could not be read has its default here, which would cause a second error.
+    if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
+        return;
+    }
+    let (is_grid, count) = (search.sampling() == Method::Grid, search.count());
+    let (key, message, fix) = if search.params.is_empty() {
+        ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
+    } else if is_grid && search.samples.is_some() {
+        ("samples", "a grid runs every combination".into(), "remove samples, or method")
+    } else if search.samples.is_none() && (!is_grid || count == 0 || search.extends.is_some()) {
+        let message = "only a new grid of lists and linear integer ranges needs no samples";
+        ("samples", message.into(), "add samples: 20, with method: random or tpe")
+    } else if count > SEARCH_TRIALS_MAX {
+        let message = format!("the grid has more than {SEARCH_TRIALS_MAX} combinations");
+        ("params", message, "add samples: 100 for a random search")
+    } else if search.bytes() > SEARCH_BYTES_MAX {
+        let message = format!("the values of {count} trials exceed {SEARCH_BYTES_MAX} bytes");
+        ("params", message, "use shorter values, or fewer trials")
+    } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
+        ("max_gpu_hours", "the limit is out of range".into(), "write a positive number up to 1e8")
+    } else {
+        if let Some(size) = search.params.grid_size().filter(|size| *size < count) {
+            let message = format!("{count} trials repeat some of the {size} combinations");
+            walk.warn(map.at, message, "remove samples and method to run each one once");
+        }
+        return;
+    };
+    let (at, value) = map.get(key).map_or((map.at, String::new()), |it| (&it.at, it.shown()));
+    let issue = Issue::new(ErrorCode::OutOfRange, message, fix);
+    walk.within(key, |walk| walk.report(at, value, issue));
+}
+
+/// The error for an entry that is evidently meant otherwise than it would be read.
+fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
+    let is_parameter = match &node.value {
+        Value::Scalar(text, _) => text.contains(".."),
+        Value::List(_) => true,
+        Value::Map(_) => false,
+    };
+    let is_word =
+        matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
+    let (code, message, fix) = match (settings.contains(&key), is_parameter) {
+        (true, true) if key != "params" => (
+            ErrorCode::WrongType,
+            format!("{key} is a setting of the search"),
+            format!("for a parameter of that name, write params: {{{key}: [...]}}"),
+        ),
+        (true, _) if key == "early_stop" && is_word => (
+            ErrorCode::WrongType,
+            "early stopping needs the step at which trials are first compared".into(),
+            "write early_stop: {min_steps: 100}, in the steps that the program reports".into(),
+        ),
+        (false, false) => {
+            let meant = match key {
+                "trials" | "n_trials" | "num_samples" => Some("samples"),
+                "parallel" => Some("max_running"),
+                "mode" | "direction" => Some("goal"),
+                "parameters" => Some("params"),
+                _ => nearest(key, settings.iter().copied()),
+            };
+            let fix = meant.map_or(space::FORMS.into(), |meant| format!("write {meant}"));
+            (ErrorCode::UnknownField, "this is neither a setting nor a list or range".into(), fix)
+        }
+        _ => return None,
+    };
+    Some(Issue::new(code, message, fix))
+}
+
+impl Part for Search {
+    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Search> {
+        let settings: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
+        let (mut entries, mut params) = (Vec::new(), Vec::new());
+        for (key, value) in walk.entries(node)? {
+            if let Some(issue) = mistake(&key.text, value, &settings) {
+                walk.within(&key.text, |walk| walk.refuse(value, issue));
+            } else if key.text == "params" {
+                let nested = walk.within("params", |walk| walk.entries(value));
+                params.extend_from_slice(nested.unwrap_or_default());
+            } else if settings.contains(&key.text.as_str()) {
+                entries.push((key.clone(), value.clone()));
+            } else {
+                params.push((key.clone(), value.clone()));
+            }
+        }
+        let mapping = |entries| Node { value: Value::Map(entries), at: node.at.clone() };
+        if !params.is_empty() {
+            entries.push((Key { text: "params".into(), at: node.at.clone() }, mapping(params)));
+        }
+        Search::read_record(&mapping(entries), walk)
+    }
+
+    fn write(&self, detail: Detail) -> Json {
+        self.write_record(detail)
+    }
+
+    fn outline() -> Vec<Outline> {
+        Search::fields()
+    }
+}

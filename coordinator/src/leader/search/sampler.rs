@@ -1,0 +1,204 @@
+//! Grid, random and TPE sampling (Bergstra et al., "Algorithms for Hyper-Parameter Optimization",
+//! 2011). A random value depends only on the seed, the trial's index and the parameter.
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{Rng, SeedableRng};
+use tpe::TpeOptimizer;
+use yard_common::id::{JobId, TaskIndex};
+use yard_common::spec::search::{Distribution, Method, Parameter, Search};
+use yard_core::search::{Draw, Trial, TrialStatus};
+
+/// Results that TPE needs. Until then, it samples at random.
+const STARTUP_TRIALS: usize = 10;
+/// How often TPE samples again to avoid repeating a trial.
+const RESAMPLES: u32 = 16;
+
+/// The parameters of new trials. `ranking` has the earlier ones, best first.
+pub(super) fn draw(search: &Search, mut ranking: Vec<Trial>, tasks: &[TaskIndex]) -> Vec<Draw> {
+    let draw = |&task: &TaskIndex| {
+        let values = match search.sampling() {
+            Method::Grid => grid(search, task),
+            Method::Random => sample(search, &[], task, 0),
+            Method::Tpe => suggest(search, &ranking, task),
+        };
+        // A trial without a result ranks last, which steers its concurrent ones elsewhere.
+        ranking.push(Trial::new(JobId(0), values.clone()));
+        Draw { task, values }
+    };
+    tasks.iter().map(draw).collect()
+}
+
+/// The last parameter changes fastest.
+fn grid(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
+    let mut values = Vec::new();
+    for Parameter { distribution, .. } in search.params.iter().rev() {
+        let size = distribution.grid_size().unwrap_or(1);
+        values.insert(0, value(distribution, (f64::from(task % size) + 0.5) / f64::from(size)));
+        task /= size;
+    }
+    values
+}
+
+fn suggest(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
+    let has_result =
+        |it: &&Trial| it.last.is_some() && (it.status != TrialStatus::Active || it.passed > 0);
+    let is_informed = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
+    let mut values = sample(search, if is_informed { ranking } else { &[] }, task, 0);
+    for round in 1..=RESAMPLES {
+        if ranking.iter().any(|trial| trial.values == values) {
+            values = sample(search, &[], task, round);
+        }
+    }
+    values
+}
+
+/// Samples by TPE, or uniformly if the ranking is empty.
+fn sample(search: &Search, ranking: &[Trial], task: TaskIndex, round: u32) -> Vec<Box<str>> {
+    let one = |(at, Parameter { name, distribution, .. }): (usize, &Parameter)| {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
+        for part in [search.seed.get(), task, round].into_iter().chain(name.bytes().map(u32::from))
+        {
+            rng = Xoshiro256PlusPlus::seed_from_u64(rng.next_u64() ^ u64::from(part));
+        }
+        let uniform = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
+        let known: Vec<_> =
+            ranking.iter().filter_map(|it| position(distribution, it.values.get(at)?)).collect();
+        value(distribution, estimate(distribution, &known, &mut rng).unwrap_or(uniform))
+    };
+    search.params.iter().enumerate().map(one).collect()
+}
+
+/// The most promising position, given those of earlier trials from the best to the worst.
+fn estimate(distribution: &Distribution, known: &[f64], rng: &mut impl Rng) -> Option<f64> {
+    known.first()?;
+    let (estimator, width, offset) = match distribution {
+        Distribution::Choice(values) => (tpe::histogram_estimator(), values.len() as f64, 0.5),
+        Distribution::Range { .. } => (tpe::parzen_estimator(), 1.0, 0.0),
+    };
+    let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
+    for (rank, position) in (0..).zip(known) {
+        // It rejects values of an extended search that are outside of this one's range.
+        let _ = optimizer.tell(position * width, f64::from(rank));
+    }
+    Some((optimizer.ask(rng).ok()? + offset) / width)
+}
+
+/// The ends of the interval that is sampled uniformly. Each integer gets the width 1.
+fn interval(distribution: &Distribution) -> [f64; 2] {
+    match *distribution {
+        Distribution::Choice(ref values) => [0.0, values.len() as f64],
+        Distribution::Range { low, high, is_log, is_integer } => {
+            let margin = if is_integer { 0.5 } else { 0.0 };
+            [low.get() - margin, high.get() + margin].map(|end| if is_log { end.ln() } else { end })
+        }
+    }
+}
+
+/// The value at a position from 0 to 1.
+fn value(distribution: &Distribution, position: f64) -> Box<str> {
+    let [start, end] = interval(distribution);
+    let x = start + position * (end - start);
+    match *distribution {
+        Distribution::Choice(ref values) => {
+            values[(x as usize).min(values.len() - 1)].as_str().into()
+        }
+        Distribution::Range { low, high, is_log, is_integer } => {
+            let (x, low, high) = (if is_log { x.exp() } else { x }, low.get(), high.get());
+            if is_integer {
+                return (x.round().clamp(low, high) as i64).to_string().into();
+            }
+            // Four digits are readable, and hide the last bits of `exp`. A narrow range needs more.
+            let decimals = 3 + (high.abs().max(low.abs()) / (high - low)).log10() as usize;
+            let rounded: f64 = format!("{x:.decimals$e}").parse().unwrap_or(x);
+            format!("{:?}", rounded.clamp(low, high)).into()
+        }
+    }
+}
+
+/// The inverse of [`value`].
+fn position(distribution: &Distribution, value: &str) -> Option<f64> {
+    let x = match distribution {
+        Distribution::Choice(values) => {
+            values.iter().position(|it| it.as_str() == value)? as f64 + 0.5
+        }
+        Distribution::Range { is_log: true, .. } => value.parse::<f64>().ok()?.ln(),
+        Distribution::Range { is_log: false, .. } => value.parse().ok()?,
+    };
+    let [start, end] = interval(distribution);
+    Some((x - start) / (end - start) * (1.0 - f64::EPSILON))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use yard_common::spec::JobSpec;
+    use yard_core::search::{Observation, Score};
+
+    fn search(fields: &str) -> Search {
+        let yaml = format!("command: a\nsearch: {{metric: loss, goal: min, {fields}}}");
+        JobSpec::from_yaml(&yaml).unwrap().search.clone().unwrap()
+    }
+
+    fn rows(fields: &str) -> Vec<String> {
+        let search = search(fields);
+        let draws = draw(&search, Vec::new(), &Vec::from_iter(0..search.count()));
+        draws.iter().map(|draw| draw.values.join(" ")).collect()
+    }
+
+    #[test]
+    fn a_grid_has_every_combination() {
+        assert_eq!(rows("a: [x, z], b: -1..1"), ["x -1", "x 0", "x 1", "z -1", "z 0", "z 1"]);
+    }
+
+    #[test]
+    fn a_seed_gives_the_same_values_in_every_version() {
+        let fields = "lr: log 1e-5..1e-1, samples: 3, seed: 7";
+        assert_eq!(rows(fields), ["PIN"]);
+        assert_eq!(rows(&format!("a: [x], {fields}"))[2], format!("x {}", rows(fields)[2]));
+        assert_ne!(rows(&format!("{fields}0")), rows(fields));
+    }
+
+    #[test]
+    fn samples_follow_their_distributions() {
+        for (range, low, quartile, high) in [
+            ("log 1e-5..1e-1", 1e-5, 1e-4, 0.1),
+            ("-1.0..1", -1.0, -0.5, 1.0),
+            ("0.99990..0.99994", 0.9999, 0.99991, 0.99994),
+            ("1..4", 1.0, 1.0, 4.0),
+            ("log 100..1600", 100.0, 200.0, 1600.0),
+            ("[1, 2, 3, 4]", 1.0, 1.0, 4.0),
+        ] {
+            let values: Vec<f64> = rows(&format!("x: {range}, samples: 2000"))
+                .iter()
+                .map(|it| it.parse().unwrap())
+                .collect();
+            assert!(values.iter().all(|value| (low..=high).contains(value)), "{range}");
+            let below = values.iter().filter(|value| **value <= quartile).count();
+            assert!((440..560).contains(&below), "{range}: {below}");
+        }
+    }
+
+    #[test]
+    fn tpe_beats_random_search_and_repeats_no_trial() {
+        let best = |method, seed| {
+            let search = search(&format!(
+                "a: log 1e-6..1, b: 0..40, c: [0, 1, 2], samples: 60, method: {method}, seed: {seed}"
+            ));
+            let (mut ranking, loss_of) = (Vec::new(), |it: &Trial| it.last.unwrap().score.get());
+            for task in 0..60 {
+                let values = draw(&search, ranking.clone(), &[task]).remove(0).values;
+                let [a, b, c] = [0, 1, 2].map(|at| values[at].parse::<f64>().unwrap());
+                let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
+                let (status, last) = (TrialStatus::Completed, Some(Observation { step: 0, score }));
+                ranking.push(Trial { status, last, ..Trial::new(JobId(0), values) });
+                ranking.sort_by(|a, b| loss_of(a).total_cmp(&loss_of(b)));
+            }
+            loss_of(&ranking[0])
+        };
+        let [tpe, random] =
+            ["tpe", "random"].map(|it| (0..20).map(|seed| best(it, seed)).sum::<f64>());
+        assert!(tpe < random / 2.0, "{tpe} against {random}");
+        assert_eq!(BTreeSet::from_iter(rows("a: 1..40, samples: 20, method: tpe")).len(), 20);
+    }
+}

@@ -1,0 +1,43 @@
+//! The progress of trials and batch workers, and the cluster's answers (docs/adr/0073).
+//!
+//! **Invariant:** both directions are cumulative, so a message may be repeated, or replaced by a
+//! later one. A task's last progress is reported before its exit.
+
+use super::automaton::{Agent, Turn};
+use super::desired::AssignmentId;
+use super::record::Record;
+use super::report::ReportKind;
+use crate::batch::{WorkGrant, WorkReport};
+use crate::search::TrialReport;
+use minicbor::{Decode, Encode};
+
+/// What an attempt has done so far.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Progress {
+    /// The results of a trial.
+    #[n(0)]
+    Trial(#[n(0)] TrialReport),
+    /// The work that a batch worker has completed.
+    #[n(1)]
+    Work(#[n(0)] WorkReport),
+}
+
+/// What an attempt may do next.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Permit {
+    /// A trial has passed this many rungs.
+    #[n(0)]
+    Rungs(#[n(0)] u8),
+    /// The work of a batch worker.
+    #[n(1)]
+    Work(#[n(0)] WorkGrant),
+}
+
+impl Agent {
+    /// The outbox cannot overflow: a trial has few rungs, and a worker needs a grant to proceed.
+    pub(super) fn on_progress(&mut self, id: AssignmentId, progress: Progress, turn: &mut Turn) {
+        if self.kept.records.get(&id).is_some_and(Record::is_live) {
+            self.report(id, [ReportKind::Progress(progress)], turn);
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Connects the tasks of searches and batch scoring jobs to their trials and work queues.
+
+use super::Context;
+use crate::agent::Progress;
+use crate::state::{Job, Phase, State};
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, JobId, TaskRange};
+use yard_common::state::TaskState;
+
+impl State {
+    /// An attempt that holds its resources reports progress.
+    pub(super) fn progress_reported(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        progress: &Progress,
+    ) {
+        let allocation = &self.allocations[id];
+        let (job, Some((task, _))) = (allocation.job, allocation.left().tasks().next()) else {
+            return;
+        };
+        match progress {
+            Progress::Trial(report) => self.trial_reported(context, job, task, report),
+            Progress::Work(report) => {
+                let Some(queue) = &mut self.jobs[job].batch else { return };
+                for changed in queue.report(task, id, *report, context.now_ms) {
+                    self.push_desired(context, changed);
+                }
+            }
+        }
+        context.touch(job);
+    }
+
+    /// Grants waiting work, and cancels the workers that are no longer needed.
+    pub(super) fn settle_batch(&mut self, context: &mut Context, id: JobId) {
+        let Job { batch: Some(queue), tasks, .. } = &mut self.jobs[id] else { return };
+        if queue.is_merged {
+            let (range, waits) = (tasks.range(), |phase: Phase| phase.state().is_pending());
+            self.move_tasks(
+                context,
+                id,
+                range,
+                waits,
+                Phase::Cancelled,
+                Some(ExitCause::Cancelled),
+            );
+            return;
+        }
+        let is_running =
+            |task| tasks.get(task).is_some_and(|it| it.phase.state() == TaskState::Running);
+        for granted in queue.dispatch(is_running) {
+            self.push_desired(context, granted);
+        }
+    }
+}
+
+impl Job {
+    /// Tasks have moved to a state.
+    pub(super) fn update_progress(&mut self, tasks: TaskRange, state: TaskState) {
+        if !self.plan.reports_progress() || state.is_active() {
+            return;
+        }
+        for task in tasks.indices() {
+            self.update_trial(task, state);
+            self.batch
+                .iter_mut()
+                .for_each(|queue| queue.release(task, state == TaskState::Succeeded));
+        }
+    }
+}

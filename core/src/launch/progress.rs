@@ -1,0 +1,73 @@
+//! The parts of a launch spec for the job fields `search` and `batch`.
+
+use super::spec::Word;
+use crate::search::{Objective, SearchPolicy};
+use minicbor::{Decode, Encode};
+use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
+use yard_common::spec::placeholder::PARAM_PREFIX;
+use yard_common::spec::search::Pass;
+
+/// The metric that a trial's node watches.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TrialSpec {
+    /// The metric and its rungs.
+    #[n(0)]
+    pub objective: Objective,
+    /// The rank whose values count.
+    #[n(1)]
+    pub rank: u32,
+}
+
+/// The settings of a batch worker, as the job file describes them.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct WorkerSpec {
+    /// A directory, a glob pattern or a manifest.
+    #[n(0)]
+    pub items: String,
+    /// The shared directory.
+    #[n(1)]
+    pub output: String,
+    /// Items per batch.
+    #[n(2)]
+    pub size: u32,
+    /// Retries per item.
+    #[n(3)]
+    pub retries: u32,
+    /// The time limit for one reply.
+    #[n(4)]
+    pub timeout_ms: u64,
+}
+
+pub(super) fn trial(spec: &JobSpec) -> Option<Box<TrialSpec>> {
+    let objective = SearchPolicy::from(spec.search.as_ref()?).objective;
+    Some(Box::new(TrialSpec {
+        objective,
+        rank: spec.metrics.as_ref().map_or(0, |it| it.rank.get()),
+    }))
+}
+
+pub(super) fn worker(batch: &Batch) -> Box<WorkerSpec> {
+    Box::new(WorkerSpec {
+        items: batch.items.to_string(),
+        output: batch.output.to_string(),
+        size: batch.size.get(),
+        retries: batch.retries.get(),
+        timeout_ms: batch.timeout.ms(),
+    })
+}
+
+/// The arguments that pass a trial's parameters. No shell reads their values.
+pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Word> {
+    let Some(search) = &spec.search else { return Vec::new() };
+    let dashes = match search.pass {
+        Pass::Env => return Vec::new(),
+        Pass::Flags => "--",
+        Pass::Hydra => "",
+    };
+    let texts = search
+        .params
+        .iter()
+        .map(|it| format!("{dashes}{}=${{{PARAM_PREFIX}{}}}", it.name, it.variable.upper()));
+    texts.map(|text| Word::Template(text.into())).collect()
+}

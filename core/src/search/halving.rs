@@ -1,0 +1,96 @@
+//! Asynchronous successive halving (Li et al., "A System for Massively Parallel Hyperparameter
+//! Tuning", 2020).
+//!
+//! Of the `n` trials that have reached a rung, the best `max(1, n / factor)` are promoted. Trials
+//! that tie for the last of these places are promoted only while fewer than that many have been.
+//! So a metric that is flat at a rung neither stops all trials nor promotes all.
+
+use super::{Objective, Search, TrialReport, TrialStatus};
+use crate::limits::SEARCH_RUNGS_MAX;
+use crate::mutant;
+use minicbor::{Decode, Encode};
+use yard_common::id::TaskIndex;
+
+/// The settings of successive halving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Halving {
+    /// The step of the first rung.
+    #[n(0)]
+    pub min_steps: u32,
+    /// The ratio between the steps of two rungs, and between their numbers of trials.
+    #[n(1)]
+    pub factor: u32,
+    /// Whether a trial that is not promoted is paused rather than stopped.
+    #[n(2)]
+    pub pauses: bool,
+}
+
+impl Halving {
+    /// The number of rungs at or below a step.
+    pub(super) fn rungs_at(self, step: u64) -> usize {
+        let next = |step: &u64| step.checked_mul(self.factor.into());
+        let steps = std::iter::successors(Some(u64::from(self.min_steps)), next);
+        steps.take(SEARCH_RUNGS_MAX).take_while(|rung| *rung <= step).count()
+    }
+}
+
+impl Search {
+    /// Records a report. Returns the trials on which that decides; their status is the decision.
+    pub fn report(
+        &mut self,
+        objective: &Objective,
+        task: TaskIndex,
+        report: &TrialReport,
+    ) -> Vec<TaskIndex> {
+        let Some(trial) = self.trials.get_mut(&task) else { return Vec::new() };
+        trial.last = report.last.or(trial.last);
+        if mutant!("rung_judged_again") {
+            trial.rungs.clear();
+        }
+        let new = trial.rungs.len()..report.rungs.len().min(SEARCH_RUNGS_MAX);
+        let is_due = trial.status == TrialStatus::Active && !new.is_empty();
+        let Some(halving) = objective.halving.filter(|_| is_due) else { return Vec::new() };
+        trial.rungs.extend(&report.rungs[new.clone()]);
+        // The work up to the highest new rung is already done, so only that one can stop it.
+        trial.passed = new.end as u8 - u8::from(!report.is_finished);
+        if !report.is_finished {
+            trial.status = TrialStatus::Paused;
+        }
+        let may_wait = halving.pauses && report.rungs[new.end - 1].is_finite();
+        let mut decided: Vec<_> =
+            new.flat_map(|rung| self.promote(objective, halving, rung)).collect();
+        let loser = self.trials.get_mut(&task).filter(|it| it.status == TrialStatus::Paused);
+        if let Some(loser) = loser.filter(|_| !may_wait) {
+            loser.status = TrialStatus::Stopped;
+        }
+        decided.retain(|other| *other != task);
+        decided.push(task);
+        decided
+    }
+
+    /// Promotes the trials that wait at a rung and are among its best.
+    fn promote(&mut self, objective: &Objective, halving: Halving, rung: usize) -> Vec<TaskIndex> {
+        let trials = self.trials.iter();
+        let mut field: Vec<_> = trials
+            .filter_map(|(task, it)| Some((objective.cost(*it.rungs.get(rung)?), *task, it)))
+            .collect();
+        field.sort_by_key(|(cost, ..)| *cost);
+        let places = (field.len() / halving.factor.max(2) as usize).max(1);
+        let earlier = field.iter().filter(|(.., it)| usize::from(it.passed) > rung).count();
+        let (cutoff, mut promoted) = (field[places - 1].0, Vec::new());
+        for (cost, task, trial) in field.iter().take_while(|(cost, ..)| *cost <= cutoff) {
+            let waits = trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;
+            let is_tied = field.get(places).is_some_and(|(next, ..)| next == cost);
+            let has_place = !is_tied || earlier + promoted.len() < places;
+            if waits && has_place && trial.rungs[rung].is_finite() {
+                promoted.push(*task);
+            }
+        }
+        for task in &promoted {
+            if let Some(trial) = self.trials.get_mut(task) {
+                (trial.status, trial.passed) = (TrialStatus::Active, trial.passed + 1);
+            }
+        }
+        promoted
+    }
+}

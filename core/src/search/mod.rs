@@ -1,0 +1,255 @@
+//! Hyperparameter searches: their trials and their ranking (docs/adr/0073).
+//!
+//! A search is an array whose tasks stay blocked until the leader has committed their parameters.
+//! `halving` decides which trials continue, and `objective` finds a trial's results on its node.
+
+mod halving;
+mod objective;
+#[cfg(test)]
+mod tests;
+
+pub use halving::Halving;
+pub use objective::{Objective, Observation, Score, TrialReport};
+
+use crate::limits::{SEARCH_DRAWS_MAX, SEARCH_UNREPORTED_MAX};
+use crate::state::{Job, Phase, State};
+use crate::table::Ordered;
+use minicbor::{Decode, Encode};
+use std::cmp::Reverse;
+use yard_common::gpu::GPU_PARTS;
+use yard_common::id::{JobId, TaskIndex};
+use yard_common::spec::search::{self, Goal};
+
+/// One GPU-hour, in parts of a GPU times milliseconds.
+pub const GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
+
+/// The settings of a search that decisions need.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SearchPolicy {
+    /// The names of the parameters.
+    #[n(0)]
+    pub names: Vec<Box<str>>,
+    /// What ranks the trials.
+    #[n(1)]
+    pub objective: Objective,
+    /// The limit on GPU time, in the unit of [`GPU_HOUR`].
+    #[n(2)]
+    pub gpu_time_max: Option<u64>,
+    /// The finished search whose trials it starts with.
+    #[n(3)]
+    pub extends: Option<JobId>,
+    /// The memory that its trials count for.
+    #[n(4)]
+    pub bytes: u64,
+}
+
+/// The state of a search.
+#[derive(Clone, Debug, Default, Encode, Decode)]
+pub struct Search {
+    /// The trials that have parameters, including those of the searches that it extends.
+    #[n(0)]
+    pub trials: Ordered<TaskIndex, Trial>,
+    /// The GPU time of its finished attempts.
+    #[n(1)]
+    pub gpu_time: u64,
+    /// Why it canceled its unfinished trials.
+    #[n(2)]
+    pub abort: Option<Abort>,
+}
+
+/// Why a search finishes before all its trials have run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Abort {
+    /// It has used its GPU-hours.
+    #[n(0)]
+    Budget,
+    /// Several trials completed, and none has reported the metric.
+    #[n(1)]
+    NoMetric,
+}
+
+/// One set of parameter values, and its results.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Trial {
+    /// The job that runs it.
+    #[n(0)]
+    pub job: JobId,
+    /// A value per parameter.
+    #[n(1)]
+    pub values: Vec<Box<str>>,
+    /// Its status.
+    #[n(2)]
+    pub status: TrialStatus,
+    /// Its score at each rung that it has reached. Later attempts do not change these.
+    #[n(3)]
+    pub rungs: Vec<Score>,
+    /// The number of rungs from which it was promoted.
+    #[n(4)]
+    pub passed: u8,
+    /// Its value at its last rung, or at the end of its last attempt.
+    #[n(5)]
+    pub last: Option<Observation>,
+    /// Whether it was paused and had no checkpoint to resume from.
+    #[n(6)]
+    pub lacks_checkpoint: bool,
+}
+
+/// The status of a trial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TrialStatus {
+    /// It runs, or waits for resources.
+    #[n(0)]
+    Active,
+    /// It waits for a promotion.
+    #[n(1)]
+    Paused,
+    /// It lost at a rung.
+    #[n(2)]
+    Stopped,
+    /// Its program succeeded.
+    #[n(3)]
+    Completed,
+    /// Its program failed, and has no retry left.
+    #[n(4)]
+    Failed,
+    /// A user or a limit canceled it.
+    #[n(5)]
+    Cancelled,
+}
+
+/// The parameters that the leader has sampled for a trial.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Draw {
+    /// The trial.
+    #[n(0)]
+    pub task: TaskIndex,
+    /// A value per parameter.
+    #[n(1)]
+    pub values: Vec<Box<str>>,
+}
+
+impl From<&search::Search> for SearchPolicy {
+    fn from(spec: &search::Search) -> SearchPolicy {
+        let halving = spec.early_stop.as_ref().map(|it| Halving {
+            min_steps: it.min_steps.get(),
+            factor: it.factor.get(),
+            pauses: it.pause,
+        });
+        let (metric, maximizes) = (spec.metric.as_str().into(), spec.goal == Goal::Max);
+        SearchPolicy {
+            names: spec.params.iter().map(|it| it.name.as_str().into()).collect(),
+            objective: Objective { metric, maximizes, halving },
+            gpu_time_max: spec.max_gpu_hours.map(|hours| (hours.get() * GPU_HOUR as f64) as u64),
+            extends: spec.extends,
+            bytes: spec.bytes(),
+        }
+    }
+}
+
+impl Trial {
+    /// One that has not run.
+    #[must_use]
+    pub fn new(job: JobId, values: Vec<Box<str>>) -> Trial {
+        let (status, rungs) = (TrialStatus::Active, Vec::new());
+        Trial { job, values, status, rungs, passed: 0, last: None, lacks_checkpoint: false }
+    }
+
+    /// Whether it has completed with a finite value.
+    #[must_use]
+    pub fn has_result(&self) -> bool {
+        self.status == TrialStatus::Completed && self.last.is_some_and(|it| it.score.is_finite())
+    }
+
+    /// Sorts the best trial first: those with a result, then those that got furthest.
+    fn standing(&self, objective: &Objective) -> impl Ord + use<> {
+        let last =
+            self.last.filter(|it| it.score.is_finite() && self.status != TrialStatus::Failed);
+        let reached = if self.has_result() { usize::MAX } else { self.rungs.len() };
+        Reverse(last.map(|last| (reached, Reverse(objective.cost(last.score)))))
+    }
+}
+
+impl Search {
+    /// All trials, best first. Of equal ones, the earlier comes first.
+    #[must_use]
+    pub fn ranking(&self, objective: &Objective) -> Vec<(TaskIndex, &Trial)> {
+        let mut all: Vec<_> = self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
+        all.sort_by_key(|(_, trial)| trial.standing(objective));
+        all
+    }
+
+    /// The number of trials with a status.
+    #[must_use]
+    pub fn count(&self, status: TrialStatus) -> u32 {
+        self.trials.iter().filter(|(_, trial)| trial.status == status).count() as u32
+    }
+}
+
+impl Job {
+    /// Its settings and trials, if it is a search.
+    #[must_use]
+    pub fn as_search(&self) -> Option<(&SearchPolicy, &Search)> {
+        self.plan.search.as_deref().zip(self.search.as_deref())
+    }
+
+    /// The trial of a task, once it has parameters.
+    #[must_use]
+    pub fn trial(&self, task: TaskIndex) -> Option<&Trial> {
+        self.search.as_ref()?.trials.get(&task)
+    }
+
+    /// The completed trial with the best result.
+    #[must_use]
+    pub fn best_trial(&self) -> Option<(TaskIndex, &Trial)> {
+        let (policy, search) = self.as_search()?;
+        search.ranking(&policy.objective).into_iter().next().filter(|(_, it)| it.has_result())
+    }
+
+    /// Whether a task waits for its parameters, or for a promotion.
+    #[must_use]
+    pub fn awaits_search(&self, task: TaskIndex) -> bool {
+        self.search.is_some() && self.trial(task).is_none_or(|it| it.status == TrialStatus::Paused)
+    }
+
+    /// The trials that need parameters now. They are sampled as late as possible, so that the
+    /// sampler knows as many results as possible.
+    #[must_use]
+    pub fn trials_to_draw(&self) -> Vec<TaskIndex> {
+        let Some(search) = self.search.as_ref().filter(|_| !self.waits.any()) else {
+            return Vec::new();
+        };
+        let limit = self.plan.array.as_ref().and_then(|array| array.running_max);
+        let slots = limit.unwrap_or(u32::MAX).saturating_sub(search.count(TrialStatus::Active));
+        let blocked = self.tasks.iter().filter(|(_, status)| status.phase == Phase::Blocked);
+        let tasks = blocked.flat_map(|(run, _)| run.indices());
+        let undrawn = tasks.filter(|task| !search.trials.contains(task));
+        undrawn.take(SEARCH_DRAWS_MAX.min(slots as usize)).collect()
+    }
+}
+
+impl State {
+    /// The GPU time of a search, including that of its running attempts.
+    #[must_use]
+    pub fn gpu_time(&self, job: &Job, now_ms: u64) -> u64 {
+        let held =
+            job.tasks.iter().filter_map(|(_, it)| self.allocations.get(it.phase.allocation()?));
+        let running = held
+            .map(|it| it.holding().gpu_parts.saturating_mul(now_ms.saturating_sub(it.granted_ms)));
+        running.fold(job.search.as_ref().map_or(0, |it| it.gpu_time), u64::saturating_add)
+    }
+
+    /// Why a search must cancel its unfinished trials now.
+    #[must_use]
+    pub fn abort_due(&self, job: &Job, now_ms: u64) -> Option<Abort> {
+        let is_open = job.tasks.counts().ended() < job.tasks.range().len;
+        let (policy, search) = job.as_search().filter(|(_, it)| is_open && it.abort.is_none())?;
+        if policy.gpu_time_max.is_some_and(|max| self.gpu_time(job, now_ms) >= max) {
+            return Some(Abort::Budget);
+        }
+        let is_futile = search.trials.iter().all(|(_, trial)| trial.last.is_none())
+            && search.count(TrialStatus::Completed) >= SEARCH_UNREPORTED_MAX;
+        is_futile.then_some(Abort::NoMetric)
+    }
+}

@@ -1,0 +1,35 @@
+"""A local cluster in a temporary directory, for benchmarks."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+
+def figure(name: str, value: float, unit: str) -> None:
+    print(f"{name} {value:.2f} {unit}", flush=True)
+
+
+@contextmanager
+def dev_cluster(program: str, nodes: int) -> Iterator[Callable[..., str]]:
+    """Changes to that directory. Yields a function that runs `yard` and returns its stdout."""
+
+    def yard(*arguments: str) -> str:
+        ran = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
+        if ran.returncode != 0:
+            sys.exit(f"yard {' '.join(arguments)} failed:\n{ran.stderr}")
+        return ran.stdout.strip()
+
+    with tempfile.TemporaryDirectory(prefix="yard-bench-") as directory:
+        os.chdir(directory)
+        os.environ.update(XDG_CONFIG_HOME=f"{directory}/config", XDG_DATA_HOME=f"{directory}/data")
+        yard("dev", f"--nodes={nodes}", "--detach")
+        try:
+            yield yard
+        finally:
+            yard("dev", "stop")
+            os.chdir("/")

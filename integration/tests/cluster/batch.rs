@@ -1,0 +1,97 @@
+//! Batch scoring.
+#![allow(clippy::unwrap_used)]
+
+use crate::metrics::submit;
+use crate::world::{Cluster, await_true};
+use serde_json::Value;
+use std::fs;
+
+/// Starts workers that double the numbers below 100, after running `hook` for each batch.
+fn start(cluster: &Cluster, settings: &str, hook: &str) -> String {
+    let program = format!(
+        "import json, os, sys, time
+print(os.environ['YARD_TASK_INDEX'], file=open('starts', 'a'), flush=True)
+for line in sys.stdin:
+    batch = json.loads(line)
+    items = batch['items']
+    reply = dict(id=batch['id'], results=[2 * item for item in items])
+    with open('requests', 'a') as file: file.write('%d\\n' % items[0])
+    {hook}
+    print('a log line', json.dumps(reply), sep='\\n')"
+    );
+    let items: String = (0..100).map(|item| format!("{item}\n")).collect();
+    fs::write(cluster.home.work().join("in.jsonl"), items).unwrap();
+    fs::write(cluster.home.work().join("worker.py"), program).unwrap();
+    submit(
+        cluster,
+        &format!("batch: {{items: in.jsonl, output: out, {settings}}}"),
+        "python3 worker.py",
+    )
+}
+
+fn lines(cluster: &Cluster, name: &str) -> Vec<Value> {
+    let text = fs::read_to_string(cluster.home.work().join(name)).unwrap_or_default();
+    text.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+fn assert_results(cluster: &Cluster, failed: &[u64]) {
+    let results = lines(cluster, "out/results.jsonl");
+    let found = results.iter().map(|it| (it["item"].as_u64().unwrap(), it["result"].as_u64()));
+    assert!(
+        found.eq((0..100).map(|it| (it, (!failed.contains(&it)).then_some(2 * it)))),
+        "{results:?}"
+    );
+    assert_eq!(lines(cluster, "out/failed.jsonl"), failed);
+    assert_eq!(fs::read_dir(cluster.home.work().join("out")).unwrap().count(), 2);
+}
+
+#[test]
+fn bad_items_are_listed_and_results_are_never_overwritten() {
+    let cluster = Cluster::start(1);
+    let hook = "assert 0 not in items\n    if 99 in items: reply['error'] = 'too high'";
+    let job = start(&cluster, "workers: 2, size: 7", hook);
+    cluster.yard(&["wait", &job]).ok().says(&["2 items failed", "out/failed.jsonl"]);
+    assert_results(&cluster, &[0, 99]);
+    assert!(cluster.yard(&["show", &job]).ok().out.contains("100 of 100 items (100%), 2 failed"));
+    cluster.yard(&["run", "job.yaml"]).exits(1).says(&["results.jsonl already exists"]);
+    assert_results(&cluster, &[0, 99]);
+}
+
+#[test]
+fn a_broken_program_fails_the_job_and_blames_no_item() {
+    let cluster = Cluster::start(1);
+    let job = start(&cluster, "size: 10", "import missing");
+    cluster.yard(&["wait", &job]).exits(1);
+    assert!(cluster.yard(&["why", &job]).ok().out.contains("fails on every item that was tried"));
+    assert_eq!(cluster.json(&["show", &job])["batch"]["failed"], 0);
+}
+
+#[test]
+fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
+    let cluster = Cluster::start(1);
+    let job = start(
+        &cluster,
+        "size: 10",
+        "while items[0] in (30, 60) and not os.path.exists(str(items[0])): time.sleep(0.02)",
+    );
+    let reach = |item: u64| {
+        await_true("the worker is at the batch", || {
+            lines(&cluster, "requests").contains(&item.into())
+        });
+        await_true("the earlier ones count", || {
+            cluster.json(&["show", &job])["batch"]["done"] == item
+        });
+    };
+    reach(30);
+    assert!(cluster.json(&["show", &job])["batch"]["remaining_ms"].is_u64());
+    ["n1", "coordinator"].iter().for_each(|part| cluster.kill(part));
+    fs::write(cluster.home.work().join("30"), "").unwrap();
+    cluster.start_again();
+    reach(60);
+    cluster.yard(&["requeue", &job]).ok();
+    await_true("the worker has restarted", || lines(&cluster, "starts").len() == 2);
+    fs::write(cluster.home.work().join("60"), "").unwrap();
+    cluster.yard(&["wait", &job]).ok();
+    assert_results(&cluster, &[]);
+    assert_eq!((lines(&cluster, "requests").len(), lines(&cluster, "starts").len()), (11, 2));
+}

@@ -1,0 +1,181 @@
+//! Hyperparameter searches.
+#![allow(clippy::unwrap_used)]
+
+use crate::metrics::{items, run, submit};
+use crate::world::{Cluster, await_true};
+use std::fs;
+
+/// A search for the lowest loss. `$X` is the parameter `x`.
+fn start(cluster: &Cluster, search: &str, fields: &str, script: &str) -> String {
+    let fields = format!("search: {{metric: loss, goal: min, {search}}}\n{fields}");
+    submit(cluster, &fields, &format!("X=$YARD_PARAM_X\n{script}"))
+}
+
+/// The trials from best to worst, as `X:STATE@STEP`.
+fn ranking(cluster: &Cluster, job: &str) -> String {
+    let rows = items(cluster, &["results", job]).into_iter();
+    let rows = rows.map(|it| format!("{}:{}@{}", it["parameters"]["x"], it["state"], it["step"]));
+    rows.collect::<Vec<_>>().join(" ").replace('"', "")
+}
+
+fn read(cluster: &Cluster, name: &str) -> String {
+    fs::read_to_string(cluster.home.work().join(name)).unwrap_or_default()
+}
+
+#[test]
+fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
+    let cluster = Cluster::start(2);
+    let script = "[ $YARD_RANK = 0 ] || exec yard report loss=-$X --step 4
+                  [ $X != 0 ] || exit 3
+                  [ $X != 1 ] || exit 0
+                  for step in 1 2 3 4; do printf $X >> steps; yard report loss=$X --step $step; done
+                  echo model $X | tee $YARD_OUTPUT_MODEL/m";
+    let search = "x: [5, nan, 7, 0, 1, 3], max_running: 1, early_stop: {min_steps: 2}";
+    let job = start(&cluster, search, "name: tune\nnodes: 2\noutputs: [model]\nhold: true", script);
+    let later = submit(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
+    cluster.yard(&["logs", "tune:best"]).exits(66).says(&["no trial of job"]);
+    cluster.yard(&["release", &job]).ok();
+    let warnings = ["1 trial failed", "1 trial never reported loss", "NaN", "empty in task 4:"];
+    cluster.yard(&["wait", &job, &later]).ok().says(&warnings);
+    assert_eq!(read(&cluster, "steps"), "5555nannan773333");
+    let expected =
+        "3:Succeeded@4 5:Succeeded@4 7:Stopped@2 nan:Stopped@2 0:Failed@null 1:Succeeded@null";
+    assert_eq!(ranking(&cluster, &job), expected);
+    for command in
+        [&["logs", &later][..], &["logs", "tune[best]"], &["files", "cat", "tune:best:model/m"]]
+    {
+        assert!(cluster.yard(command).ok().out.contains("model 3"), "{command:?}");
+    }
+    assert!(
+        cluster.yard(&["why", "tune[2]"]).ok().out.contains("stopped early: loss was 7 at step 2")
+    );
+    cluster.yard(&["logs", "last:best"]).exits(64).says(&["is not a search"]);
+}
+
+/// Trains for three steps, logs each to a file of its trial, and saves on request.
+const RESUMABLE: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); do
+      echo $X $step >> trial-$YARD_TASK_INDEX
+      yard report loss=$X --step $step
+      [ -e $YARD_CHECKPOINT_REQUEST ] || continue
+      touch $YARD_CHECKPOINT_DIR/$step; yard report --checkpoint $step --step $step
+    done";
+const CHECKPOINTS: &str = "checkpoint: {dir: saved, mode: published}";
+const PAUSE: &str = "early_stop: {min_steps: 2, factor: 2, pause: true}";
+
+#[test]
+fn a_promoted_trial_repeats_no_step() {
+    let cluster = Cluster::start(1);
+    let job = start(&cluster, &format!("x: 1..4, max_running: 1, {PAUSE}"), CHECKPOINTS, RESUMABLE);
+    assert!(!cluster.yard(&["wait", &job]).ok().err.contains("warning"));
+    assert_eq!(ranking(&cluster, &job), "1:Succeeded@3 2:Succeeded@3 3:Stopped@2 4:Stopped@2");
+    assert_eq!(
+        (read(&cluster, "trial-1"), read(&cluster, "trial-2")),
+        ("2 1\n2 2\n2 3\n".into(), "3 1\n3 2\n".into())
+    );
+    assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
+    let unsaved = "checkpoint: {dir: saved, notice: 0s}";
+    let job = start(
+        &cluster,
+        &format!("x: 1..2, max_running: 1, {PAUSE}"),
+        unsaved,
+        "yard report loss=$X --step 2",
+    );
+    cluster.yard(&["wait", &job]).ok().says(&["1 trial had no checkpoint when paused"]);
+}
+
+#[test]
+fn parameters_are_arguments_that_no_shell_reads() {
+    let cluster = Cluster::start(1);
+    for (pass, expected) in
+        [("flags", "<--a-b=$(x) ${y}><--model.lr=1>"), ("hydra", "<a-b=$(x) ${y}><model.lr=1>")]
+    {
+        let fields = format!(
+            "search: {{model.lr: [1], a-b: ['$(x) ${{y}}'], metric: m, goal: max, pass: {pass}}}"
+        );
+        let fields = format!("{fields}\nmetrics: {{patterns: ['m=(?P<m>.)']}}");
+        let job = run(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
+        assert!(cluster.yard(&["logs", &format!("{job}:best")]).ok().out.contains(expected));
+    }
+}
+
+#[test]
+fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
+    let cluster = Cluster::start(1);
+    let [whole, part] = [5, 3].map(|samples| {
+        let job = start(
+            &cluster,
+            &format!("x: 0.0..1, seed: 7, samples: {samples}"),
+            "",
+            "echo job $YARD_JOB_ID; yard report loss=$YARD_TASK_INDEX",
+        );
+        cluster.yard(&["wait", &job]).ok();
+        job
+    });
+    cluster.yard(&["retry", &part, "--trials", "1998"]).run().says(&["search.samples", "2000"]);
+    cluster.yard(&["retry", &part, "--trials", "2"]).ok();
+    cluster.yard(&["wait", "last"]).ok();
+    assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &whole));
+    assert_eq!(cluster.yard(&["logs", "last:best"]).ok().out.trim(), format!("job {part}"));
+    let other =
+        ["submit", "job.yaml", "--set=search.goal=max", &format!("--set=search.extends={part}")];
+    cluster.yard(&other).run().says(&["with the same parameter names, metric, goal"]);
+}
+
+#[test]
+fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
+    let cluster = Cluster::start_with(1, &["--gpus-fake=1"]);
+    let job = start(&cluster, "x: 1..50, max_running: 1", "", "yard report los=1");
+    cluster.yard(&["wait", &job]).run().says(&["3 trials never reported loss", "no best trial"]);
+    assert_eq!(cluster.json(&["show", &job])["state"], "Failed");
+    let job =
+        start(&cluster, "x: 1..3, max_gpu_hours: 0.0002", "resources: {gpus: 1}", "sleep 600");
+    cluster.yard(&["wait", &job]).run().says(&["max_gpu_hours is used up"]);
+    assert!(cluster.json(&["show", &job])["search"]["gpu_hours"].as_f64().unwrap() >= 0.0002);
+}
+
+/// Kills a coordinator and an agent three times during a search. The trials' own files show what ran.
+fn survive_kills(cluster: &Cluster, seed: usize) {
+    let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSE}");
+    let job = start(
+        cluster,
+        &search,
+        CHECKPOINTS,
+        &format!("mkdir -p {seed}; cd {seed}; sleep 0.2\n{RESUMABLE}"),
+    );
+    for round in 0..3 {
+        let file = format!("{seed}/trial-{}", 4 * round + seed % 4);
+        await_true("a trial runs", || !read(cluster, &file).is_empty());
+        cluster.kill(["coordinator", "coordinator-2", "coordinator-3"][(seed + round) % 3]);
+        cluster.kill(["n1", "n2"][round % 2]);
+        cluster.start_again();
+    }
+    cluster.yard(&["wait", &job]).ok();
+    let (trials, attempts) =
+        (items(cluster, &["results", &job]), items(cluster, &["show", &job, "--attempts"]));
+    assert_eq!(trials.len(), 16);
+    for trial in &trials {
+        let (x, task) = (trial["parameters"]["x"].as_str().unwrap(), &trial["task"]);
+        let steps: String =
+            (1..=trial["step"].as_u64().unwrap()).map(|step| format!("{x} {step}\n")).collect();
+        assert_eq!(read(cluster, &format!("{seed}/trial-{task}")), steps, "{trial} {attempts:?}");
+        assert_eq!(trial["value"], x.parse::<f64>().unwrap());
+    }
+    let mut by_value = trials.clone();
+    by_value.sort_by(|a, b| a["value"].as_f64().partial_cmp(&b["value"].as_f64()).unwrap());
+    assert!(
+        by_value[..8].iter().all(|it| it["state"] == "Succeeded" && it["rungs_passed"] == 1),
+        "{trials:?}"
+    );
+}
+
+#[test]
+fn killed_daemons_lose_and_repeat_no_trial() {
+    survive_kills(&Cluster::start_with(2, &["--coordinators=3"]), 0);
+}
+
+#[test]
+#[ignore = "slow: needs several minutes"]
+fn killed_daemons_lose_and_repeat_no_trial_in_20_searches() {
+    let cluster = Cluster::start_with(2, &["--coordinators=3"]);
+    (1..=20).for_each(|seed| survive_kills(&cluster, seed));
+}
