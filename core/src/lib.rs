@@ -29,14 +29,15 @@
 //!   safety
 //! - `retry`: whether a task gets another attempt, and when
 //! - `notice`: what follows when a cloud announces the end of a machine (docs/adr/0049)
-//! - `health`: what errors of GPU drivers mean, and which conditions follow (docs/adr/0017)
+//! - `search`: the trials of a hyperparameter search, and early stopping (docs/adr/0073)
+//! - `batch`: the work queue of a batch scoring job (docs/adr/0074)
 //! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //! - `limits`: the limits that this crate enforces.
 //!
-//! The scheduler is the crate `yard-scheduler`, in `core/scheduler/`.
+//! `core/scheduler/`, `core/autoscaler/` and `core/health/` are separate crates.
 //!
 //! `core/tests/` has example-based tests, and properties checked against simple reference
 //! implementations. `core/benches/` measures single-threaded throughput.
@@ -53,7 +54,6 @@ mod encoding;
 pub mod event;
 pub mod feature;
 pub mod fit;
-pub mod health;
 pub mod job;
 pub mod launch;
 pub mod lease;

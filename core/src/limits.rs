@@ -183,10 +183,6 @@ pub const HELD_BACK_MAX: usize = NODE_DEVICES_MAX;
 pub const CORDON_MS: u64 = 10 * 60 * 1_000;
 /// How often it doubles.
 pub const CORDON_DOUBLINGS_MAX: u32 = 6;
-/// Faults of GPUs that an agent remembers; the oldest are forgotten first.
-pub const GPU_FAULTS_MAX: usize = 1_024;
-/// How long a fault of a GPU counts, in milliseconds: a day.
-pub const GPU_FAULT_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
 // --- Images ----------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_agent_base::shim_dir::RECORD;
-use yard_agent_shim::shim::message::{FromShim, State};
+use yard_agent_shim::shim::message::{FromShim, State as ShimState};
 use yard_agent_shim::shim::record::History;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_common::id::BootId;
@@ -39,7 +39,7 @@ pub(super) fn look(
         let entry = entry?;
         let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
         let mut shim = Shim::found(entry.path());
-        let mut latest = State::default();
+        let mut latest = ShimState::default();
         let alive = !shim.lock_is_free() && answers(&mut shim, &mut latest);
         let record = entry.path().join(RECORD);
         let record_of = kept.records.get(&id);
@@ -87,7 +87,7 @@ fn is_expected(record: &Record) -> bool {
 
 /// Whether the shim lives. Waits for its first word, which comes after it has heard all that an
 /// earlier agent said.
-fn answers(shim: &mut Shim, latest: &mut State) -> bool {
+fn answers(shim: &mut Shim, latest: &mut ShimState) -> bool {
     let end = Instant::now() + ANSWER;
     while Instant::now() < end {
         if shim.lock_is_free() {

@@ -1,5 +1,5 @@
 //! Health of the machine and its GPUs: what is looked at, and when. What follows from it is decided
-//! by `yard_core::health`.
+//! by `yard_health`.
 //!
 //! ```text
 //!   probe     a thread that asks NVML, round after round --> watch --> session::facts
@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use yard_core::health::Rules;
+use yard_health::Rules;
 
 /// Whether NVML is let go between looks. No GPU can be reset while anybody has it open, and whoever
 /// uses NVML has all of them open.

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use yard_agent_sys::gpu_memory_before_510;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
-use yard_core::health::{Answer, Link, Reading, Recovery};
+use yard_health::{Answer, Link, Reading, Recovery};
 
 /// Links between GPUs that a GPU may have.
 const NVLINKS_MAX: u32 = 18;

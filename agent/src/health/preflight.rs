@@ -8,7 +8,7 @@ use crate::limits::CHECK_MS;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::cause::PrepareStep;
-use yard_core::health::{Answer, Reading, barred_by};
+use yard_health::{Answer, Reading, barred_by};
 
 /// Between two looks at GPUs that may become clean by themselves.
 const LOOK: Duration = Duration::from_millis(300);
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
-    use yard_core::health::Recovery;
+    use yard_health::Recovery;
 
     fn wanted(gpus: &[&str], whole: bool) -> PreflightRequest {
         let id = AssignmentId { allocation: AllocationId(7), group: 0 };

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use yard_common::gpu::GpuDevice;
-use yard_core::health::{Answer, Reading};
+use yard_health::{Answer, Reading};
 
 /// Rounds until the library is loaded anew: it lists the GPUs that there were when it was loaded.
 const ROUNDS_PER_LIBRARY: u32 = 30;

@@ -6,7 +6,7 @@ use crate::limits::{CHECK_WORDS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RUL
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use yard_core::health::{Action, Rules};
+use yard_health::{Action, Rules};
 use yard_runtime::config::Section;
 
 /// Allowed intervals between GPU probes, in milliseconds.

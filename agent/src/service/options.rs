@@ -524,7 +524,7 @@ impl std::str::FromStr for VolumeProgram {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_core::health::{Action, Rules};
+    use yard_health::{Action, Rules};
 
     #[test]
     fn programs_of_volumes_have_one_name_each() {

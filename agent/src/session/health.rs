@@ -34,7 +34,7 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::BootId;
 use yard_core::agent::AssignmentId;
 use yard_core::command::{Condition, Inventory, PathResult, SetupStage};
-use yard_core::health::{ConditionTracker, Reading, Seen, waits_for_reset};
+use yard_health::{ConditionTracker, Reading, Seen, waits_for_reset};
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 

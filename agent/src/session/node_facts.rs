@@ -7,7 +7,7 @@ use crate::health::probe::ProbeResult;
 use crate::inventory::hardware::Hardware;
 use yard_agent_sys::wall_ms;
 use yard_common::condition::ConditionKind;
-use yard_core::health::Reading;
+use yard_health::Reading;
 use yard_proto::v1;
 
 /// What does not change from one look to the next.

@@ -195,8 +195,15 @@ impl Listing {
     }
 
     fn csv(&self) -> String {
-        let titles: Vec<String> =
-            self.columns.iter().map(|column| column.title.to_lowercase()).collect();
+        let mut titles: Vec<String> = Vec::new();
+        for column in &self.columns {
+            // Users name parameters and metrics, and readers keep only one column of each name.
+            let mut title = column.title.to_lowercase();
+            while titles.contains(&title) {
+                title.push('_');
+            }
+            titles.push(title);
+        }
         let mut out = csv_line(&titles);
         for row in &self.rows {
             out.push_str(&csv_line(&row.cells));

@@ -224,6 +224,10 @@ async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error
         cluster
             .note(format!("job {job_id} has not finished; trial {} is the best so far", best.task));
     }
+    if best.job_id != job_id {
+        cluster
+            .note(format!("the best trial ran in job {}, which job {job_id} extends", best.job_id));
+    }
     Ok(SelectedJob { job: best.job_id, tasks: vec![TaskRange::one(best.task)] })
 }
 

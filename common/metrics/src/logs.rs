@@ -46,8 +46,14 @@ impl Patterns {
 /// The Trainer prints its metrics to stdout without their step. For each such line, tqdm blanks
 /// the progress bar on stderr and draws it again. So the nth redrawn bar has the step of the nth
 /// line, however late the two streams are read.
+///
+/// Scripts also print the results of evaluations before and after the training, without a bar.
 #[derive(Debug, Default)]
 pub struct HuggingFace {
+    /// Evaluations before the first step.
+    initial: Vec<Report>,
+    /// The last step, once the summary of the training has been printed.
+    finished: Option<Progress>,
     unpaired: VecDeque<Report>,
     redrawn: VecDeque<Progress>,
     latest: Option<Progress>,
@@ -68,7 +74,11 @@ impl HuggingFace {
         if line.len() >= 10 && line.bytes().all(|byte| byte == b' ') {
             self.is_blanked = true;
         } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
-            self.unpaired.push_back(Report::parse(&line[start..]));
+            let report = Report::parse(&line[start..]);
+            match line.contains("'epoch': 0}") || line.contains("'epoch': '0'}") {
+                true => self.initial.push(Report { step: Some(0), ..report }),
+                false => self.unpaired.push_back(report),
+            }
         } else {
             self.progress_bar(line);
         }
@@ -78,7 +88,10 @@ impl HuggingFace {
     pub fn progress_bar(&mut self, line: &str) {
         let Some(progress) = training_progress(line) else { return };
         self.latest = Some(progress);
-        if std::mem::take(&mut self.is_blanked) && self.redrawn.len() < UNPAIRED_LINES_MAX {
+        if std::mem::take(&mut self.is_blanked)
+            && progress.step > 0
+            && self.redrawn.len() < UNPAIRED_LINES_MAX
+        {
             self.redrawn.push_back(progress);
         }
     }
@@ -94,6 +107,11 @@ impl HuggingFace {
         let count = self.redrawn.len().max(given_up).min(self.unpaired.len());
         let with_step = |mut report: Report| {
             let redrawn = self.redrawn.pop_front();
+            if redrawn.is_some() {
+                let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
+                self.finished = redrawn.filter(|_| is_summary);
+            }
+            let redrawn = redrawn.or(self.finished);
             if redrawn.is_none() && report.step.is_none() {
                 report.problems.push(if self.latest.is_some() { UNPAIRED } else { NO_BAR }.into());
             }
@@ -103,7 +121,8 @@ impl HuggingFace {
             }
             report
         };
-        let reports = self.unpaired.drain(..count).map(with_step).collect();
+        let reports =
+            self.initial.drain(..).chain(self.unpaired.drain(..count).map(with_step)).collect();
         self.overdue = self.overdue.saturating_sub(count);
         if is_round_over {
             // These bars were redrawn for other messages.
@@ -115,8 +134,7 @@ impl HuggingFace {
 }
 
 const UNPAIRED: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
-                        steps may be wrong; do not print the result of trainer.evaluate(), or \
-                        use metrics.tensorboard";
+                        steps may be wrong; use metrics.tensorboard";
 const NO_BAR: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
                       its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
@@ -144,6 +162,22 @@ mod tests {
         assert!(patterns.parse("iter 40").is_some());
         let report = patterns.parse("loss \x1b[1m4\x1b[0m").unwrap();
         assert_eq!((report.step, report.values), (Some(40), vec![("loss".into(), 4.0)]));
+    }
+
+    #[test]
+    fn printed_evaluations_get_the_first_and_the_last_step() {
+        let (mut trainer, blank) = (HuggingFace::default(), " ".repeat(20));
+        let [half, end, evaluation] =
+            ["15/30", "30/30", "8/8"].map(|it| format!("9%|#| {it} [00:01]"));
+        let stderr = [&evaluation, &blank, &half, &blank, &end, &evaluation];
+        stderr.iter().for_each(|line| trainer.line(line));
+        for (name, epoch) in [("eval_loss", 0), ("loss", 1), ("train_runtime", 2), ("eval_loss", 2)]
+        {
+            trainer.line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
+        }
+        let reports = [trainer.reports(true), trainer.reports(true)].concat();
+        assert!(reports.iter().map(|it| it.step.unwrap()).eq([0, 15, 30, 30]), "{reports:?}");
+        assert!(reports.iter().all(|it| it.problems.is_empty()));
     }
 
     #[test]

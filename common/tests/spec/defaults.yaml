@@ -56,4 +56,6 @@ stop: { signal: TERM, grace: 30s, to: main }
 stall: { warn: 10m, kill: none }
 array: null
 sweep: null
+search: null
+batch: null
 notify: []

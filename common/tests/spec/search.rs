@@ -8,7 +8,8 @@ fn search(fields: &str) -> String {
 
 #[test]
 fn parameters_keep_their_names_and_distributions() {
-    let fields = "+opt.lr: LOG 1e-5 .. 1e-1, b: int 0..1, c: uniform 0..1, d: log 2..64, params: {seed: [1]}";
+    let fields = "+opt.lr: LOG 1e-5 .. 1e-1, b: int 0..1, c: uniform 0..1, d: log 2..64, \
+                  params: {seed: [1]}";
     let spec = JobSpec::from_yaml(&search(&format!("{fields}, seed: 7, samples: 60"))).unwrap();
     let json = spec.to_json();
     for part in [
@@ -31,6 +32,7 @@ fn each_mistake_is_one_error_with_its_fix() {
         (search("a: 0.1..0.2, sample: 9"), "write samples"),
         (search("a: [1], seed: [1, 2]"), "params: {seed"),
         (search("a: {min: 1, max: 2}"), "log 1e-5..1e-1"),
+        (search("a: ['1,2'], pass: hydra"), "for a list"),
         (search("a: 0..1"), "0.0..1.0"),
         (search("a: 0...5"), "0.0..0.5"),
         (search("a: 2..1"), "lower end first"),

@@ -96,7 +96,13 @@ impl State {
     ) {
         let Job { plan, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&plan.search, search) else { return };
-        for task in search.report(&policy.objective, task, report) {
+        let decided = search.report(&policy.objective, task, report);
+        self.apply_decisions(context, id, decided);
+    }
+
+    /// Pauses, stops or continues the tasks of trials, as their status says.
+    fn apply_decisions(&mut self, context: &mut Context, id: JobId, trials: Vec<TaskIndex>) {
+        for task in trials {
             let (job, range) = (&self.jobs[id], TaskRange::one(task));
             let status = job.trial(task).map(|trial| trial.status);
             if status == Some(TrialStatus::Paused) {
@@ -111,8 +117,12 @@ impl State {
         }
     }
 
-    /// Cancels the trials that can no longer run.
+    /// Promotes trials in place of failed ones, and cancels those that can no longer run.
     pub(super) fn settle_search(&mut self, context: &mut Context, id: JobId) {
+        let Job { plan, search, .. } = &mut self.jobs[id];
+        let (Some(policy), Some(search)) = (&plan.search, search) else { return };
+        let promoted = search.fill_places(&policy.objective);
+        self.apply_decisions(context, id, promoted);
         let job = &self.jobs[id];
         let Some(search) = &job.search else { return };
         let (abort, range) = (self.abort_due(job, context.now_ms), job.tasks.range());

@@ -4,8 +4,9 @@
 //! Of the `n` trials that have reached a rung, the best `max(1, n / factor)` are promoted. Trials
 //! that tie for the last of these places are promoted only while fewer than that many have been.
 //! So a metric that is flat at a rung neither stops all trials nor promotes all.
+//! A trial that can no longer win ranks last at every rung, which frees its places.
 
-use super::{Objective, Search, TrialReport, TrialStatus};
+use super::{Objective, Search, Trial, TrialReport, TrialStatus};
 use crate::limits::SEARCH_RUNGS_MAX;
 use crate::mutant;
 use minicbor::{Decode, Encode};
@@ -31,6 +32,18 @@ impl Halving {
         let next = |step: &u64| step.checked_mul(self.factor.into());
         let steps = std::iter::successors(Some(u64::from(self.min_steps)), next);
         steps.take(SEARCH_RUNGS_MAX).take_while(|rung| *rung <= step).count()
+    }
+}
+
+impl Trial {
+    /// Whether it has failed, diverged or been canceled.
+    fn is_disqualified(&self) -> bool {
+        match self.status {
+            TrialStatus::Failed | TrialStatus::Cancelled => true,
+            TrialStatus::Completed => !self.has_result(),
+            TrialStatus::Stopped => self.rungs.last().is_some_and(|score| !score.is_finite()),
+            TrialStatus::Active | TrialStatus::Paused => false,
+        }
     }
 }
 
@@ -68,15 +81,28 @@ impl Search {
         decided
     }
 
+    /// Promotes paused trials to the places of disqualified ones, and returns them.
+    pub fn fill_places(&mut self, objective: &Objective) -> Vec<TaskIndex> {
+        let Some(halving) = objective.halving.filter(|it| it.pauses) else { return Vec::new() };
+        let disqualified = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
+        let rungs = disqualified.map(|(_, trial)| trial.rungs.len()).max().unwrap_or(0);
+        (0..rungs).flat_map(|rung| self.promote(objective, halving, rung)).collect()
+    }
+
     /// Promotes the trials that wait at a rung and are among its best.
     fn promote(&mut self, objective: &Objective, halving: Halving, rung: usize) -> Vec<TaskIndex> {
-        let trials = self.trials.iter();
-        let mut field: Vec<_> = trials
-            .filter_map(|(task, it)| Some((objective.cost(*it.rungs.get(rung)?), *task, it)))
-            .collect();
+        let cost = |trial: &Trial| {
+            let score = *trial.rungs.get(rung)?;
+            Some(if trial.is_disqualified() { u64::MAX } else { objective.cost(score) })
+        };
+        let mut field: Vec<_> =
+            self.trials.iter().filter_map(|(task, it)| Some((cost(it)?, *task, it))).collect();
         field.sort_by_key(|(cost, ..)| *cost);
         let places = (field.len() / halving.factor.max(2) as usize).max(1);
-        let earlier = field.iter().filter(|(.., it)| usize::from(it.passed) > rung).count();
+        let earlier = field
+            .iter()
+            .filter(|(.., it)| usize::from(it.passed) > rung && !it.is_disqualified())
+            .count();
         let (cutoff, mut promoted) = (field[places - 1].0, Vec::new());
         for (cost, task, trial) in field.iter().take_while(|(cost, ..)| *cost <= cutoff) {
             let waits = trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;

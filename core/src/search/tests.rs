@@ -25,7 +25,10 @@ fn oracle(trials: &mut [(Vec<f64>, TrialStatus, usize)], at: usize, loss: f64, h
     let rung = trials[at].0.len();
     trials[at].0.push(if loss.is_finite() { loss } else { f64::INFINITY });
     trials[at].1 = Paused;
-    let losses: Vec<f64> = trials.iter().filter_map(|it| it.0.get(rung).copied()).collect();
+    let diverged = |losses: &[f64]| losses.contains(&f64::INFINITY);
+    let at_rung =
+        |all: &[f64]| all.get(rung).map(|it| if diverged(all) { f64::INFINITY } else { *it });
+    let losses: Vec<f64> = trials.iter().filter_map(|it| at_rung(&it.0)).collect();
     let places = 1.max(losses.len() / halving.factor as usize);
     for takes_ties in [false, true] {
         for task in 0..trials.len() {
@@ -35,7 +38,7 @@ fn oracle(trials: &mut [(Vec<f64>, TrialStatus, usize)], at: usize, loss: f64, h
             };
             let better = losses.iter().filter(|it| *it < own).count();
             let equal = losses.iter().filter(|it| *it == own).count();
-            let promoted = trials.iter().filter(|it| it.2 > rung).count();
+            let promoted = trials.iter().filter(|it| it.2 > rung && !diverged(&it.0)).count();
             if better + equal <= places || takes_ties && better < places && promoted < places {
                 (trials[task].1, trials[task].2) = (Active, rung + 1);
             }

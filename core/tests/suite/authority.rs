@@ -341,7 +341,9 @@ fn a_foreign_job_is_like_an_absent_one() {
     for letter in ['f', 'e'] {
         let actor = cast.actors.iter().find(|(it, _)| *it == letter).unwrap().1;
         let pairs = job_commands(&cast, cast.job).into_iter().zip(job_commands(&cast, absent));
-        for (foreign, missing) in pairs {
+        let is_internal =
+            |it: &Command| matches!(it, Command::Job(JobCommand::AdvanceSearch { .. }));
+        for (foreign, missing) in pairs.filter(|(it, _)| !is_internal(it)) {
             let foreign = cast.lab.refused(actor, foreign);
             let missing = cast.lab.refused(actor, missing);
             assert_eq!(foreign, Rejection::NotFound(Object::Job(cast.job)));

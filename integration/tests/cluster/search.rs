@@ -47,7 +47,11 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
         assert!(cluster.yard(command).ok().out.contains("model 3"), "{command:?}");
     }
     assert!(
-        cluster.yard(&["why", "tune[2]"]).ok().out.contains("stopped early: loss was 7 at step 2")
+        cluster
+            .yard(&["why", "tune[2]"])
+            .ok()
+            .out
+            .contains("at rung 1; its last loss was 7, at step 2")
     );
     cluster.yard(&["logs", "last:best"]).exits(64).says(&["is not a search"]);
 }
@@ -84,6 +88,32 @@ fn a_promoted_trial_repeats_no_step() {
 }
 
 #[test]
+fn a_paused_trial_takes_the_place_of_a_failed_one() {
+    let cluster = Cluster::start(1);
+    let script = format!(
+        "[ $X = 1 ] || until grep -qs '1 3' trial-0; do sleep 0.02; done\n{RESUMABLE}
+         [ $X = 2 ] || {{ until [ -e fail ]; do sleep 0.02; done; exit 3; }}"
+    );
+    let fields = format!("{CHECKPOINTS}\nresources: {{cpus: 0.1}}");
+    let job = start(&cluster, &format!("x: 1..2, {PAUSE}"), &fields, &script);
+    await_true("the worse trial is paused", || ranking(&cluster, &job).contains("2:Paused"));
+    fs::write(cluster.home.work().join("fail"), "").unwrap();
+    cluster.yard(&["wait", &job]).ok();
+    assert_eq!(ranking(&cluster, &job), "2:Succeeded@3 1:Failed@3");
+}
+
+#[test]
+fn searches_do_not_share_checkpoints() {
+    let cluster = Cluster::start(1);
+    for values in ["x: [1, 2]", "x: [3, 4]"] {
+        let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
+        let job = start(&cluster, values, "checkpoint: {dir: saved}", script);
+        cluster.yard(&["wait", &job]).ok();
+        assert!(!cluster.yard(&["show", &job]).ok().out.contains('\u{fffd}'));
+    }
+}
+
+#[test]
 fn parameters_are_arguments_that_no_shell_reads() {
     let cluster = Cluster::start(1);
     for (pass, expected) in
@@ -96,6 +126,14 @@ fn parameters_are_arguments_that_no_shell_reads() {
         let job = run(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
         assert!(cluster.yard(&["logs", &format!("{job}:best")]).ok().out.contains(expected));
     }
+}
+
+#[test]
+fn csv_columns_have_distinct_names() {
+    let cluster = Cluster::start(1);
+    let job = start(&cluster, "loss: [mse], step: [1]", "hold: true", "true");
+    let csv = cluster.yard(&["results", &job, "-ocsv"]).ok().out;
+    assert_eq!(csv.lines().next(), Some("job,task,state,loss,step,loss_,step_"));
 }
 
 #[test]
@@ -133,7 +171,7 @@ fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
     assert!(cluster.json(&["show", &job])["search"]["gpu_hours"].as_f64().unwrap() >= 0.0002);
 }
 
-/// Kills a coordinator and an agent three times during a search. The trials' own files show what ran.
+/// Kills a coordinator and an agent three times during a search. The trials' files show what ran.
 fn survive_kills(cluster: &Cluster, seed: usize) {
     let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSE}");
     let job = start(

@@ -5,7 +5,7 @@
 //!
 //! - **P1**: a job whose submission was answered is never lost, and ends in exactly one terminal
 //!   state: [`acked_submissions_survive`], [`requests_idempotent`], [`one_terminal_state`],
-//!   [`cancel_sticks`], [`every_job_ends`]
+//!   [`cancel_sticks`], [`every_job_ends`], [`trials_once`]
 //! - **P2**: a task has one attempt with effect; what was replaced is stopped, and its reports
 //!   count no more: [`attempts_rise`], [`start_once`], [`fences_rise`], [`reaped_before_granted`],
 //!   [`no_overlap_strict`], [`fenced_overlap_bounded`], [`checkpoints_fenced`]

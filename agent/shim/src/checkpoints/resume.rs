@@ -39,7 +39,8 @@ pub(super) fn prepare(order: &Order) -> Result<Resume, Failure> {
 fn shared_files_note(order: &Order) -> Option<String> {
     let entries = fs::read_dir(&order.root).ok().filter(|_| order.node_rank == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let other = names.find(|name| !name.starts_with("task-") && !name.starts_with('.'))?;
+    let other =
+        names.find(|name| !["task-", "search-", "."].iter().any(|it| name.starts_with(it)))?;
     Some(format!(
         "this task has its own directory, {}, and does not use {}/{other}; to share one directory \
          between all tasks, set checkpoint.per_task: false",

@@ -39,6 +39,10 @@ impl Sandbox {
     ) -> PathBuf {
         let root = Path::new(&*checkpoint.dir);
         self.attempt_checkpoints(task, attempt).unwrap_or_else(|| match checkpoint.per_task {
+            // The same index of another search has other parameters.
+            true if self.launch.trial.is_some() => {
+                root.join(format!("search-{}/task-{task}", self.orders.assignment.job))
+            }
             true => root.join(format!("task-{}", self.orders.assignment.shown(task))),
             false => root.into(),
         })

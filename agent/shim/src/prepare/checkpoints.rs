@@ -1,14 +1,12 @@
 //! Prepares a job with checkpoints: `yard` to report them with, their directory, and the checkpoint
 //! to resume from.
 
-use super::{Step, StepProgram, scripts};
+use super::{Step, StepProgram, create_directory, scripts};
 use crate::launch::Sandbox;
 use crate::limits::CHECKPOINT_DIR_MS;
-use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
+use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::Checkpoint;
-
-const FIX: &str = "yard: checkpoint.dir must be writable by the user who runs the job";
 
 pub(super) struct Checkpoints;
 
@@ -29,7 +27,6 @@ impl Step for Checkpoints {
         scripts::write(&directory.join("yard"), &text, 0o500, &sandbox.account)
     }
 
-    /// As the job's user, with its volumes, and where storage that hangs holds up nobody.
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
         // Otherwise the job creates it. In an image it would be deleted with the attempt.
@@ -40,18 +37,7 @@ impl Step for Checkpoints {
             return Ok(None);
         };
         let path = sandbox.checkpoint_directory(checkpoint, task, attempt);
-        // A path that is refused is the job's mistake. Storage that hangs is none: the attempt is
-        // tried again, as for a volume.
-        let line = format!("mkdir -p -- \"$0\" || {{ echo '{FIX}' >&2; exit {EXIT_JOB_ERROR}; }}");
-        let words = ["/bin/sh", "-c", &line, &path.to_string_lossy()];
-        Ok(Some(StepProgram {
-            process: sandbox.tool(&words)?,
-            name: "mkdir for the attempt's checkpoint directory",
-            timeout_ms: CHECKPOINT_DIR_MS,
-            late: format!("checkpoint.dir did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
-            step: PrepareStep::Mount,
-            explains: true,
-        }))
+        create_directory(sandbox, self.name(), &path.to_string_lossy()).map(Some)
     }
 }
 

@@ -132,6 +132,7 @@ fn shown(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareEr
     let shared = launch.variables.iter().filter(|one| *one.name == *SHARED_TEMP);
     paths.extend(shared.map(|one| PathBuf::from(&*one.value)));
     paths.extend(launch.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
+    paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output)));
     if launch.secrets.iter().any(|secret| !secret.as_value) {
         paths.extend(Place::of(Path::new(&orders.settings.root), orders.id).map(|at| at.files()));
     }

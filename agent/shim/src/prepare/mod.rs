@@ -10,6 +10,7 @@
 //! All of it but `undo` runs in the shim: looking a user up or making a control group may take its
 //! time, and none of it may hold up the agent.
 
+mod batch;
 mod checkpoints;
 mod code;
 mod command;
@@ -35,10 +36,11 @@ mod wrappers;
 pub use namespaces::are_possible as namespaces_are_possible;
 
 use crate::launch::{Orders, Process, Sandbox};
+use crate::limits::CHECKPOINT_DIR_MS;
 use std::path::Path;
 use yard_agent_base::cache;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::shim_dir::log;
 use yard_common::cause::PrepareStep;
 use yard_core::locality::LocalityKey;
@@ -62,6 +64,7 @@ pub(crate) const STEPS: &[&dyn Step] = &[
     &wrappers::Wrappers,
     &output_directory::OutputDirectory,
     &checkpoints::Checkpoints,
+    &batch::BatchOutput,
     &shared::Shared,
     &inputs::Find,
     &inputs::CopyPublic,
@@ -156,4 +159,23 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
 /// Takes away what all steps have made.
 pub fn undo(left: &Finished<'_>) {
     STEPS.iter().rev().for_each(|step| step.undo(left));
+}
+
+/// Creates the directory that a job field names, as the job's user and with its volumes.
+fn create_directory(
+    sandbox: &Sandbox,
+    field: &str,
+    path: &str,
+) -> Result<StepProgram, PrepareError> {
+    // A refused path is the job's mistake. If the storage hangs, the attempt is retried.
+    let fix = format!("yard: {field} must be writable by the user who runs the job");
+    let line = format!("mkdir -p -- \"$0\" || {{ echo '{fix}' >&2; exit {EXIT_JOB_ERROR}; }}");
+    Ok(StepProgram {
+        process: sandbox.tool(&["/bin/sh", "-c", &line, path])?,
+        name: "mkdir",
+        timeout_ms: CHECKPOINT_DIR_MS,
+        late: format!("{field} did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
+        step: PrepareStep::Mount,
+        explains: true,
+    })
 }

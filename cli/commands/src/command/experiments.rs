@@ -106,6 +106,9 @@ async fn runs_of<'a>(session: &Session, job: &'a v1::Job) -> Result<Vec<Run<'a>>
     }
     let details = session.client.job(v1::GetJobRequest { job_id: job.id }).await?;
     let (spec, mut runs) = (JobSpec::from_json(&details.spec).ok(), Vec::new());
+    if spec.is_none() {
+        say(&format!("note: cannot read the parameters of job {}; upgrade this client", job.id));
+    }
     for group in inspect::task_runs(session, job.id, &[]).await? {
         let range = group.tasks.unwrap_or_default();
         for task in range.first..range.first.saturating_add(range.len) {

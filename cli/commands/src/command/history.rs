@@ -48,7 +48,7 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
     let (since_wall_ms, until_wall_ms) = period(args.since, args.until)?;
     let (user, mut object) = (args.user.clone().unwrap_or_default(), args.object.join(" "));
     if let Some(job) = object.strip_prefix("job ") {
-        object = format!("job {}", resolve_one(session, job).await?.job);
+        object = format!("job {}", resolve_one(session, job).await?.whole("audit")?);
     }
     let request = v1::AuditRequest { page: None, user, object, since_wall_ms, until_wall_ms };
     let page = async |page| {

@@ -176,9 +176,22 @@ pub(super) async fn latest(session: &Session, jobs: &[u64]) -> Vec<v1::TaskMetri
 
 /// The first few distinct warnings of tasks.
 pub(super) fn warnings<'a>(tasks: impl IntoIterator<Item = &'a v1::TaskMetrics>) -> Vec<String> {
-    let all: BTreeSet<&String> = tasks.into_iter().flat_map(|task| &task.warnings).collect();
-    let word = |text: &String| format!("metrics: {}", yard_present::text::harmless(text));
-    all.into_iter().take(WARNINGS_MAX).map(word).collect()
+    let (mut all, mut count) = (BTreeMap::<&String, Vec<_>>::new(), 0);
+    for task in tasks {
+        task.warnings.iter().for_each(|text| all.entry(text).or_default().push(task));
+        count += 1;
+    }
+    let line = |(text, tasks): (&String, Vec<&v1::TaskMetrics>)| {
+        let field = if text.starts_with("batch") { "" } else { "metrics: " };
+        let v1::TaskMetrics { job_id, task, .. } = tasks[0];
+        let scope = match tasks.len() {
+            all if all == count => String::new(),
+            1 => format!(" (in {job_id}[{task}])"),
+            some => format!(" (in {job_id}[{task}] and {} more)", some - 1),
+        };
+        format!("{field}{}{scope}", yard_present::text::harmless(text))
+    };
+    all.into_iter().take(WARNINGS_MAX).map(line).collect()
 }
 
 /// Prints a table with a column per metric inserted at `at`. `tasks` has an entry per row.

@@ -38,6 +38,7 @@ impl Candidate {
             }
         }
         elsewhere.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
+        elsewhere.extend(spec.batch.as_ref().map(|batch| batch.output.to_string()));
         let volumes = spec.mounts.iter().filter(|mount| !mount.read_only);
         elsewhere.extend(volumes.map(|mount| mount.path.to_string()));
         elsewhere.sort();
@@ -111,6 +112,11 @@ async fn candidate(session: &Session, one: &SelectedJob) -> Result<Candidate, Fa
             exit::REFUSED,
             message,
             format!("cancel it first: yard cancel {job_id}"),
+        ));
+    }
+    if answer.search.is_some_and(|search| search.has_best) {
+        say(&format!(
+            "note: a search that extends job {job_id} also loses the files of its trials"
         ));
     }
     Ok(Candidate::new(&job, &answer.spec))

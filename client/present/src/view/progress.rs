@@ -49,7 +49,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
         (batch.failed > 0)
             .then(|| format!("{} failed; see {place}", text::count(batch.failed.into(), "item"))),
         (workers > 0).then(|| {
-            format!("{} failed; see yard why {}", text::count(workers.into(), "worker"), job.id)
+            format!("{} failed; see yard logs {}", text::count(workers.into(), "worker"), job.id)
         }),
         (job.ended.is_some() && !batch.merged && batch.done > 0).then(|| {
             format!(

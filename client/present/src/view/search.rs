@@ -121,12 +121,13 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
     ))
 }
 
-/// The table of the best trials, followed by running ones.
+/// The table of the best trials, followed by running ones, without colors.
 #[must_use]
 pub fn leaderboard(search: &SearchStatus) -> String {
     let running = search.trials.iter().skip(LEADERS).filter(|it| it.state() == TrialState::Running);
     let trials = search.trials.iter().take(LEADERS).chain(running.take(LEADERS)).cloned().collect();
-    listing(&SearchStatus { trials, ..search.clone() }, Format::Table).render(Format::Table)
+    let listing = listing(&SearchStatus { trials, ..search.clone() }, Format::Table);
+    anstream::adapter::strip_str(&listing.render(Format::Table)).to_string()
 }
 
 /// What the search decided for a task, if that is why it does not run.
@@ -138,10 +139,13 @@ pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
     let (metric, value, step) = (&search.metric, number(trial.value?), trial.step);
     let outcome = match trial.state() {
         TrialState::Stopped => "stopped early",
-        TrialState::Paused => "paused until enough worse trials have reported",
+        TrialState::Paused => "paused, until enough worse trials have reported,",
         _ => return None,
     };
-    Some(format!("the trial was {outcome}: {metric} was {value} at step {step}"))
+    let rung = trial.rungs_passed + 1;
+    Some(format!(
+        "the trial was {outcome} at rung {rung}; its last {metric} was {value}, at step {step}"
+    ))
 }
 
 pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
@@ -154,7 +158,7 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
             warnings.push(format!("{count} {problem}; {fix} '{}[{first}]'", job.id));
         }
     };
-    warn(|it| it.state() == TrialState::Failed, "failed", "see yard why");
+    warn(|it| it.state() == TrialState::Failed, "failed", "see yard logs");
     warn(
         |it| it.state() == TrialState::Succeeded && it.value.is_none(),
         &format!("never reported {metric} from rank 0, or from metrics.rank"),

@@ -9,7 +9,7 @@ use super::json::Json;
 use super::nearest::nearest;
 use super::problem::Issue;
 use super::scalar::Count;
-use super::text::Word;
+use super::text::{Text, Word};
 use super::tree::{Key, Node, Value};
 use super::walk::{Detail, MapView, Outline, Part, Walk};
 use crate::ErrorCode;
@@ -140,7 +140,7 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if is_grid && search.samples.is_some() {
         ("samples", "a grid runs every combination".into(), "remove samples, or method")
     } else if search.samples.is_none() && (!is_grid || count == 0 || search.extends.is_some()) {
-        let message = "only a new grid of lists and linear integer ranges needs no samples";
+        let message = "the number of trials is missing; only a grid search can omit it";
         ("samples", message.into(), "add samples: 20, with method: random or tpe")
     } else if count > SEARCH_TRIALS_MAX {
         let message = format!("the grid has more than {SEARCH_TRIALS_MAX} combinations");
@@ -148,6 +148,9 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if search.bytes() > SEARCH_BYTES_MAX {
         let message = format!("the values of {count} trials exceed {SEARCH_BYTES_MAX} bytes");
         ("params", message, "use shorter values, or fewer trials")
+    } else if let Some(value) = ambiguous_override(search) {
+        let message = format!("Hydra would read {value:?} as several values");
+        ("pass", message, r#"write "[a,b]" for a list, or "'a,b'" for a string"#)
     } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
         ("max_gpu_hours", "the limit is out of range".into(), "write a positive number up to 1e8")
     } else {
@@ -160,6 +163,17 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let (at, value) = map.get(key).map_or((map.at, String::new()), |it| (&it.at, it.shown()));
     let issue = Issue::new(ErrorCode::OutOfRange, message, fix);
     walk.within(key, |walk| walk.report(at, value, issue));
+}
+
+/// A value with a comma that is neither quoted nor in brackets.
+fn ambiguous_override(search: &Search) -> Option<&str> {
+    let choices = search.params.iter().flat_map(|it| match &it.distribution {
+        Distribution::Choice(values) if search.pass == Pass::Hydra => values.as_slice(),
+        Distribution::Choice(_) | Distribution::Range { .. } => &[],
+    });
+    choices
+        .map(Text::as_str)
+        .find(|it| it.contains(',') && !it.contains(['[', '{', '\'', '"', '\\']))
 }
 
 /// The error for an entry that is evidently meant otherwise than it would be read.

@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_values_in_every_version() {
         let fields = "lr: log 1e-5..1e-1, samples: 3, seed: 7";
-        assert_eq!(rows(fields), ["PIN"]);
+        assert_eq!(rows(fields), ["0.004855", "8.89e-5", "0.0001922"]);
         assert_eq!(rows(&format!("a: [x], {fields}"))[2], format!("x {}", rows(fields)[2]));
         assert_ne!(rows(&format!("{fields}0")), rows(fields));
     }
@@ -183,7 +183,8 @@ mod tests {
     fn tpe_beats_random_search_and_repeats_no_trial() {
         let best = |method, seed| {
             let search = search(&format!(
-                "a: log 1e-6..1, b: 0..40, c: [0, 1, 2], samples: 60, method: {method}, seed: {seed}"
+                "a: log 1e-6..1, b: 0..40, c: [0, 1, 2], samples: 60, method: {method}, \
+                 seed: {seed}"
             ));
             let (mut ranking, loss_of) = (Vec::new(), |it: &Trial| it.last.unwrap().score.get());
             for task in 0..60 {

@@ -165,10 +165,8 @@ fn metrics_are_reported_and_read_from_files_in_an_image() {
 fn a_batch_worker_runs_in_an_image() {
     let (cluster, reference) = start();
     let (jobs, work) = (Jobs(&cluster.home), cluster.home.work());
-    cluster.yard(&["mount", "create", "work", "local", work.to_str().unwrap()]).ok();
     std::fs::write(work.join("in.txt"), "a").unwrap();
-    let batch =
-        "mounts: [{name: work, path: /mnt/w}]\nbatch: {items: /mnt/w/in.txt, output: /mnt/w/out}";
+    let batch = "code: .\nbatch: {items: in.txt, output: out}";
     let script = r#"read line; echo '{"id": 1, "results": [7]}'"#;
     jobs.end(&jobs.submit(&format!("image: '{reference}'\n{batch}"), script));
     let results = std::fs::read_to_string(work.join("out/results.jsonl")).unwrap();

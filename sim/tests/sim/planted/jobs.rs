@@ -17,6 +17,7 @@ planted! {
     "pending_reason_matches": an_explanation_by_which_machines_are_full,
     "pending_reason_matches": an_explanation_that_forgets_a_plan,
     "every_job_ends": a_job_that_is_left_behind,
+    "trials_once": a_trial_that_starts_without_parameters,
 }
 
 fn a_job_that_is_lost() -> Found {
@@ -180,4 +181,11 @@ fn a_job_that_is_left_behind() -> Found {
     assert_eq!(unfinished(&lab.state), None);
     lab.submit(1, |_| ());
     unfinished(&lab.state).map(|_| "every_job_ends")
+}
+
+fn a_trial_that_starts_without_parameters() -> Found {
+    let mut lab = Lab::new();
+    let job = lab.submit(1, |_| ());
+    lab.state.jobs[job].search = Some(Box::default());
+    Shown::begun().facts(vec![granted_to(job, 1)], &lab.state)
 }

@@ -17,6 +17,13 @@ pub(super) fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     rest.trim_start_matches(SPACE).is_empty().then_some(parts)
 }
 
+/// Whether a valid text has a number that strict parsers reject.
+pub(super) fn has_non_finite(text: &str) -> bool {
+    (text.contains("NaN") || text.contains("Infinity"))
+        && (text.starts_with(['N', 'I', '-'])
+            || parts(text).into_iter().flatten().any(|part| has_non_finite(part.value)))
+}
+
 /// A text as a JSON string.
 pub(super) fn quote(text: &str) -> String {
     let mut json = String::with_capacity(text.len() + 2);

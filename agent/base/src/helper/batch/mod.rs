@@ -61,7 +61,7 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     // It loads its model while the items are listed.
     let mut program = Program::start(command, settings.timeout)?;
     let mut scorer = Scorer::new(settings.retries, |items: &[String]| program.score(items));
-    let (mut listed, mut failed) = (0, 0);
+    let (mut listed, mut failed, mut has_warned) = (0, 0, false);
     loop {
         let sent = (&shim).write_all(format!("{listed} {failed}\n").as_bytes());
         let line = sent.ok().and_then(|()| grants.next()?.ok()).unwrap_or_default();
@@ -70,6 +70,14 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         let store = Store::new(&settings.output, settings.job, list, settings.size);
         let mut score = |batch| {
             let outcomes = scorer.score(&store.items(batch)?, &|| store.samples())?;
+            if !has_warned
+                && outcomes.iter().flat_map(|it| &it.result).any(|it| json::has_non_finite(it))
+            {
+                has_warned = true;
+                warn(
+                    "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
+                );
+            }
             store.save(batch, &outcomes)
         };
         match unit {

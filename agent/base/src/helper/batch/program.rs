@@ -57,12 +57,13 @@ impl Program {
                     }
                     (_, Some(status)) => format!("the program failed with {status}"),
                     _ if start.elapsed() >= self.timeout => {
-                        "the program exceeded batch.timeout".into()
+                        "no reply within batch.timeout; raise it, or check that stdout is flushed"
+                            .into()
                     }
                     (Err(cause), None) => {
                         if start.elapsed() >= HINT_AFTER && std::mem::take(&mut needs_hint) {
                             warn(&format!(
-                                "the first reply took over 30 s; if none comes, {FORMAT}"
+                                "batch: no first reply after 30 s; if none comes, {FORMAT}"
                             ));
                         }
                         if cause == RecvTimeoutError::Disconnected {

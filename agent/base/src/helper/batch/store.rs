@@ -69,7 +69,9 @@ impl Store {
             })
         })?;
         if count == 0 {
-            return Err(error(format!("batch.items, {source}, has no items; check the path")));
+            let fix =
+                if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
+            return Err(error(format!("batch.items, {source}, has no items; {fix}")));
         }
         offsets[0] = count.into();
         self.write(&self.list.join("index"), |file| {
@@ -189,6 +191,13 @@ impl Store {
 
     fn open(&self, name: &str) -> io::Result<File> {
         let path = self.list.join(name);
+        if !path.exists() && self.results.exists() {
+            return Err(error(format!(
+                "{} is complete, and this job's list of items is gone; if the cluster was restored \
+                 from a backup, the job had already finished, and these are its results",
+                self.results.display()
+            )));
+        }
         let fix = "batch.output must be on a volume or share that all nodes mount";
         let opened = self.wait(|| File::open(&path)).map_err(cannot("read", &path));
         opened.map_err(|cause| error(format!("{cause}; {fix}")))

@@ -30,6 +30,7 @@ fn json_validation_agrees_with_serde() {
     }
     let parts = json::parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
     assert!(parts.iter().map(|it| it.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
+    assert!(json::has_non_finite("[[-Infinity]]") && !json::has_non_finite(r#"[-1, "NaN"]"#));
     assert!(json::parts(&"[".repeat(1_000_000)).is_none());
     let text = "a\"\\\n\u{2028}é";
     assert_eq!(serde_json::from_str::<String>(&json::quote(text)).unwrap(), text);
@@ -154,6 +155,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     assert!(results.lines().map(item).eq(numbers(0..5)));
     assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
     assert!(!output.join(".yard-7").exists());
+    assert!(store.items(0).unwrap_err().to_string().contains("had already finished"));
     let refused = rival.merge(&mut |batch| score(&rival, batch)).unwrap_err();
     assert!(refused.to_string().contains("already exists"));
 }

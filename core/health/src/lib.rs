@@ -9,6 +9,8 @@
 //! **Invariants:** an error that nobody knows takes the GPU out of use once it is idle, and never
 //! ends an attempt. A condition that comes and goes from one look to the next is not told. What
 //! bars a GPU says how it ends: by itself, by a check, or with the next boot.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 mod condition_tracker;
 mod reading;

@@ -6,11 +6,16 @@
 use super::reading::{Answer, Reading};
 use super::recovery::repairs;
 use super::xid::{Rules, Verdict, decide, rule_of};
-use crate::command::Condition;
-use crate::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX, GPU_FAULT_WINDOW_MS, GPU_FAULTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::gpu::GpuDevice;
+use yard_core::command::Condition;
+use yard_core::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX};
+
+/// Faults of GPUs that an agent remembers; the oldest are forgotten first.
+const GPU_FAULTS_MAX: usize = 1_024;
+/// How long a fault of a GPU counts, in milliseconds: a day.
+const GPU_FAULT_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// What a condition is of: the kind, and the device if it is about one.
 type Key = (ConditionKind, Option<u16>);

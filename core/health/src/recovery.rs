@@ -1,8 +1,8 @@
 //! Recovery of GPUs: what the driver says that one needs, and what follows from it.
 
 use super::reading::Reading;
-use crate::command::Condition;
 use yard_common::condition::ConditionKind;
+use yard_core::command::Condition;
 
 /// What the driver says that a GPU needs, as NVML numbers it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

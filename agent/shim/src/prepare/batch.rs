@@ -1,0 +1,19 @@
+//! Creates `batch.output` before an image is mounted. The image shows only paths of the node that
+//! exist, and results in its own file system would be deleted with the attempt.
+
+use super::{Step, StepProgram, create_directory};
+use crate::launch::Sandbox;
+use yard_agent_base::prepare_error::PrepareError;
+
+pub(super) struct BatchOutput;
+
+impl Step for BatchOutput {
+    fn name(&self) -> &'static str {
+        "batch.output"
+    }
+
+    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let worker = sandbox.launch.worker.as_ref().filter(|_| sandbox.launch.image.is_some());
+        worker.map(|it| create_directory(sandbox, self.name(), &it.output)).transpose()
+    }
+}
