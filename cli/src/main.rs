@@ -1,9 +1,19 @@
-//! `yard`: the one binary. All of it is in the library beside it.
+//! `yard`: the one binary. On systems other than Linux, it has only the client commands.
+
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
-use yard_coordinator::Build;
 
+#[cfg(target_os = "linux")]
 fn main() -> ExitCode {
-    yard_program::main(Build::CURRENT)
+    yard_program::main(yard_coordinator::Build::CURRENT)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> ExitCode {
+    let version = env!("CARGO_PKG_VERSION");
+    let check_registry_login =
+        |_: &[u8], _: &str| Err("can be checked only by yard on Linux".into());
+    let program = yard_cli::Program { settings: &[], check_registry_login };
+    yard_cli::start(version, version, |cli| yard_cli::run(cli, program))
 }

@@ -69,6 +69,10 @@ pub const JOB: &[Group] = &[
                 "The attempt's private `/tmp` if it has one, or else `tmp` in the scratch \
                  directory.",
             ),
+            (
+                "PYTHONPATH",
+                "Ends with the directory of [`yardwork`](../python-sdk.md#inside-a-job).",
+            ),
             ("PYTHONUNBUFFERED", "`1`"),
             (
                 "OMP_NUM_THREADS",
@@ -155,6 +159,10 @@ pub const JOB: &[Group] = &[
                 "YARD_LOG_DIR",
                 "The directory with the attempt's logs on this node. Only the job's user can \
                  read it; others use `yard logs`.",
+            ),
+            (
+                "YARD_SEARCH_METRIC",
+                "In a [search](../search.md), the metric that ranks the trials.",
             ),
             ("YARD_METRICS_SOCKET", "The Unix socket that accepts [metrics](../metrics.md)."),
             (
@@ -309,6 +317,11 @@ pub const TOOLS: &[Group] = &[
         introduction: "These configure the `yard` program. Flags take precedence over them.",
         rows: &[
             ("YARD_CONTEXT", "The [context](../configuration.md) to use."),
+            (
+                "YARD_ERROR_FORMAT",
+                "With `json`, an error is one line on stderr: an object whose `yard_error` has \
+                 `code`, `message`, `fix` and `problems`.",
+            ),
             ("YARD_ADDR", "Coordinator addresses that override the context's, as `HOST:PORT,...`."),
             (
                 "YARD_CREDENTIAL YARD_CREDENTIAL_FILE",

@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import numpy as np
-
 import digits
+import numpy as np
 
 
 def main() -> None:

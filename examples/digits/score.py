@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import sys
 
-import numpy as np
-
 import digits
+import numpy as np
 
 
 def main() -> None:

@@ -7,9 +7,8 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
-
 import digits
+import numpy as np
 from digits import Floats, Images
 
 

@@ -38,7 +38,11 @@ import sys
 for line in sys.stdin:
     print(line.replace("items", "results", 1), end="", flush=True)
 """
-ENVIRONMENT = {"HF_HUB_DISABLE_TELEMETRY": "1", "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "0"}
+ENVIRONMENT = {
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "OMP_NUM_THREADS": "1",
+    "TOKENIZERS_PARALLELISM": "0",
+}
 Yard = Callable[..., str]
 
 
@@ -89,7 +93,9 @@ def by_hand(command: list[str], texts: list[str]) -> tuple[float, list[float]]:
             workers.append(subprocess.Popen(command, stdin=source, stdout=sink))
     if any(worker.wait() for worker in workers):
         sys.exit("a worker failed")
-    replies = (line for part in range(NODES) for line in Path(f"out{part}").read_text().splitlines())
+    replies = (
+        line for part in range(NODES) for line in Path(f"out{part}").read_text().splitlines()
+    )
     return time.monotonic() - start, [it for line in replies for it in json.loads(line)["results"]]
 
 

@@ -68,7 +68,10 @@ def run_optuna(seed: int) -> tuple[float, int]:
 
 
 def summarize(name: str, runs: list[tuple[float, int]]) -> None:
-    for unit, values in [("percent", [100 * it[0] for it in runs]), ("epochs", [float(it[1]) for it in runs])]:
+    for unit, values in [
+        ("percent", [100 * it[0] for it in runs]),
+        ("epochs", [float(it[1]) for it in runs]),
+    ]:
         figure(f"{name}_mean", statistics.mean(values), unit)
         figure(f"{name}_standard_deviation", statistics.stdev(values), unit)
 

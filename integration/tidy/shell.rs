@@ -5,8 +5,12 @@ use crate::repo::{self, File, Finding};
 const FIRST_LINE: &str = "#!/usr/bin/env bash";
 const STRICT: &str = "set -euo pipefail";
 
-/// Whether a file is a shell script.
+/// Whether a file is a bash script.
 fn is_script(file: &File) -> bool {
+    // It runs in jobs, whose images may lack bash.
+    if file.name() == "sshd.sh" {
+        return false;
+    }
     let first = file.text.lines().next().unwrap_or_default();
     file.has_extension("sh") || first.starts_with("#!") && first.contains("sh")
 }

@@ -25,12 +25,14 @@ impl AtomicFile {
     /// # Errors
     /// If it cannot be made there.
     pub fn create(folder: &Path, mode: u32) -> Result<AtomicFile, FileError> {
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let flags = OFlags::RDWR | OFlags::CLOEXEC;
+        #[cfg(target_os = "linux")]
+        let flags = flags | OFlags::TMPFILE;
         match openat(CWD, folder, flags, Mode::from_raw_mode(mode)) {
             Ok(file) => {
                 Ok(AtomicFile { file: file.into(), folder: folder.to_path_buf(), name: None })
             }
-            // Of old kernels and of file systems that cannot: the folder itself would be opened.
+            // Without support for unnamed files, as on macOS, the directory itself is opened.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL) => {
                 AtomicFile::with_a_name(folder, mode)
             }

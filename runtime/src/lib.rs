@@ -37,6 +37,7 @@ mod limits;
 pub mod mask;
 pub mod passphrase;
 pub mod reserved_space;
+#[cfg(target_os = "linux")]
 pub mod sd_notify;
 pub mod seal;
 pub mod shutdown;

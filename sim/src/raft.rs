@@ -314,8 +314,14 @@ impl World {
             unreachable!("only leaders append")
         };
         let lead_id = lead.id;
-        // What a deposed leader handed on has its time.
-        if let Some((envelope, _)) = commands.first().filter(|(by, _)| by.leader == lead_id) {
+        // A deposed leader's stamps do not count: it commits none, and forwards only old ones.
+        let is_deposed = self
+            .members
+            .iter()
+            .any(|it| matches!(&it.role, Role::Leader(other) if other.id > lead_id));
+        if let Some((envelope, _)) =
+            commands.first().filter(|(by, _)| by.leader == lead_id && !is_deposed)
+        {
             self.observe_stamp(envelope.stamp.cluster_ms);
         }
         let member = &mut self.members[at];

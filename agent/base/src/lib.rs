@@ -11,6 +11,7 @@
 //! - Disk use: `tree` walks and removes directories of users (docs/adr/0033), `disk` measures them,
 //!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.
 //! - `helper`: how a job calls its shim, also from inside an image.
+//! - `python_package`: the part of the Python SDK that every job can import.
 //! - `prepare_error`: why an assignment cannot be prepared.
 //! - `limits`: the limits that this crate enforces.
 #![forbid(unsafe_code)]
@@ -34,6 +35,7 @@ pub mod output_size;
 pub mod paths;
 pub mod prepare_error;
 pub mod process;
+pub mod python_package;
 pub mod search_path;
 pub mod secret_files;
 pub mod shim_dir;

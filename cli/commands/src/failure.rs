@@ -1,7 +1,9 @@
 //! Errors as the user reads them, with the exit codes that scripts read.
 
+use serde_json::json;
 use std::fmt::Write;
 use yard_client::ClientError;
+use yard_present::problems::Problem;
 use yard_present::text::harmless;
 use yard_sdk::error::chain;
 use yard_sdk::{Error, ErrorKind};
@@ -37,12 +39,20 @@ pub struct Failure {
     pub hint: String,
     /// The stable code, such as `Y2003`.
     pub code: Option<String>,
+    /// For an invalid job, each problem with its field.
+    pub problems: Vec<Problem>,
 }
 
 impl Failure {
     /// A failure without a code.
     pub fn new(exit: u8, message: impl Into<String>, hint: impl Into<String>) -> Failure {
-        Failure { exit, message: message.into(), hint: hint.into(), code: None }
+        Failure {
+            exit,
+            message: message.into(),
+            hint: hint.into(),
+            code: None,
+            problems: Vec::new(),
+        }
     }
 
     /// Something on the command line that cannot be.
@@ -53,6 +63,16 @@ impl Failure {
     /// Something of this machine that failed, with every cause.
     pub fn local(error: &dyn std::error::Error, hint: impl Into<String>) -> Failure {
         Failure::new(exit::REFUSED, chain(error), hint)
+    }
+
+    /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
+    pub fn to_json(&self) -> String {
+        let problems = self.problems.iter().map(|Problem { code, field, value, message, fix, .. }| {
+            json!({ "code": code, "field": field, "value": value, "message": message, "fix": fix })
+        });
+        let (Failure { code, message, hint, .. }, problems) = (self, Vec::from_iter(problems));
+        let error = json!({ "code": code, "message": message, "fix": hint, "problems": problems });
+        format!("{}\n", json!({ "yard_error": error }))
     }
 
     /// The lines for standard error.
@@ -85,7 +105,13 @@ impl From<Error> for Failure {
             | ErrorKind::Incomplete
             | ErrorKind::JobFailed => exit::REFUSED,
         };
-        Failure { exit, message: error.message, hint: error.fix, code: error.code }
+        Failure {
+            exit,
+            message: error.message,
+            hint: error.fix,
+            code: error.code,
+            problems: error.problems,
+        }
     }
 }
 

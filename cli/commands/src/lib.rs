@@ -20,6 +20,8 @@ pub mod output;
 mod output_writer;
 mod secret_value;
 pub mod session;
+mod start;
 mod terminal;
 
 pub use command::{Program, run};
+pub use start::start;

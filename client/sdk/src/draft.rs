@@ -22,6 +22,7 @@ use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems};
 use yard_present::problems;
 
 mod advice;
+mod attach;
 mod flags;
 mod inherit;
 mod rows;
@@ -131,7 +132,9 @@ pub fn read_with(
     load: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<UncheckedJob, Error> {
     let content = source.file.as_deref().map(&load).transpose()?;
-    assemble(source, content.as_deref(), load)?.within(SubmitContext::here())
+    assemble(source, content.as_deref(), load)?
+        .attach(&source.attach)?
+        .within(SubmitContext::here())
 }
 
 /// The part without files: `content` is that of the job file; `rows` reads a file of parameters.

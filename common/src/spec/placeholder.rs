@@ -57,6 +57,7 @@ pub const ENVIRONMENT_ONLY: &[&str] = &[
     "YARD_PYTHON_OVERLAY",
     "YARD_ROLE_RANK",
     "YARD_RSH",
+    "YARD_SEARCH_METRIC",
 ];
 
 /// Prefixes of variables that a job declares itself: parameters, inputs, outputs.

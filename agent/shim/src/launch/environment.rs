@@ -8,6 +8,7 @@ use super::{checkpoint, virtual_env};
 use std::collections::BTreeMap;
 use std::path::Path;
 use yard_agent_base::cgroup::GrantedGpu;
+use yard_agent_base::python_package;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_core::launch::Variable;
 
@@ -67,11 +68,10 @@ impl Sandbox {
             let path = format!("{}:{others}", first.display());
             all.insert("PATH".into(), path);
         }
-        if let Some(modules) = self.modules() {
-            let others = all.get("PYTHONPATH").filter(|others| !others.is_empty());
-            let path = others.map_or(modules.to_string(), |others| format!("{modules}:{others}"));
-            all.insert("PYTHONPATH".into(), path);
-        }
+        let package = python_package::search_path(&self.programs()).display().to_string();
+        let own = all.remove("PYTHONPATH").filter(|own| !own.is_empty());
+        let parts = [self.modules().map(|it| it.to_string()), own, Some(package)];
+        set(&mut all, "PYTHONPATH", Vec::from_iter(parts.into_iter().flatten()).join(":"));
         let (name, value) =
             mark(&self.orders.settings, &yard_agent_base::paths::tag(self.orders.id))
                 .split_once('=')
@@ -124,6 +124,10 @@ impl Sandbox {
             let request = checkpoint::path(&self.scratch);
             set(all, "YARD_CHECKPOINT_REQUEST", request.display());
         }
+        self.launch
+            .trial
+            .iter()
+            .for_each(|it| set(all, "YARD_SEARCH_METRIC", &it.objective.metric));
         if let Some(end_s) = task.end_s {
             set(all, "YARD_END_TIME", end_s);
         }

@@ -249,7 +249,7 @@ impl Sandbox {
     }
 
     /// A directory in which the job finds a program named `yard`.
-    pub(super) fn programs(&self) -> PathBuf {
+    pub(crate) fn programs(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.home.join(WRAPPERS),
             None => Paths::new(&self.orders.settings.root).programs(),

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::helper::PROGRAM;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::python_package;
 use yard_agent_base::secret_files::Place;
 use yard_agent_base::shim_dir::{STAGED_IMAGE, TOP};
 use yard_agent_images::root::{Gpus, Order, Root, StagedImage, Unnamed, User};
@@ -35,6 +36,8 @@ impl Step for Mount {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
         scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
+        let path = sandbox.programs();
+        python_package::install(&path).map_err(|source| PrepareError::Scratch { path, source })?;
         let order = order(sandbox, &image, brought(sandbox)?)?;
         let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
         let path = sandbox.home.join(ORDER);

@@ -41,7 +41,7 @@ pub(crate) struct Sampled {
     pub(crate) wall_ms: u64,
 }
 
-/// Creates the spool, and the link by which jobs find `yard`.
+/// Creates the spool, and the `yard` and `yardwork` with which jobs report.
 pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.programs(), 0o755)] {
         fs::create_dir_all(&directory)?;
@@ -50,7 +50,8 @@ pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
     let new = paths.programs().join(".yard");
     let _ = fs::remove_file(&new);
     symlink(program, &new)?;
-    fs::rename(new, paths.programs().join("yard"))
+    fs::rename(new, paths.programs().join("yard"))?;
+    yard_agent_base::python_package::install(&paths.programs())
 }
 
 /// Uploads until it is stopped.

@@ -7,7 +7,7 @@ pub(super) const GROUPS: [(&str, &str); 6] = [
     (
         "Run jobs",
         "run submit wait cancel retry set hold release suspend resume requeue checkpoint report \
-         exec forward rm",
+         exec forward notebook ssh rm",
     ),
     ("Inspect jobs", "ls show why logs top metrics results diff experiment tensorboard events"),
     ("Manage data", "files mount fileserver secret image"),

@@ -34,6 +34,9 @@ pub struct SubmissionArgs {
     /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,
+    /// Upload this file with the code, into its directory .yard-attached; repeatable
+    #[arg(long, value_name = "FILE")]
+    pub attach: Vec<PathBuf>,
     #[command(flatten)]
     pub fields: FieldFlags,
     /// Treat warnings as errors
@@ -130,6 +133,7 @@ impl SubmissionArgs {
             each,
             rows_per_task,
             after,
+            attach,
             fields,
             strict,
             dry_run: _,
@@ -159,7 +163,18 @@ impl SubmissionArgs {
             secret: fields.secret,
             hold: fields.hold,
         };
-        yard_sdk::JobSource { file, words, set, array, each, rows_per_task, after, fields, strict }
+        yard_sdk::JobSource {
+            file,
+            words,
+            set,
+            array,
+            each,
+            rows_per_task,
+            after,
+            attach,
+            fields,
+            strict,
+        }
     }
 }
 

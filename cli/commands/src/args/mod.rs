@@ -10,6 +10,7 @@ mod files;
 mod help;
 mod history;
 mod images;
+mod interactive;
 mod job;
 mod machines;
 #[cfg(test)]
@@ -23,6 +24,7 @@ pub use daemon::*;
 pub use files::*;
 pub use history::*;
 pub use images::*;
+pub use interactive::{NotebookArgs, SshArgs};
 pub use job::*;
 pub use machines::*;
 pub use services::*;
@@ -114,6 +116,10 @@ pub enum Command {
     Exec(ExecArgs),
     /// Forward local ports to a running job, e.g. for TensorBoard or Jupyter
     Forward(ForwardArgs),
+    /// Start JupyterLab on a node, and open it in your browser
+    Notebook(NotebookArgs),
+    /// Connect ssh, scp, rsync or VS Code to a running job, as an OpenSSH ProxyCommand
+    Ssh(SshArgs),
     /// Ask running jobs to save a checkpoint
     Checkpoint(JobsArgs),
     /// Report metrics or a checkpoint from inside a job

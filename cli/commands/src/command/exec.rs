@@ -57,7 +57,7 @@ fn for_shell(words: &[String]) -> Vec<String> {
 }
 
 /// The rank that a command line names.
-async fn place(
+pub(super) async fn place(
     session: &Session,
     job: &str,
     rank: u32,
@@ -70,7 +70,7 @@ async fn place(
 }
 
 /// Runs a program beside a rank until it ends; its code.
-async fn beside(
+pub(super) async fn beside(
     client: &Client,
     place: v1::RankPlace,
     words: Vec<String>,
@@ -286,7 +286,7 @@ fn name_of(program: &str) -> Option<String> {
 }
 
 /// Waits until a job runs, and tells its phases; false: it has ended.
-async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool, Failure> {
+pub(super) async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool, Failure> {
     let mut last_phase = String::new();
     loop {
         let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
@@ -366,7 +366,7 @@ async fn announce(
 }
 
 /// Waits until the job listens on the port, and returns the name of the node.
-async fn wait_for_port(
+pub(super) async fn wait_for_port(
     client: &Client,
     start: v1::ForwardStart,
     limit: Duration,
@@ -401,7 +401,11 @@ async fn probe(
 }
 
 /// Takes connections until one is refused for good.
-async fn listen(client: Client, start: v1::ForwardStart, listener: TcpListener) -> Failure {
+pub(super) async fn listen(
+    client: Client,
+    start: v1::ForwardStart,
+    listener: TcpListener,
+) -> Failure {
     let mut connections: JoinSet<Result<(), Failure>> = JoinSet::new();
     loop {
         let full = connections.len() >= CONNECTIONS_MAX;

@@ -9,7 +9,7 @@
 use crate::args::ExecArgs;
 use crate::failure::Failure;
 use crate::terminal;
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, getppid};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -20,7 +20,8 @@ use std::process::{Command, Stdio};
 /// Whether somebody could stop this process, and its program is on pipes.
 pub(crate) fn is_due(args: &ExecArgs) -> bool {
     let is_alone = args.behind.is_none() && !args.is_on_terminal();
-    is_alone && File::open("/dev/tty").is_ok()
+    // Only Linux can end the second process with the first.
+    cfg!(target_os = "linux") && is_alone && File::open("/dev/tty").is_ok()
 }
 
 /// Runs this command line once more behind this process, and gives it what it needs; its code.
@@ -66,7 +67,8 @@ fn carry(
 
 /// Lets this process end with the one before it.
 pub(crate) fn follow(leader: u32) {
-    let _ = set_parent_process_death_signal(Some(Signal::TERM));
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     let leader = i32::try_from(leader).ok().and_then(Pid::from_raw);
     if getppid() != leader {
         // It was quicker.

@@ -6,7 +6,7 @@ use crate::output::{put, say, warn};
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::session::Session;
 use crate::terminal;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -26,6 +26,7 @@ mod machines;
 mod metrics;
 mod mounts;
 mod nodes;
+mod notebook;
 mod output_report;
 mod owned_jobs;
 mod pools;
@@ -41,6 +42,7 @@ mod scale;
 mod secrets;
 mod services;
 mod setup;
+mod ssh;
 mod submit;
 mod tensorboard;
 mod top;
@@ -80,7 +82,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         | Command::Schema
         | Command::Report(_) => {
             let message = "this program has only the client commands";
-            return Err(Failure::usage(message, "use the full `yard` program"));
+            return Err(Failure::usage(message, "run this command on Linux"));
         }
         Command::Exec(args) if exec_pipes::is_due(args) => return exec_pipes::lead(),
         Command::Explain { code } => return local::explain(code),
@@ -144,6 +146,8 @@ async fn run_on_cluster(
         Command::Top(args) => top::top(session, args).await,
         Command::Exec(args) => exec::exec(session, args).await,
         Command::Forward(args) => exec::forward(session, args).await,
+        Command::Notebook(args) => notebook::notebook(session, global, args).await,
+        Command::Ssh(args) => ssh::ssh(session, global, args).await,
         Command::Events(args) => events::events(session, args).await,
         Command::Checkpoint(args) => change::checkpoint(session, args).await,
         Command::Cancel(args) => change::cancel(session, args).await,

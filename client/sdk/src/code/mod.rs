@@ -32,6 +32,8 @@ use yard_runtime::digest::Hash;
 
 /// How often an upload that broke off is begun anew.
 const TRIES: u32 = 3;
+/// The size of one message. Coordinators refuse much larger ones.
+const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Pause before that.
 const AGAIN: Duration = Duration::from_millis(500);
 
@@ -108,6 +110,7 @@ struct Pieces(UploadInputs);
 
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
         match self.0.send(bytes.to_vec().into()) {
             true => Ok(bytes.len()),
             false => Err(io::ErrorKind::BrokenPipe.into()),

@@ -21,6 +21,8 @@ pub struct JobSource {
     pub rows_per_task: Option<NonZeroUsize>,
     /// Selectors of the jobs that must succeed first.
     pub after: Vec<String>,
+    /// Files that are uploaded with the code, into its directory `.yard-attached`.
+    pub attach: Vec<PathBuf>,
     /// The most common fields.
     pub fields: JobFields,
     /// Whether warnings are errors.

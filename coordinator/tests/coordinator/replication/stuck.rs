@@ -55,7 +55,8 @@ impl Env for SlowEnv {
     }
 
     fn blocking(&self, job: Job) -> BoxFuture<'static, ()> {
-        self.0.blocking(job)
+        // On the test's only thread, a flush behind a shut gate would also stop all timers.
+        SystemEnv.blocking(job)
     }
 
     fn worker(

@@ -1,0 +1,64 @@
+"""The Python SDK of Trainyard: `import yardwork as yard`. The guide is docs/python-sdk.md."""
+
+from ._cluster import Cluster
+from ._errors import (
+    Error,
+    InvalidError,
+    JobFailedError,
+    NotFoundError,
+    PermissionDeniedError,
+    RemoteError,
+    UnreachableError,
+)
+from ._job import Job, Search, Trial
+from .runtime import (
+    attempt,
+    checkpoint_dir,
+    checkpoint_requested,
+    rank,
+    report,
+    report_checkpoint,
+    resume_from,
+)
+
+# The cluster that the `yard` command would use at the time of each call.
+_current = Cluster()
+submit = _current.submit
+search = _current.search
+map = _current.map
+job = _current.job
+jobs = _current.jobs
+pools = _current.pools
+queues = _current.queues
+volumes = _current.volumes
+secrets = _current.secrets
+
+# Without `map`, so that `import *` hides no built-in.
+__all__ = [
+    "Cluster",
+    "Error",
+    "InvalidError",
+    "Job",
+    "JobFailedError",
+    "NotFoundError",
+    "PermissionDeniedError",
+    "RemoteError",
+    "Search",
+    "Trial",
+    "UnreachableError",
+    "attempt",
+    "checkpoint_dir",
+    "checkpoint_requested",
+    "job",
+    "jobs",
+    "pools",
+    "queues",
+    "rank",
+    "report",
+    "report_checkpoint",
+    "resume_from",
+    "search",
+    "secrets",
+    "submit",
+    "volumes",
+]

@@ -1,0 +1,83 @@
+"""Packs a function, its items and the user's own modules into a zip file that Python can run."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+import sysconfig
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+
+from ._errors import InvalidError
+
+BYTES_MAX = 256 << 20
+VERSION = "{}.{}".format(*sys.version_info)
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
+
+
+def write(path: Path, function: object, items: list[Any], batch: int) -> None:
+    with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
+        bundle.write(Path(__file__).with_name("_worker.py"), "__main__.py")
+        bundle.writestr("version", VERSION)
+        for name, source in dict(_sources()).items():
+            bundle.write(source, f"modules/{name}")
+        size = 0
+        for name, data in _pickles(function, items, batch):
+            size += len(data)
+            if size > BYTES_MAX:
+                fix = "put the data on a volume or in inputs, and pass its paths"
+                raise InvalidError(f"the function and its items exceed {BYTES_MAX >> 20} MiB", fix)
+            bundle.writestr(name, data)
+
+
+def _pickles(function: object, items: list[Any], batch: int) -> Iterator[tuple[str, bytes]]:
+    # A test module imports pytest, which the nodes need not have.
+    for module in list(sys.modules.values()):
+        namespace = getattr(module, "__dict__", {})
+        if "@pytest_ar" in namespace and _is_own(namespace.get("__file__")):
+            cloudpickle.register_pickle_by_value(module)
+    what = "the function"
+    try:
+        yield "function", cloudpickle.dumps(function)
+        for task, first in enumerate(range(0, len(items), batch)):
+            what = f"items[{first}:{first + batch}]"
+            yield f"batch-{task}", cloudpickle.dumps((first, items[first : first + batch]))
+    except (TypeError, pickle.PicklingError) as error:
+        fix = "create locks, connections and open files inside the function"
+        raise InvalidError(f"cannot send {what}: {error}", fix) from error
+
+
+def _is_own(file: object) -> bool:
+    """Whether a module's file is source code that neither Python nor pip has installed."""
+    return (
+        isinstance(file, str)
+        and file.endswith(".py")
+        and not any(part in file for part in ["/site-packages/", "/dist-packages/"])
+        and not file.startswith(_STANDARD_LIBRARY)
+        and Path(file).is_file()
+    )
+
+
+def _sources() -> Iterator[tuple[str, Path]]:
+    """The user's imported modules, the other modules of their packages, and cloudpickle."""
+    for name, module in list(sys.modules.items()):
+        # `getattr` would make a lazy module import itself.
+        file = getattr(module, "__dict__", {}).get("__file__", "")
+        if name == "cloudpickle" or (not name.startswith("__") and _is_own(file)):
+            source, place = Path(file), name.replace(".", "/")
+            if source.name == "__init__.py":
+                yield from _package(source.parent, place)
+            else:
+                yield f"{place}.py", source
+
+
+def _package(directory: Path, place: str) -> Iterator[tuple[str, Path]]:
+    for entry in directory.iterdir():
+        if entry.suffix == ".py" and entry.is_file():
+            yield f"{place}/{entry.name}", entry
+        elif not entry.is_symlink() and (entry / "__init__.py").is_file():
+            yield from _package(entry, f"{place}/{entry.name}")

@@ -1,0 +1,117 @@
+"""Submits and finds jobs."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from ._admin import Pools, Queues, Secrets, Volumes
+from ._errors import InvalidError
+from ._job import Job, Search, Task
+from ._program import Program, flags, text
+
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+_RESOURCES = ["gpus", "cpus", "memory", "disk"]
+_SEARCH_SETTINGS = [
+    "method",
+    "samples",
+    "seed",
+    "pass_",
+    "early_stop",
+    "max_running",
+    "max_failures",
+    "max_gpu_hours",
+    "extends",
+]
+
+
+class Cluster:
+    """A cluster, by the name of its context. The default is the one that `yard` would use."""
+
+    def __init__(self, context: str | None = None, *, address: str | None = None) -> None:
+        self._program = program = Program(flags({"context": context, "address": address}))
+        self.pools, self.queues = Pools(program, "pool"), Queues(program, "queue")
+        self.volumes, self.secrets = Volumes(program, "mount"), Secrets(program, "secret")
+
+    def submit(self, command: str | Sequence[object] | None = None, **fields: Any) -> Job:
+        """Submits a shell line or an argument list. Keyword arguments are fields of the job file.
+
+        `gpus`, `cpus`, `memory` and `disk` are short for those of `resources`.
+        """
+        return submit(self._program, {"command": command, **fields})
+
+    def search(
+        self,
+        command: str | Sequence[object],
+        params: Mapping[str, object],
+        *,
+        metric: str,
+        goal: str,
+        **fields: Any,
+    ) -> Search:
+        """Submits a search. Keyword arguments are its settings (`pass_` is `pass`) or job fields."""
+        given = {key.rstrip("_"): fields.pop(key) for key in _SEARCH_SETTINGS if key in fields}
+        search = {"params": params, "metric": metric, "goal": goal, **given}
+        return Search(self._program, self.submit(command, search=search, **fields).id)
+
+    def map(
+        self,
+        function: Callable[[_T], _R],
+        items: Iterable[_T],
+        *,
+        batch: int | None = None,
+        max_running: int | None = None,
+        **fields: Any,
+    ) -> list[_R]:
+        """Calls a function on each item in the cluster, and returns the results in order.
+
+        Each task gets `batch` items and the resources in `fields`. Ctrl-C cancels the job.
+        """
+        from ._map import run_map
+
+        return run_map(self._program, function, list(items), batch, max_running, fields)
+
+    def job(self, name: int | str) -> Job:
+        """The job with an id or a name, or `"last"`. A search is returned as a `Search`."""
+        job = self._program.json("show", "--", str(name))
+        return (Search if "search" in job else Job)(self._program, job["id"])
+
+    def jobs(self, **filters: Any) -> list[dict[str, Any]]:
+        """A row per job. Keyword arguments are the flags of `yard ls`."""
+        return self._program.rows(
+            "ls", *flags({key: it for key, it in filters.items() if it is not False})
+        )
+
+
+def submit(program: Program, fields: dict[str, Any], *options: str) -> Job:
+    fields = {name: value for name, value in fields.items() if value is not None}
+    for name in fields.keys() & _RESOURCES:
+        if name in fields.get("resources", {}):
+            raise InvalidError(f"{name} is also set in resources", "remove one", field=name)
+        fields["resources"] = {**fields.get("resources", {}), name: fields.pop(name)}
+    spec = json.dumps(
+        {name: _plain(name, value) for name, value in fields.items()}, ensure_ascii=False
+    )
+    return Job(program, program.json("submit", "-", *options, stdin=spec.encode())["id"])
+
+
+def _plain(field: str, value: Any) -> Any:
+    """A value as a job file has it."""
+    if isinstance(value, Mapping):
+        return {str(key): _plain(f"{field}.{key}", item) for key, item in value.items()}
+    if isinstance(value, (list, tuple, range)):
+        return [_plain(field, item) for item in value]
+    if hasattr(value, "tolist"):
+        return _plain(field, value.tolist())
+    if hasattr(value, "total_seconds"):
+        return f"{round(value.total_seconds() * 1000)}ms"
+    if isinstance(value, (str, int, float, os.PathLike, Task)):
+        return text(value)
+    if value is not None:
+        raise InvalidError(
+            f"{field}: cannot use {value!r}", "pass a string, number, list or dict", field=field
+        )
+    return None

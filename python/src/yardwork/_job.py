@@ -1,0 +1,195 @@
+"""Handles of jobs, searches and trials. They hold only an id, so they can be pickled."""
+
+from __future__ import annotations
+
+import html
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ._errors import JobFailedError, NotFoundError
+from ._program import Program, flags
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_J = TypeVar("_J", bound="Job")
+_FINISHED = ("Succeeded", "Failed", "Cancelled")
+
+
+class Task:
+    """What a job and one of its tasks have in common. `str()` gives its name for `yard`."""
+
+    def __init__(self, program: Program, selector: str) -> None:
+        self._program, self._selector = program, selector
+
+    def __str__(self) -> str:
+        return self._selector
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self}>"
+
+    def logs(
+        self,
+        *,
+        follow: bool = False,
+        rank: int | str | None = None,
+        tail: int | None = None,
+        attempt: int | None = None,
+    ) -> Generator[str, None, None]:
+        """Yields the lines of stdout and stderr; with `follow`, until the job has finished."""
+        options = flags({"follow": follow or None, "rank": rank, "tail": tail, "attempt": attempt})
+        return (
+            line.rstrip("\r\n")
+            for line in self._program.lines("logs", str(self), *options, merge=True)
+        )
+
+    def why(self) -> str:
+        """Explains why it waits, or why it failed."""
+        return self._program.run("why", str(self)).rstrip()
+
+    def metrics(self, *names: str) -> list[dict[str, Any]]:
+        """A row per reported value, for `pandas.DataFrame`."""
+        rows = self._program.rows("metrics", "--", str(self), *names)
+        return [{**row, "value": float(row["value"])} for row in rows]
+
+    def output(self, path: str) -> str:
+        """Names an output for the `inputs` of another job."""
+        return f"{self}:{path}"
+
+    def download(self, path: str, to: str | os.PathLike[str] | None = None) -> Path:
+        """Downloads an output, or a path in it, by default to its name. Returns where it is."""
+        from pathlib import Path
+
+        target = Path(to or Path(path).name)
+        self._program.run("files", "get", "--", self.output(path), str(target))
+        return target
+
+    def cancel(self) -> None:
+        """Cancels it, and does not wait until it has stopped."""
+        self._program.run("cancel", str(self), quiet=True)
+
+
+class Job(Task):
+    """A job. It keeps running if this process exits or is interrupted."""
+
+    def __init__(self, program: Program, id: int) -> None:
+        super().__init__(program, str(id))
+        self.id = id
+
+    def task(self, index: int) -> Task:
+        """One task of an array or sweep."""
+        return Task(self._program, f"{self}[{index}]")
+
+    @property
+    def state(self) -> str:
+        """Queued, Preparing, Running, Stopping, Succeeded, Failed or Cancelled."""
+        return str(self._brief()["state"])
+
+    def info(self) -> dict[str, Any]:
+        """All that `yard show -o json` prints."""
+        return dict(self._program.json("show", str(self)))
+
+    def wait(self: _J, timeout: float | None = None, *, check: bool = True) -> _J:  # noqa: PYI019
+        """Waits until the job has finished, and returns it.
+
+        Raises TimeoutError after `timeout` seconds, and with `check`, JobFailedError unless the
+        job succeeded.
+        """
+        start, shown = time.monotonic(), ""
+        due = start + 1 if sys.stderr.isatty() or "ipykernel" in sys.modules else math.inf
+
+        def tick() -> None:
+            nonlocal due, shown
+            if (
+                timeout is not None
+                and time.monotonic() - start >= timeout
+                and self.state not in _FINISHED
+            ):
+                raise TimeoutError(f"job {self} has not finished after {timeout} s")
+            if time.monotonic() >= due:
+                shown, due = _progress(self._brief()).ljust(len(shown)), time.monotonic() + 1
+                print(shown, end="\r", file=sys.stderr, flush=True)
+
+        try:
+            messages = list(self._program.lines("wait", str(self), merge=True, tick=tick))
+        finally:
+            if shown:
+                print(" " * len(shown), end="\r", file=sys.stderr)
+        sys.stderr.writelines(it for it in messages if it.startswith(("warning", "note", " ")))
+        if check and self.state != "Succeeded":
+            raise JobFailedError(self.why())
+        return self
+
+    def results(self) -> list[dict[str, Any]]:
+        """A flat row per task with its parameters and last metrics, for `pandas.DataFrame`."""
+        rows = []
+        for result in self._program.rows("results", str(self)):
+            row = {key: result[key] for key in ["job", "task", "state", "step"] if key in result}
+            for group, convert in [("parameters", _typed), ("metrics", float)]:
+                for name, value in result[group].items():
+                    row[f"{group}.{name}" if name in row else name] = convert(value)
+            rows.append(row)
+        return rows
+
+    def _brief(self) -> dict[str, Any]:
+        return self._program.rows("ls", str(self))[0]
+
+    def _repr_html_(self) -> str:
+        job = self.info()
+        facts = {
+            "name": job["name"],
+            **{name: f"{float(it):.4g}" for name, it in job["metrics"].items()},
+        }
+        rows = "".join(
+            f"<tr><th>{html.escape(key)}</th><td>{html.escape(value)}</td></tr>"
+            for key, value in facts.items()
+        )
+        details = html.escape(self._program.run("show", str(self)))
+        return (
+            f"<strong>{html.escape(_progress(job))}</strong><table>{rows}</table>"
+            f"<details><summary>Details</summary><pre>{details}</pre></details>"
+        )
+
+
+class Trial(Task):
+    """A trial of a search, with its `params` and the `value` of its metric."""
+
+    def __init__(self, program: Program, row: dict[str, Any]) -> None:
+        super().__init__(program, f"{row['job']}[{row['task']}]")
+        self.params = {str(name): _typed(value) for name, value in row["parameters"].items()}
+        self.value = float(row["value"])
+
+    def __repr__(self) -> str:
+        return f"<Trial {self}: {self.value:.4g} with {self.params}>"
+
+
+class Search(Job):
+    """A hyperparameter search. Its `results()` are sorted best first."""
+
+    @property
+    def best(self) -> Trial:
+        """The best trial that has succeeded so far."""
+        if best := self.info()["search"]["best"]:
+            return Trial(self._program, best)
+        raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
+
+
+def _progress(job: dict[str, Any]) -> str:
+    reason = f" ({job['reason']})" if job["reason"] else ""
+    done = sum(job["counts"][state.lower()] for state in _FINISHED)
+    tasks = f": {done} of {job['task_count']} tasks finished" if job["task_count"] > 1 else ""
+    return f"job {job['id']} is {job['state']}{reason}{tasks}"
+
+
+def _typed(text: Any) -> Any:
+    """Parameters are text in the cluster. Numbers and booleans become Python's again."""
+    try:
+        value = json.loads(text)
+    except ValueError:
+        return text
+    return value if isinstance(value, (int, float)) else text

@@ -1,0 +1,87 @@
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+import yardwork as yard
+from yardwork import _bundle
+
+
+class Unloadable(Exception):
+    def __init__(self, first, second):
+        super().__init__(first + second)
+
+
+def fail(item):
+    raise Unloadable("a", item)
+
+
+def test_exceptions_keep_their_type_or_at_least_their_traceback():
+    with pytest.raises(ZeroDivisionError) as caught:
+        yard.map(lambda x: 1 / x, [1, 2, 3, 0], batch=2)
+    assert "items[3]" in str(caught.value.__cause__)
+    with pytest.raises(yard.RemoteError, match="(?s)in fail.*Unloadable: ab"):
+        yard.map(fail, ["b"])
+
+
+def test_a_task_that_exits_early_does_not_shorten_the_results():
+    with pytest.raises(yard.Error, match="0 results for 2 items"):
+        yard.map(os._exit, [0, 0], batch=2)
+
+
+@pytest.mark.parametrize(
+    "command", ["python main.py", "python -m own.main", "ipython -c '%run main.py'"]
+)
+def test_own_modules_are_sent(command, run):
+    Path("own").mkdir()
+    Path("own/__init__.py").write_text("def f(x):\n    from .lazy import N\n    return x + N")
+    Path("own/lazy.py").write_text("N = 10")
+    for name in ["main.py", "own/main.py"]:
+        Path(name).write_text("import own, yardwork\nprint(yardwork.map(lambda x: own.f(x), [1]))")
+    assert "[11]" in run(command)
+
+
+def test_a_captured_object_is_sent_once_and_code_has_its_data():
+    Path("data").write_text("d")
+    large = os.urandom(2 << 20)
+    assert yard.map(lambda at: (large[at], Path("data").read_text()), range(3), code=".") == [
+        (byte, "d") for byte in large[:3]
+    ]
+    assert yard.job("last").info()["code"]["bytes"] < 3 << 20
+
+
+def test_another_python_version_runs_nothing(monkeypatch, tmp_path):
+    monkeypatch.setattr(_bundle, "VERSION", "3.99")
+    with pytest.raises(yard.JobFailedError, match="the caller has Python 3.99"):
+        yard.map(os.mkdir, [str(tmp_path / "ran")])
+    assert not Path("ran").exists()
+
+
+def test_limits_are_checked_before_the_submission(monkeypatch):
+    monkeypatch.setattr(_bundle, "BYTES_MAX", 1 << 20)
+    assert yard.map(len, []) == []
+    for items, fields, message in [
+        ([bytes(1 << 20)], {}, "exceed 1 MiB"),
+        ([1, threading.Lock()], {}, r"items\[1:2\]"),
+        (range(10_001), {"batch": 1}, "at least 2"),
+        ([1], {"nodes": 2}, "does not take nodes"),
+    ]:
+        with pytest.raises(yard.InvalidError, match=message):
+            yard.map(len, items, **fields)
+
+
+def test_ctrl_c_cancels_the_job(until):
+    script = """import signal, time, yardwork
+signal.signal(signal.SIGINT, signal.default_int_handler)
+yardwork.map(lambda x: (yardwork.report(a=1), time.sleep(x)), [600], name="interrupted")"""
+    with subprocess.Popen([sys.executable, "-c", script], start_new_session=True) as caller:
+        until(
+            lambda: (
+                "interrupted" in str(yard.jobs()) and "a" in yard.job("interrupted").results()[0]
+            )
+        )
+        os.killpg(caller.pid, signal.SIGINT)
+    assert yard.job("interrupted").wait(60, check=False).state == "Cancelled"
