@@ -112,6 +112,7 @@ lightning.Trainer(
 ).fit(Model(), torch.utils.data.DataLoader(data), ckpt_path=yard.resume_from())
 """
 HUGGINGFACE = """
+os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # PyTorch cannot load a checkpoint to cpu:0.
 from transformers import Trainer, TrainingArguments
 from yardwork.huggingface import YardCallback
 class Model(torch.nn.Linear):

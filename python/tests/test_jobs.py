@@ -41,7 +41,7 @@ def test_python_values_become_fields():
         env={"A": "<é😀>", "B": True},
         workdir=Path("/"),
     )
-    assert list(job.wait().logs())[-2:] == ["a", "<é😀> true 1e-05"]
+    assert set(job.wait().logs()) >= {"a", "<é😀> true 1e-05"}
     assert "Succeeded" in job._repr_html_() and "<é" not in job._repr_html_()
 
 

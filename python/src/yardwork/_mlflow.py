@@ -6,6 +6,7 @@ import os
 import sys
 from typing import Any
 
+import click
 from mlflow import MlflowClient
 from mlflow.entities import RunStatus
 from mlflow.exceptions import ExecutionException
@@ -72,7 +73,13 @@ class YardBackend(AbstractBackend):
             MlflowClient().set_terminated(run.info.run_id, "FAILED")
             raise ExecutionException(str(error)) from error
         MlflowClient().set_tag(run.info.run_id, "yard.job", job.id)
-        return YardRun(job, run.info.run_id)
+        submitted = YardRun(job, run.info.run_id)
+        print(f"run {submitted.run_id} is job {job}", file=sys.stderr)
+        # `mlflow run` waits for no plugin, so a run that fails would stay RUNNING.
+        context = click.get_current_context(silent=True)
+        if context and context.params.get("backend") == "yard" and not submitted.wait():
+            raise ExecutionException(f"job {job} is {job.state}")
+        return submitted
 
 
 def _environment(project: Any, directory: str) -> dict[str, Any]:
@@ -103,7 +110,10 @@ class YardRun(SubmittedRun):
                 print(line, flush=True)
         except Error as error:
             print(f"warning: cannot show the logs: {error}", file=sys.stderr)
-        if self.job.wait(check=False).state != "Succeeded":
+        except KeyboardInterrupt:
+            self.cancel()
+            raise
+        if self._finish() != "Succeeded":
             print(self.job.why(), file=sys.stderr)
             return False
         return True
@@ -114,4 +124,10 @@ class YardRun(SubmittedRun):
     def cancel(self) -> None:
         if not RunStatus.is_terminated(RunStatus.from_string(self.get_status())):
             self.job.cancel()
-            self.job.wait(check=False)
+            self._finish()
+
+    def _finish(self) -> str:
+        """Waits for the job, and records its state in the run."""
+        state = self.job.wait(check=False).state
+        MlflowClient().set_terminated(self.run_id, _STATUS[state])
+        return state

@@ -25,6 +25,7 @@ class YardCallback(_Callback):
     def __init__(self) -> None:
         self._step = 0
         self._reported: dict[str, Any] = {}
+        self._reported_step = -1
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         self._step = trainer.global_step
@@ -51,7 +52,11 @@ class YardCallback(_Callback):
         # Every rank reads the metrics, since that may synchronize them.
         metrics = dict(trainer.callback_metrics)
         new = {name: it for name, it in metrics.items() if self._reported.get(name) is not it}
-        self._reported = metrics
+        if trainer.global_step == self._reported_step:
+            # The end of an epoch repeats the values of its last step as new tensors.
+            old = {name: float(it) for name, it in self._reported.items()}
+            new = {name: it for name, it in new.items() if float(it) != old.get(name)}
+        self._reported, self._reported_step = metrics, trainer.global_step
         if new and trainer.is_global_zero and not trainer.sanity_checking:
             total = trainer.max_steps if trainer.max_steps > 0 else None
             runtime.report(new, step=trainer.global_step, total_steps=total)
