@@ -21,7 +21,10 @@ def main(config):
 main()
 """)
     command = "python train.py -m hydra/launcher=yard hydra.launcher.cpus=0.5 hydra.sweep.dir=out"
-    assert "ZeroDivisionError" in run(f"{command} model.lr=0,0.1", code=1)
+    output = run(f"{command} hydra.launcher.max_running=1 model.lr=0,0.1", code=1)
+    assert "ZeroDivisionError" in output and "line 5, in main" in output
+    assert [row["state"] for row in yard.job("hydra").results()] == ["Failed", "Succeeded"]
+    assert Path("out/0/.hydra/config.yaml").exists()
     assert "task 1 has 10.0" in Path("out/1/train.log").read_text()
 
 
@@ -65,10 +68,10 @@ def test_notebook(run):
 
 
 @pytest.mark.slow
-def test_mlflow(run, tmp_path, monkeypatch):
+def test_mlflow(run, monkeypatch):
     import mlflow
 
-    monkeypatch.setenv("MLFLOW_TRACKING_URI", f"sqlite:///{tmp_path}/runs.db")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", "sqlite:///runs.db")
     Path("project").mkdir()
     Path("project/MLproject").write_text("""
 entry_points:

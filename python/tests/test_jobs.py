@@ -57,13 +57,16 @@ def test_errors_have_code_field_and_fix():
     job = yard.submit("echo the reason >&2; exit 66")
     with pytest.raises(yard.JobFailedError, match="the reason"):
         job.wait()
-    with pytest.raises(yard.Error):
+    with pytest.raises(yard.NotFoundError, match=":model"):
         job.download("model")
+    job.cancel()
+    with pytest.raises(yard.InvalidError, match=r"range\(2\)"):
+        yard.submit("true", array=2)
 
 
 def test_a_timeout_or_a_fork_disturbs_neither_the_job_nor_its_logs():
     job = yard.submit("echo a; until [ -e go ]; do sleep 0.05; done; echo b")
-    lines = (line for line in job.logs(follow=True) if not line.startswith("note:"))
+    lines = job.logs(follow=True)
     assert next(lines) == "a"
     with pytest.raises(TimeoutError):
         job.wait(timeout=0)

@@ -21,8 +21,9 @@ def fail(item):
 
 def test_exceptions_keep_their_type_or_at_least_their_traceback():
     with pytest.raises(ZeroDivisionError) as caught:
-        yard.map(lambda x: 1 / x, [1, 2, 3, 0], batch=2)
+        yard.map(lambda x: 1 / x, [1, 2, 3, 0, 5], batch=2, max_running=1)
     assert "items[3]" in str(caught.value.__cause__)
+    assert caught.value.partial_results == {0: 1, 1: 1 / 2, 2: 1 / 3}
     with pytest.raises(yard.RemoteError, match="(?s)in fail.*Unloadable: ab"):
         yard.map(fail, ["b"])
 
@@ -41,7 +42,20 @@ def test_own_modules_are_sent(command, run):
     Path("own/lazy.py").write_text("N = 10")
     for name in ["main.py", "own/main.py"]:
         Path(name).write_text("import own, yardwork\nprint(yardwork.map(lambda x: own.f(x), [1]))")
-    assert "[11]" in run(command)
+    output = run(command)
+    assert "[11]" in output and "warning" not in output
+
+
+def test_a_changed_module_is_reported_and_a_cached_function_is_sent(run):
+    Path("own.py").write_text("K = 1\nL = 2\ndef f(): return 1\ndef g(): return 2")
+    Path("main.py").write_text("""import functools, own, pathlib, yardwork
+own.K = 10
+(file := pathlib.Path("own.py")).write_text(file.read_text() + "0")
+@functools.cache
+def total(n): return n and n + total(n - 1)
+print(yardwork.map(total, [4]))""")
+    output = run("python main.py")
+    assert "[10]" in output and "from this process in: g, K\n" in output
 
 
 def test_a_captured_object_is_sent_once_and_code_has_its_data():

@@ -111,6 +111,12 @@ impl<'a> Failed<'a> {
             return Some(excluded);
         }
         let cause = format!("the Python module {module} is not installed for the job");
+        if module == "yardwork" {
+            return hint(
+                cause,
+                "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
+            );
+        }
         if self.spec.python.is_some() {
             return hint(cause, "add its package to the file that --python or `python` names");
         }
@@ -210,6 +216,7 @@ mod tests {
         for (yaml, stderr, part) in [
             ("", module, "--code . --python requirements.txt"),
             ("code: .\npython: r.txt", module, "add its package"),
+            ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
             ("image: debian", module, "use an image"),
             ("", "the program python: not found", "python3"),
             ("", "/bin/bash: line 1: python: command not found", "python3"),

@@ -165,6 +165,8 @@ fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
     let job = start(&cluster, "x: 1..50, max_running: 1", "", "yard report los=1");
     cluster.yard(&["wait", &job]).run().says(&["3 trials never reported loss", "no best trial"]);
     assert_eq!(cluster.json(&["show", &job])["state"], "Failed");
+    let job = start(&cluster, "x: 1..9, max_running: 1, max_failures: 2", "", "false");
+    cluster.yard(&["wait", &job]).run().says(&["max_failures (2) is reached"]);
     let job =
         start(&cluster, "x: 1..3, max_gpu_hours: 0.0002", "resources: {gpus: 1}", "sleep 600");
     cluster.yard(&["wait", &job]).run().says(&["max_gpu_hours is used up"]);

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import io
 import pickle
 import sys
 import sysconfig
@@ -12,10 +14,12 @@ from typing import Any
 
 import cloudpickle
 
+from ._drift import changed_names
 from ._errors import InvalidError
 
 BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
+_CACHED = type(functools.cache(len))
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
 
 
@@ -35,20 +39,47 @@ def write(path: Path, function: object, items: list[Any], batch: int) -> None:
 
 
 def _pickles(function: object, items: list[Any], batch: int) -> Iterator[tuple[str, bytes]]:
-    # A test module imports pytest, which the nodes need not have.
-    for module in list(sys.modules.values()):
-        namespace = getattr(module, "__dict__", {})
-        if "@pytest_ar" in namespace and _is_own(namespace.get("__file__")):
-            cloudpickle.register_pickle_by_value(module)
+    _check_modules()
     what = "the function"
     try:
-        yield "function", cloudpickle.dumps(function)
+        yield "function", _dumps(function)
         for task, first in enumerate(range(0, len(items), batch)):
             what = f"items[{first}:{first + batch}]"
-            yield f"batch-{task}", cloudpickle.dumps((first, items[first : first + batch]))
+            yield f"batch-{task}", _dumps((first, items[first : first + batch]))
     except (TypeError, pickle.PicklingError) as error:
         fix = "create locks, connections and open files inside the function"
         raise InvalidError(f"cannot send {what}: {error}", fix) from error
+
+
+def _check_modules() -> None:
+    for name, module in list(sys.modules.items()):
+        namespace = getattr(module, "__dict__", {})
+        if name.startswith("__") or not _is_own(namespace.get("__file__")):
+            continue
+        if "@pytest_ar" in namespace:
+            # A test module imports pytest, which the nodes need not have.
+            cloudpickle.register_pickle_by_value(module)
+        elif changed := changed_names(namespace):
+            print(
+                f"warning: the nodes import {name} from its file, which differs from this process "
+                f"in: {', '.join(changed[:10])}\n"
+                "  fix: pass changed values as arguments, or reload the module",
+                file=sys.stderr,
+            )
+
+
+class _Pickler(cloudpickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        # It would be pickled by name, and the nodes do not have the user's `__main__`.
+        if isinstance(value, _CACHED) and value.__module__ == "__main__":
+            settings = value.cache_parameters()
+            return (lambda it: functools.lru_cache(**settings)(it)), (value.__wrapped__,)
+        return super().reducer_override(value)
+
+
+def _dumps(value: object) -> bytes:
+    _Pickler(file := io.BytesIO()).dump(value)
+    return file.getvalue()
 
 
 def _is_own(file: object) -> bool:

@@ -88,6 +88,9 @@ class Cluster:
 
 def submit(program: Program, fields: dict[str, Any], *options: str) -> Job:
     fields = {name: value for name, value in fields.items() if value is not None}
+    if isinstance(count := fields.get("array"), int):
+        fix = f"write range({count}) for {count} tasks, or '{count}' for the task with that index"
+        raise InvalidError(f"array is {count}", fix, field="array")
     for name in fields.keys() & _RESOURCES:
         if name in fields.get("resources", {}):
             raise InvalidError(f"{name} is also set in resources", "remove one", field=name)

@@ -6,18 +6,20 @@ import html
 import json
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ._errors import JobFailedError, NotFoundError
+from ._errors import Error, JobFailedError, NotFoundError
 from ._program import Program, flags
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 _J = TypeVar("_J", bound="Job")
+_WRONG_STATE = "Y2004"
 _FINISHED = ("Succeeded", "Failed", "Cancelled")
 
 
@@ -53,7 +55,7 @@ class Task:
         return self._program.run("why", str(self)).rstrip()
 
     def metrics(self, *names: str) -> list[dict[str, Any]]:
-        """A row per reported value, for `pandas.DataFrame`."""
+        """A row per stored value, for `pandas.DataFrame`."""
         rows = self._program.rows("metrics", "--", str(self), *names)
         return [{**row, "value": float(row["value"])} for row in rows]
 
@@ -66,12 +68,22 @@ class Task:
         from pathlib import Path
 
         target = Path(to or Path(path).name)
-        self._program.run("files", "get", "--", self.output(path), str(target))
+        try:
+            self._program.run("files", "get", "--", self.output(path), str(target))
+        except NotFoundError as error:
+            message = f"cannot download {self.output(path)}: {error.message}"
+            raise NotFoundError(
+                message, f"list the files: yard files ls '{self}'", error.code
+            ) from None
         return target
 
     def cancel(self) -> None:
-        """Cancels it, and does not wait until it has stopped."""
-        self._program.run("cancel", str(self), quiet=True)
+        """Cancels it, and does not wait until it has stopped. It may have finished already."""
+        try:
+            self._program.run("cancel", str(self), quiet=True)
+        except Error as error:
+            if error.code != _WRONG_STATE:
+                raise
 
 
 class Job(Task):
@@ -120,7 +132,7 @@ class Job(Task):
         finally:
             if shown:
                 print(" " * len(shown), end="\r", file=sys.stderr)
-        sys.stderr.writelines(it for it in messages if it.startswith(("warning", "note", " ")))
+        sys.stderr.writelines(it for it in messages if it.startswith(("warning", " ")))
         if check and self.state != "Succeeded":
             raise JobFailedError(self.why())
         return self
@@ -188,6 +200,8 @@ def _progress(job: dict[str, Any]) -> str:
 
 def _typed(text: Any) -> Any:
     """Parameters are text in the cluster. Numbers and booleans become Python's again."""
+    if re.fullmatch(r"\d+\.\d+0", text):  # A version, such as 3.10.
+        return text
     try:
         value = json.loads(text)
     except ValueError:

@@ -6,7 +6,7 @@ import math
 import pickle
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,8 @@ _RESERVED = [
     "roles",
 ]
 # The arguments are the interpreters to try.
-_LAUNCH = """for python; do
+_LAUNCH = """set -eu
+for python; do
   command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/map.zip"
 done
 echo "yard.map: the job has none of $*; set image or python" >&2
@@ -46,7 +47,9 @@ def run_map(
     batch: int | None,
     max_running: int | None,
     fields: dict[str, Any],
+    collect: Callable[[Path], None] | None = None,
 ) -> list[Any]:
+    """With `collect`, which receives each task's output directory, a failure stops no other task."""
     for field in fields.keys() & _RESERVED:
         fix = "remove it, or use submit; each task of a map is one process"
         raise InvalidError(f"map does not take {field}", fix, field=field)
@@ -61,28 +64,48 @@ def run_map(
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle, results = Path(directory, "map.zip"), Path(directory, "results")
         _bundle.write(bundle, function, items, batch)
-        job = submit(program, _fields(fields, count, max_running), f"--attach={bundle}")
-        try:
-            job.wait()
-        except JobFailedError as error:
-            failure = error
-        except KeyboardInterrupt:
-            with suppress(Error):
-                job.cancel()
-                print(f"job {job} canceled", file=sys.stderr)
-            raise
-        else:
+        array = {
+            "indices": f"0-{count - 1}",
+            "max_running": max_running,
+            "max_failures": None if collect else 1,
+        }
+        job = submit(program, {**_fields(fields), "array": array}, f"--attach={bundle}")
+        failure = _wait(job)
+        with suppress(*[Error] if failure else []):
             program.run("files", "get", job.output("map"), str(results), quiet=True)
-            parts = [results / str(task) for task in range(count)] if count > 1 else [results]
-            values = [result for part in parts for result in _load(part / "results")]
-            if len(values) == len(items):
-                return values
-            message = f"job {job} has {len(values)} results for {len(items)} items"
-            raise Error(message, "the function must return, and not exit its process")
-        raise _remote_exception(program, job, results) or failure
+        parts = [results / str(task) for task in range(count)] if count > 1 else [results]
+        values: dict[int, Any] = {}
+        for task, part in enumerate(parts):
+            if collect:
+                collect(part)
+            # A task that was killed leaves a truncated file, or none.
+            with suppress(*[Exception] if failure else []):
+                values.update(enumerate(_load(part / "results"), task * batch))
+        if failure:
+            error = _remote_exception(job, parts) or failure
+            vars(error)["partial_results"] = values
+            raise error
+    if len(values) != len(items):
+        message = f"job {job} has {len(values)} results for {len(items)} items"
+        raise Error(message, "the function must return, and not exit its process")
+    return list(values.values())
 
 
-def _fields(fields: dict[str, Any], count: int, max_running: int | None) -> dict[str, Any]:
+def _wait(job: Job) -> JobFailedError | None:
+    """Cancels the job if the caller is interrupted, since its results would have no reader."""
+    try:
+        job.wait()
+    except JobFailedError as error:
+        return error
+    except BaseException:
+        with suppress(Error):
+            job.cancel()
+            print(f"job {job} canceled", file=sys.stderr)
+        raise
+    return None
+
+
+def _fields(fields: dict[str, Any]) -> dict[str, Any]:
     version = _bundle.VERSION
     pythons = [sys.executable, f"python{version}", "python3"]
     if fields.get("python") or fields.get("image"):
@@ -93,27 +116,23 @@ def _fields(fields: dict[str, Any], count: int, max_running: int | None) -> dict
         "name": "map",
         **fields,
         "command": ["/bin/sh", "-c", _LAUNCH, "map", *pythons],
-        "array": {"indices": f"0-{count - 1}", "max_running": max_running, "max_failures": 1},
         "outputs": ["map"],
     }
 
 
-def _load(path: Path) -> list[Any]:
-    results = []
+def _load(path: Path) -> Iterator[Any]:
     with path.open("rb") as file:
         while file.peek(1):
-            results.append(pickle.load(file))
-    return results
+            yield pickle.load(file)
 
 
-def _remote_exception(program: Program, job: Job, directory: Path) -> BaseException | None:
-    """The exception of the first failed task, with its traceback as the cause."""
-    try:
-        task = job.task(next(row["task"] for row in job.results() if row["state"] == "Failed"))
-        program.run("files", "get", task.output("map/error"), str(directory), quiet=True)
-    except (Error, StopIteration):
+def _remote_exception(job: Job, parts: list[Path]) -> Exception | None:
+    """The first exception of a task, with its traceback as the cause."""
+    index = next((at for at, part in enumerate(parts) if (part / "error").exists()), None)
+    if index is None:
         return None
-    description, pickled = pickle.loads(directory.read_bytes())
+    task = job.task(index)
+    description, pickled = pickle.loads((parts[index] / "error").read_bytes())
     remote = RemoteError(f"task {task} {description}")
     with suppress(Exception):
         if isinstance(original := pickle.loads(pickled), Exception):

@@ -57,6 +57,7 @@ class YardBackend(AbstractBackend):
                 f"warning: the nodes can log to {tracking_uri} only if they share that path",
                 file=sys.stderr,
             )
+            tracking_uri = _absolute(tracking_uri)
         # MLflow makes path parameters absolute, but the job runs in a copy of the project.
         command = project.get_entry_point(entry_point).compute_command(params, None)
         command = command.replace(os.path.join(os.path.abspath(directory), ""), "./")
@@ -65,6 +66,7 @@ class YardBackend(AbstractBackend):
         )
         fields["env"] = {
             **utils.get_run_env_vars(run.info.run_id, experiment_id),
+            "MLFLOW_TRACKING_URI": tracking_uri,
             **fields.get("env", {}),
         }
         try:
@@ -80,6 +82,13 @@ class YardBackend(AbstractBackend):
         if context and context.params.get("backend") == "yard" and not submitted.wait():
             raise ExecutionException(f"job {job} is {job.state}")
         return submitted
+
+
+def _absolute(uri: str) -> str:
+    """With a relative path, the job would log to its own copy of the project."""
+    if uri.startswith("sqlite:///"):
+        return "sqlite:///" + os.path.abspath(uri.removeprefix("sqlite:///"))
+    return uri if "://" in uri else os.path.abspath(uri.removeprefix("file:"))
 
 
 def _environment(project: Any, directory: str) -> dict[str, Any]:

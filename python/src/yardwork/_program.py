@@ -73,7 +73,7 @@ class Program:
         quiet: bool = False,
         tick: Callable[[], None] | None = None,
     ) -> Generator[str, None, None]:
-        """Yields the lines of stdout. Those of stderr are yielded if `merge`, and else printed.
+        """Yields the lines of stdout. Those of stderr are printed; with `merge`, only notes are.
 
         With `quiet`, only warnings are printed. With `tick`, which is called regularly, the exit
         code is that of a job.
@@ -91,7 +91,7 @@ class Program:
                 last = line if is_message else last
                 if is_message and line.startswith(_ERROR):
                     continue
-                if not is_message or merge:
+                if not is_message or (merge and not line.startswith("note: ")):
                     yield line
                 elif not quiet or line.startswith(("warning", "missing")):
                     sys.stderr.write(line)

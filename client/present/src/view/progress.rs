@@ -40,7 +40,8 @@ pub fn result(details: &GetJobResponse) -> Option<String> {
 pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     let Some(job) = &details.job else { return Vec::new() };
     let Some(batch) = details.batch else {
-        return details.search.iter().flat_map(|status| search::warnings(job, status)).collect();
+        let trials = details.search.iter().flat_map(|status| search::warnings(job, status));
+        return trials.chain(failure_limit(details)).collect();
     };
     let workers = job.counts.map_or(0, |counts| counts.failed);
     let place =
@@ -84,6 +85,13 @@ pub(super) fn describe(details: &GetJobResponse, value: &mut Value) -> String {
         return String::new();
     };
     text::harmless(&format!("{title}\n  {}\n", lines.join("\n  ")))
+}
+
+fn failure_limit(details: &GetJobResponse) -> Option<String> {
+    let failed = details.search.as_ref().and(details.job.as_ref())?.counts?.failed;
+    let limit = JobSpec::from_json(&details.spec).ok()?.search.as_ref()?.max_failures?.get();
+    (failed >= limit)
+        .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 
 fn remaining_ms(details: &GetJobResponse) -> Option<u64> {

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import io
 import os
-import tempfile
-import zipfile
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -46,7 +44,9 @@ class YardLauncher(Launcher):
         self.context, self.function, self.config = hydra_context, task_function, config
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> list[Any]:
-        import yardwork  # Hydra imports this plugin in every application.
+        # Hydra imports this plugin in every application.
+        from yardwork._map import run_map
+        from yardwork._program import Program
 
         setup_globals()
         configure_log(self.config.hydra.hydra_logging, self.config.hydra.verbose)
@@ -58,11 +58,26 @@ class YardLauncher(Launcher):
             with open_dict(configs[-1]):
                 configs[-1].hydra.job.id = configs[-1].hydra.job.num = number
         run = _remote_function(self.context, self.function)
-        results = []
-        for result, files in yardwork.map(run, configs, batch=1, **self.fields):
-            zipfile.ZipFile(io.BytesIO(files)).extractall(self.config.hydra.sweep.dir)
-            results.append(result)
-        return results
+        fields = dict(self.fields)
+        return run_map(
+            Program([]), run, configs, 1, fields.pop("max_running"), fields, self._collect
+        )
+
+    def _collect(self, output: Path) -> None:
+        if (output / "sweep").is_dir():
+            shutil.copytree(
+                output / "sweep",
+                self.config.hydra.sweep.dir,
+                symlinks=True,
+                copy_function=_copy,
+                dirs_exist_ok=True,
+            )
+
+
+def _copy(source: str, target: str) -> None:
+    """Runs may share a directory. Hydra then appends to their log."""
+    with open(source, "rb") as old, open(target, "ab" if target.endswith(".log") else "wb") as new:
+        shutil.copyfileobj(old, new)
 
 
 def _remote_function(context: Any, function: Any) -> Any:
@@ -72,10 +87,10 @@ def _remote_function(context: Any, function: Any) -> Any:
         kind: it for kind, it in state["instances"].items() if kind is not ConfigStore
     }
 
-    def run(config: Any) -> tuple[Any, bytes]:
+    def run(config: Any) -> Any:
         Singleton.set_state(state)
         setup_globals()
-        config.hydra.sweep.dir = directory = tempfile.mkdtemp()
+        config.hydra.sweep.dir = os.path.join(os.environ["YARD_OUTPUT_MAP"], "sweep")
         config.hydra.runtime.cwd = os.getcwd()
         result = run_job(
             hydra_context=context,
@@ -84,10 +99,7 @@ def _remote_function(context: Any, function: Any) -> Any:
             job_dir_key="hydra.sweep.dir",
             job_subdir_key="hydra.sweep.subdir",
         )
-        files = io.BytesIO()
-        with zipfile.ZipFile(files, "w", strict_timestamps=False) as archive:
-            for path in Path(directory).rglob("*"):
-                archive.write(path, path.relative_to(directory))
-        return result, files.getvalue()
+        _ = result.return_value  # It raises the exception of a failed run.
+        return result
 
     return run
