@@ -28,7 +28,7 @@ impl AtomicFile {
         let flags = OFlags::RDWR | OFlags::CLOEXEC;
         #[cfg(target_os = "linux")]
         let flags = flags | OFlags::TMPFILE;
-        match openat(CWD, folder, flags, Mode::from_raw_mode(mode)) {
+        match openat(CWD, folder, flags, Mode::from_raw_mode(mode as _)) {
             Ok(file) => {
                 Ok(AtomicFile { file: file.into(), folder: folder.to_path_buf(), name: None })
             }
