@@ -160,6 +160,7 @@ impl LeaseConnection {
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut back: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
+        let mut was_too_long = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -188,6 +189,14 @@ impl LeaseConnection {
                 back = self.choose_route();
                 continue;
             };
+            let is_too_long = matches!(answer, Err(Refusal::TooLong { .. }));
+            if !std::mem::replace(&mut was_too_long, is_too_long) && is_too_long {
+                tracing::error!(
+                    member = %self.member,
+                    "the coordinator refuses the pool's lease as too long, so jobs may not start; \
+                     set the same longest_lease_ms on all coordinators"
+                );
+            }
             if answer == Err(Refusal::Unsettled) {
                 self.renewals.mark_changed();
                 sleep(UNSETTLED).await;

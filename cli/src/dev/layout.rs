@@ -100,10 +100,14 @@ impl Layout {
 
     /// Where a coordinator listens: it is in the log of the cluster, and stays.
     pub(super) fn address(&self, part: &str) -> Result<String, Failure> {
+        Ok(self.options(part)?.listen.to_string())
+    }
+
+    /// The configuration of a coordinator.
+    pub(super) fn options(&self, part: &str) -> Result<yard_coordinator::Options, Failure> {
         let hint = "yard dev reset removes the cluster";
         let options = yard_coordinator::Options::read(&self.settings(part));
-        let options = options.map_err(|error| Failure::local(&error, hint))?;
-        Ok(options.listen.to_string())
+        options.map_err(|error| Failure::local(&error, hint))
     }
 
     /// Where all coordinators listen.

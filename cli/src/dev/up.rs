@@ -13,6 +13,7 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::output::say;
 use yard_cli::session::on_wait;
 use yard_client::Client;
+use yard_common::limits::LEASE_MS;
 use yard_common::name::is_user_name;
 use yard_coordinator::Build;
 use yard_present::text;
@@ -38,6 +39,8 @@ pub(super) const TOKEN_MS: u64 = 60_000;
 struct CoordinatorSettings {
     folder: PathBuf,
     listen: String,
+    /// It must be the same on all coordinators.
+    longest_lease_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -128,7 +131,13 @@ async fn grow(layout: &Layout, wanted: u16, client: &Client, build: Build) -> Re
         let request = v1::CreateMemberTokenRequest { life_ms: TOKEN_MS, ..Default::default() };
         let token = client.member_token(request).await?.token.unwrap_or_default().text;
         let folder = layout.folder(&part);
-        let settings = CoordinatorSettings { folder: folder.clone(), listen: listen.clone() };
+        let lease = Some(layout.options(COORDINATOR)?.lease).filter(|it| it.lease_ms() != LEASE_MS);
+        let longest_lease_ms = lease.map(|lease| lease.lease_ms());
+        let settings = CoordinatorSettings {
+            folder: folder.clone(),
+            listen: listen.clone(),
+            longest_lease_ms,
+        };
         if !layout.settings(&part).exists() {
             write_settings(&layout.settings(&part), &settings)?;
         }
@@ -170,8 +179,11 @@ async fn make(layout: &Layout, folder: &Path) -> Result<(), Failure> {
     let listen = free_port(layout.hash(), &[])?.to_string();
     let admin = yard_agent_base::account::own_login().filter(|login| is_user_name(login));
     let admin = admin.unwrap_or_else(|| "admin".into());
-    let settings =
-        CoordinatorSettings { folder: layout.folder(COORDINATOR), listen: listen.clone() };
+    let settings = CoordinatorSettings {
+        folder: layout.folder(COORDINATOR),
+        listen: listen.clone(),
+        longest_lease_ms: None,
+    };
     write_settings(&layout.settings(COORDINATOR), &settings)?;
     let mut contexts = Contexts::load(folder)?;
     let mut keep = |made: &_| daemon::remember(&mut contexts, folder, CONTEXT, made);

@@ -210,7 +210,14 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
 
 #[test]
 fn killed_daemons_lose_and_repeat_no_trial() {
-    survive_kills(&Cluster::start_with(2, &["--coordinators=3"]), 0);
+    let cluster = Cluster::start_with(2, &["--coordinators=3"]);
+    // With a shorter limit than the first coordinator's, it would refuse the nodes' next leases.
+    assert!(
+        fs::read_to_string(cluster.dev("coordinator-3.toml"))
+            .unwrap()
+            .contains("longest_lease_ms = 60000")
+    );
+    survive_kills(&cluster, 0);
 }
 
 #[test]
