@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import io
 import pickle
+import py_compile
 import sys
 import sysconfig
 import zipfile
@@ -29,6 +30,8 @@ def write(path: Path, function: object, items: list[Any], batch: int) -> None:
         bundle.writestr("version", VERSION)
         for name, source in dict(_sources()).items():
             bundle.write(source, f"modules/{name}")
+            if name.startswith("cloudpickle/"):
+                _add_bytecode(bundle, source, Path("modules", name), path.with_suffix(".pyc"))
         size = 0
         for name, data in _pickles(function, items, batch):
             size += len(data)
@@ -36,6 +39,15 @@ def write(path: Path, function: object, items: list[Any], batch: int) -> None:
                 fix = "put the data on a volume or in inputs, and pass its paths"
                 raise InvalidError(f"the function and its items exceed {BYTES_MAX >> 20} MiB", fix)
             bundle.writestr(name, data)
+
+
+def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Path) -> None:
+    """Otherwise every task would compile the module."""
+    mode = py_compile.PycInvalidationMode.UNCHECKED_HASH
+    py_compile.compile(str(source), str(scratch), doraise=True, invalidation_mode=mode)
+    bundle.write(
+        scratch, f"{name.parent}/__pycache__/{name.stem}.{sys.implementation.cache_tag}.pyc"
+    )
 
 
 def _pickles(function: object, items: list[Any], batch: int) -> Iterator[tuple[str, bytes]]:

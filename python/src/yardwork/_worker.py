@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import sys
@@ -30,14 +31,18 @@ def main() -> None:
     sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(scratch, "modules")]
     import cloudpickle
 
+    # Collecting the imported modules would slow down the exit of each task.
+    gc.freeze()
     failure = "cannot load the function or its items"
     try:
         function = pickle.loads(bundle.read("function"))
         first, items = pickle.loads(bundle.read("batch-" + os.environ["YARD_TASK_INDEX"]))
         with open(os.path.join(output, "results"), "wb") as file:
+            pickler = cloudpickle.Pickler(file)
             for index, item in enumerate(items, first):
                 failure = f"failed on items[{index}]"
-                cloudpickle.dump(function(item), file)
+                pickler.dump(function(item))
+                pickler.clear_memo()
                 if file.tell() > RESULT_BYTES_MAX:
                     raise ValueError(
                         "the results of a task exceed 255 MiB; lower batch, or use a volume"
