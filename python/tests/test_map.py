@@ -28,6 +28,12 @@ def test_exceptions_keep_their_type_or_at_least_their_traceback():
         yard.map(fail, ["b"])
 
 
+def test_partial_results_that_cannot_be_read_are_reported(capsys):
+    with pytest.raises(ZeroDivisionError):
+        yard.map(lambda x: Unloadable(1 / x, 1), [1, 0], batch=2)
+    assert "warning: cannot read all results of task" in capsys.readouterr().err
+
+
 def test_a_task_that_exits_early_does_not_shorten_the_results():
     with pytest.raises(yard.Error, match="0 results for 2 items"):
         yard.map(os._exit, [0, 0], batch=2)

@@ -7,7 +7,7 @@ import pickle
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -71,16 +71,17 @@ def run_map(
         }
         job = submit(program, {**_fields(fields), "array": array}, f"--attach={bundle}")
         failure = _wait(job)
-        with suppress(*[Error] if failure else []):
+        with _warn_after(failure, f"cannot download all results of job {job}"):
             program.run("files", "get", job.output("map"), str(results), quiet=True)
         parts = [results / str(task) for task in range(count)] if count > 1 else [results]
         values: dict[int, Any] = {}
         for task, part in enumerate(parts):
             if collect:
                 collect(part)
-            # A task that was killed leaves a truncated file, or none.
-            with suppress(*[Exception] if failure else []):
-                values.update(enumerate(_load(part / "results"), task * batch))
+            # A task that never ran has no file.
+            if (part / "results").exists():
+                with _warn_after(failure, f"cannot read all results of task {job.task(task)}"):
+                    values.update(enumerate(_load(part / "results"), task * batch))
         if failure:
             error = _remote_exception(job, parts) or failure
             vars(error)["partial_results"] = values
@@ -89,6 +90,17 @@ def run_map(
         message = f"job {job} has {len(values)} results for {len(items)} items"
         raise Error(message, "the function must return, and not exit its process")
     return list(values.values())
+
+
+@contextmanager
+def _warn_after(failure: JobFailedError | None, problem: str) -> Iterator[None]:
+    """If the job has failed, a further error becomes a warning, so that it hides no exception."""
+    try:
+        yield
+    except Exception as error:
+        if not failure:
+            raise
+        print(f"warning: {problem}: {error}", file=sys.stderr)
 
 
 def _wait(job: Job) -> JobFailedError | None:
