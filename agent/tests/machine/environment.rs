@@ -86,9 +86,9 @@ async fn what_jobs_find_is_what_was_written_down() {
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/machine/environment.txt");
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&path, &now).unwrap();
+        return std::fs::write(&path, &now).unwrap();
     }
-    let then = std::fs::read_to_string(&path).unwrap_or_default();
+    let then = include_str!("environment.txt");
     let differs = then.lines().zip(now.lines()).find(|(then, now)| then != now);
     assert!(then == now, "{}: {differs:?}\n{now}", path.display());
 }

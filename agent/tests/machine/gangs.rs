@@ -183,7 +183,7 @@ async fn custom_runs_once_and_other_nodes_wait_for_their_stop() {
 }
 
 #[tokio::test]
-async fn a_custom_job_starts_ranks_on_all_nodes_as_often_as_it_likes() {
+async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
     need_mpi();
     let (_meeting, mut nodes) = nodes(2).await;
     let yaml = "nodes: 2\nlaunch: custom\ncommand: |\n  \

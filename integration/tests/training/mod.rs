@@ -141,6 +141,15 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, chance: &mut Chan
     hosts.switch_off(host);
     wait_until("the host is lost", 200, || !hosts.is_up(host));
     hosts.switch_on(host);
+    // A node that is lost repeatedly comes back cordoned.
+    let node = format!("n{host}");
+    wait_until("the host accepts jobs", 200, || {
+        let shown = hosts.yard(&["node", "show", &node, "-o", "json"]).ok().json();
+        if shown["cordoned"] == true {
+            hosts.yard(&["node", "undrain", &node]).ok();
+        }
+        shown["state"] == "Up" && shown["cordoned"] == false
+    });
     let download = run.finish(hosts);
     // A run that started from the beginning would have the same weights, too.
     let logs = hosts.yard(&["logs", &run.job, "--rank", "all"]).ok();

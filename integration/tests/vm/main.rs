@@ -90,8 +90,9 @@ fn limits_of_version_2_hold() {
     let (tests, host) = agent_tests();
     let mut guest = Guest::new(Image::made());
     guest.give_program(&tests, Path::new("/story/machine"));
-    // Its place is compiled into the tests.
+    // These paths are compiled into the tests.
     guest.give_program(&host, &host);
+    guest.give_text("", &Path::new(env!("CARGO_TARGET_TMPDIR")).join(".keep"));
     let story = [COMMON, include_str!("scenes/limits.sh")].join("\n");
     let ended = guest.run(&story);
     assert_eq!(ended.code, Some(0), "{}", ended.tail());
