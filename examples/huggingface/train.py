@@ -39,6 +39,8 @@ def main() -> None:
     print(f"resuming from {checkpoint}")
     trainer.train(resume_from_checkpoint=checkpoint)
     trainer.save_model("model")
+    # Without this, a thread of the process group can abort the exiting interpreter.
+    trainer.accelerator.end_training()
 
 
 if __name__ == "__main__":

@@ -81,6 +81,8 @@ pub(super) fn checkpoint(tree: &Tree, is_user_signal: bool) -> CheckpointTargets
     let below: Vec<_> = children.iter().map(|child| checkpoint(child, is_user_signal)).collect();
     let is_target = handles && matches!(tree.kind, Kind::Shell | Kind::Program);
     let is_complete = match tree.kind {
+        // Between its `trap` and its next command, which may be the program that saves.
+        Kind::Shell if tree.children.is_empty() => false,
         _ if below.is_empty() => is_target,
         Kind::Launcher | Kind::Mpi => below.iter().all(|child| child.is_complete),
         Kind::Shell | Kind::Program => below.iter().any(|child| child.is_complete),
@@ -198,6 +200,7 @@ mod tests {
             (launcher(vec![with_loader(3), program(4, Exits)]), vec![3], false),
             (tree(1, Mpi, Handles, [program(2, Exits)]), vec![], false),
             (tree(1, Shell, Exits, [with_loader(2), program(3, Exits)]), vec![2], true),
+            (tree(1, Shell, Handles, []), vec![1], false),
             (tree(1, Shell, Handles, [program(2, Exits)]), vec![1], false),
             (tree(1, Shell, Handles, [program(2, Handles)]), vec![1, 2], true),
             (tree(1, Shell, Handles, [background(program(2, Handles))]), vec![1], true),
