@@ -29,7 +29,7 @@ const PUBLIC: [&str; 19] = [
     "yard/v1/volumes.proto",
 ];
 /// What agents and members say to each other.
-const INTERNAL: [&str; 8] = [
+const INTERNAL: [&str; 9] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/copies.proto",
     "yard/internal/v1/history.proto",
@@ -38,6 +38,7 @@ const INTERNAL: [&str; 8] = [
     "yard/internal/v1/instance.proto",
     "yard/internal/v1/member.proto",
     "yard/internal/v1/peer.proto",
+    "yard/internal/v1/portal.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

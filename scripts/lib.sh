@@ -146,6 +146,18 @@ need_uv() {
   }
 }
 
+# need_browser: Chromium, and Playwright and axe-core in target/browser.
+need_browser() {
+  command -v chromium >/dev/null || need_packages "the portal's tests" chromium
+  command -v npm >/dev/null || need_packages "the portal's tests" npm
+  [ -d target/browser/node_modules/axe-core ] && return
+  need_uv
+  target/uv/bin/uv venv --quiet --allow-existing --python /usr/bin/python3 target/browser
+  target/uv/bin/uv pip install --quiet --python target/browser 'playwright==1.66.*' pytest \
+    requests standardwebhooks
+  npm install --silent --no-audit --prefix target/browser axe-core@4.14
+}
+
 # need_python_linters: ruff and mypy, in target/linters. Debian's mypy is several times slower.
 need_python_linters() {
   [ -x target/linters/bin/mypy ] && return

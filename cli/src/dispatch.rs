@@ -3,7 +3,8 @@
 use crate::{backup, daemon, dev, install, report};
 use yard_cli::Program;
 use yard_cli::args::{
-    AgentCommand, Cli, ClusterCommand, Command, CoordinatorCommand, PoolCommand, ProviderCommand,
+    AgentCommand, Cli, ClusterCommand, Command, CoordinatorCommand, PoolCommand, PortalArgs,
+    PortalCommand, ProviderCommand,
 };
 use yard_cli::failure::Failure;
 use yard_cli::output::put;
@@ -29,6 +30,15 @@ pub(crate) async fn run(
             Some(ProviderCommand::Install(args)) => install::install_provider(args),
             Some(ProviderCommand::Uninstall(args)) => install::uninstall_provider(args),
         },
+        Command::Portal(args @ PortalArgs { command: None, .. }) => {
+            daemon::portal::run(args, build).await
+        }
+        Command::Portal(PortalArgs { command: Some(PortalCommand::Install(args)), .. }) => {
+            install::install_portal(args)
+        }
+        Command::Portal(PortalArgs { command: Some(PortalCommand::Uninstall(args)), .. }) => {
+            install::uninstall_portal(args)
+        }
         Command::Cluster(ClusterCommand::Snapshot(command)) => {
             backup::run(&cli.global, command).await
         }

@@ -265,6 +265,12 @@ calls! {
         change disable_user = disable(DisableUserRequest) -> Changed;
         /// Refuses a certificate, or all that a user has.
         change revoke = revoke(RevokeRequest) -> Changed;
+        /// Creates a token for a short-lived certificate of the caller.
+        change session_token = create_session_token(CreateSessionTokenRequest) -> SessionToken;
+        /// Signs in a user of the identity provider. Only the portal may call it.
+        change sign_in = sign_in(SignInRequest) -> SessionToken;
+        /// Allows or forbids single sign-on for a user.
+        change set_sso = set_sso(SetSsoRequest) -> Changed;
         /// A token with which a user logs in.
         change login_token =
             create_login_token(CreateLoginTokenRequest) -> CreateLoginTokenResponse;

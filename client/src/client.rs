@@ -149,6 +149,19 @@ impl Client {
         self.members().learnt.clone()
     }
 
+    /// Sends later calls to the leader, which alone has the nodes' live GPU readings.
+    ///
+    /// # Errors
+    /// If no coordinator answers.
+    pub async fn prefer_leader(&self) -> Result<(), ClientError> {
+        let status = self.status(StatusRequest { brief: true }).await?;
+        let leader = status.leader.map(|it| it.member_id).filter(|id| *id != status.answered_by);
+        if let Some(leader) = status.members.iter().find(|member| Some(member.id) == leader) {
+            self.follow(&leader.address);
+        }
+        Ok(())
+    }
+
     /// The function that reports why a call waits.
     pub(crate) fn on_wait(&self) -> fn(&str) {
         self.shared.on_wait

@@ -32,13 +32,15 @@ pub use client::{Client, Options, Roster};
 pub const NOT_FOUND: tonic::Code = tonic::Code::NotFound;
 /// The code of what is refused since the caller's own certificate does not count.
 pub const UNAUTHENTICATED: tonic::Code = tonic::Code::Unauthenticated;
+/// The code of a request with an invalid field.
+pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
 /// The code of a call that the coordinator's version does not have.
 pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadInputs};
 pub use error::{ClientError, Refusal};
 pub use exec::{Exec, Forward, Inputs, Visit, VisitOver};
 pub use files::FileBytes;
-pub use login::{LoggedIn, login};
+pub use login::{LoggedIn, login, login_at_any};
 pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
 pub use write::{FileWriter, WriteError};

@@ -56,6 +56,23 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     Ok(LoggedIn { identity: key.complete(leaf, trust)?, name: answer.name })
 }
 
+/// Logs in at the first of these coordinators that is available.
+///
+/// # Errors
+/// As [`login`].
+pub async fn login_at_any(addresses: &[String], token: &str) -> Result<LoggedIn, ClientError> {
+    let mut last = Err(ClientError::NoAddress);
+    for address in addresses {
+        last = login(address, token).await;
+        match &last {
+            Err(ClientError::Unreachable(_) | ClientError::TimedOut(_)) => {}
+            Err(ClientError::Refused(it)) if it.status == tonic::Code::Unavailable => {}
+            _ => break,
+        }
+    }
+    last
+}
+
 /// Whether somebody answered who is not of the token's cluster, or cannot prove it.
 fn is_distrust(status: &Status) -> bool {
     let first = std::error::Error::source(status);

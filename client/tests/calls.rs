@@ -122,6 +122,9 @@ impl UserService for Fake {
     }
 
     unused! {
+        create_session_token(CreateSessionTokenRequest) -> SessionToken;
+        sign_in(SignInRequest) -> SessionToken;
+        set_sso(SetSsoRequest) -> Changed;
         list(ListUsersRequest) -> ListUsersResponse;
         get(GetUserRequest) -> GetUserResponse;
         set(SetUserRequest) -> Changed;

@@ -331,6 +331,11 @@ pub const MOUNT_USES_BYTES_MAX: usize = 64 * 1024;
 
 // --- Relations ------------------------------------------------------------------------------
 
+/// Webhooks of the portal.
+pub const WEBHOOKS_MAX: usize = 128;
+/// The lifetimes that a session may have, in milliseconds: from one minute to 30 days.
+pub const SESSION_LIFE_MS: std::ops::RangeInclusive<u64> = 60_000..=30 * 24 * 3_600_000;
+
 const _: () = assert!(SPEC_BYTES_MAX <= JOB_FILE_BYTES_MAX);
 const _: () = assert!(2 * EACH_ROWS_MAX < JOB_FILE_NODES_MAX, "a spec of short rows reads back");
 const _: () = assert!(EACH_ROWS_MAX < ARRAY_TASKS_MAX as usize);

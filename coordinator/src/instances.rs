@@ -11,8 +11,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::PrincipalId;
-use yard_convert::instance::TIMEOUT;
 use yard_core::provision::Instance;
+use yard_proto::instance::TIMEOUT;
 
 /// The connected instances of all services.
 #[derive(Default)]

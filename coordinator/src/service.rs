@@ -164,6 +164,7 @@ pub fn features() -> Features {
         Feature::Metrics,
         Feature::Searches,
         Feature::Batches,
+        Feature::Notifications,
     ];
     let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
     there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
@@ -720,6 +721,8 @@ mod tests {
             Feature::Preflight => Some("command: a\npreflight: true".into()),
             // The client writes the variables into env.
             Feature::InheritEnv => None,
+            // The portal sends them.
+            Feature::Notifications => None,
             // Agents of every version keep the deadline of each class.
             Feature::TolerantIsolation => None,
             Feature::StrictIsolation => Some("command: a\nisolation: {lease: 1m}".into()),

@@ -33,6 +33,7 @@
 //! - `batch`: the work queue of a batch scoring job (docs/adr/0074)
 //! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
+//! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //! - `limits`: the limits that this crate enforces.
@@ -61,10 +62,12 @@ pub mod limits;
 pub mod locality;
 pub mod mutant;
 pub mod notice;
+pub mod portal;
 pub mod provision;
 pub mod retry;
 pub mod search;
 pub mod stall;
 pub mod state;
-pub mod table;
 pub mod voters;
+
+pub use yard_table as table;

@@ -283,3 +283,8 @@ pub const SEARCH_DRAWS_MAX: usize = 64;
 pub const SEARCH_RUNGS_MAX: usize = 24;
 /// Trials that may complete before any has reported the metric. The search then fails.
 pub const SEARCH_UNREPORTED_MAX: u32 = 3;
+
+/// Bytes of the issuer and subject of a user with single sign-on.
+pub const SUBJECT_BYTES_MAX: usize = 1_024;
+/// Unused session tokens of one user.
+pub const USER_SESSION_TOKENS_MAX: usize = 16;

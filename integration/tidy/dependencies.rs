@@ -7,7 +7,7 @@ use toml::Table;
 
 /// Groups of crates, lowest first, and the groups that each may use. A crate belongs to the longest
 /// directory here that contains it, and may use the other crates of its own group.
-const LAYERS: [(&str, &[&str]); 17] = [
+const LAYERS: [(&str, &[&str]); 18] = [
     ("common", &[]),
     ("core", &["common"]),
     ("core/scheduler", &["common", "core"]),
@@ -18,7 +18,8 @@ const LAYERS: [(&str, &[&str]); 17] = [
     ("runtime", &["common"]),
     ("client/present", &["common", "proto"]),
     ("client", &["common", "proto", "runtime", "client/present"]),
-    ("cli/commands", &["common", "proto", "runtime", "client/present", "client"]),
+    ("cli/commands", &["common", "proto", "runtime", "client/present", "client", "portal"]),
+    ("portal", &["common", "proto", "runtime", "client/present", "client"]),
     ("agent", &["common", "core", "proto", "proto/convert", "runtime"]),
     (
         "coordinator",
@@ -43,7 +44,8 @@ const LAYERS: [(&str, &[&str]); 17] = [
     ("integration", &["*"]),
 ];
 /// Third-party packages of the crates that do no I/O. A new one is a decision.
-const PURE: [(&str, &[&str]); 4] = [
+const PURE: [(&str, &[&str]); 5] = [
+    ("core/table", &["minicbor"]),
     ("core/autoscaler", &["proptest"]),
     ("common", &["minicbor", "regex-lite", "saphyr-parser", "thiserror", "proptest"]),
     ("core", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),

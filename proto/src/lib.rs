@@ -15,6 +15,7 @@
 mod compatibility;
 pub mod convert;
 mod descriptor;
+pub mod instance;
 mod limits;
 mod secret;
 

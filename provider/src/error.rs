@@ -1,9 +1,9 @@
 //! Constructors of the errors that drivers return.
 
-use std::error::Error;
 use std::io;
 use std::path::Path;
 use yard_core::provision::{ErrorKind, ProviderError};
+pub use yard_service::chain;
 
 /// An error that an operator must fix.
 pub fn invalid(message: impl Into<Box<str>>) -> ProviderError {
@@ -29,11 +29,4 @@ pub fn file_error(action: &str, path: &Path, error: &io::Error) -> ProviderError
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => capacity(message),
         _ => transient(message),
     }
-}
-
-/// An error with all of its causes.
-#[must_use]
-pub fn chain(error: &dyn Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -1,6 +1,5 @@
 //! `yard provider`: the service that creates and deletes the VMs of managed pools.
 //!
-//! - `service`: identity, failover and shutdown, for services of any kind
 //! - `runner`: makes the calls that the reconciler plans; `text`: cleans their results
 //! - `driver`: the provider contract; `error`: constructors of its errors
 //! - `config`: the configuration file, and the list of drivers
@@ -19,7 +18,6 @@ pub mod host;
 pub mod local;
 pub mod qemu;
 mod runner;
-pub mod service;
 pub mod shape;
 mod text;
 

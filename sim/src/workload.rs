@@ -177,6 +177,7 @@ impl Workload {
             checkpoint: None,
             search: None,
             batch_size: None,
+            notify: None,
             sizing: None,
         }
     }

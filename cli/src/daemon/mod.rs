@@ -5,6 +5,7 @@ pub(crate) mod agent;
 pub(crate) mod coordinator;
 pub(crate) mod extract;
 pub(crate) mod login;
+pub(crate) mod portal;
 pub(crate) mod provider;
 pub(crate) mod restore;
 

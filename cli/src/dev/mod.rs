@@ -67,10 +67,10 @@ async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failur
     drop(lock);
     started?;
     if args.detach {
-        say("try: yard run -- hostname; stop it with: yard dev stop");
+        say("try: yard run -- hostname; open the web portal: yard ui; stop it with: yard dev stop");
         return Ok(0);
     }
-    say("try in another terminal: yard run -- hostname; Ctrl-C here stops the cluster");
+    say("try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster");
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
     let mut told = Vec::new();
     loop {

@@ -17,9 +17,9 @@ use yard_proto::v1;
 use yard_provider::driver::{VmKey, VmState};
 use yard_provider::host::Vms;
 use yard_provider::local::AGENT_CONFIG;
-use yard_provider::service::{TOKEN_FILE, has_identity};
 use yard_runtime::files::{self, FolderLock};
 use yard_sdk::context::{Contexts, Environment};
+use yard_service::{TOKEN_FILE, has_identity};
 
 /// The names of the services, which are also those of their drivers.
 pub(super) const NAMES: [&str; 2] = ["local", "qemu"];

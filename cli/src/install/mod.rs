@@ -11,12 +11,14 @@
 
 pub(crate) mod account;
 mod plan;
+mod portal;
 mod provider;
 mod remove;
 mod service;
 mod systemd;
 mod unit;
 
+pub(crate) use portal::{install_portal, uninstall_portal};
 pub(crate) use provider::{install_provider, uninstall_provider};
 pub(crate) use remove::{uninstall_agent, uninstall_coordinator};
 
@@ -46,6 +48,7 @@ enum Daemon {
     Agent,
     Coordinator,
     Provider,
+    Portal,
 }
 
 impl Daemon {
@@ -54,6 +57,7 @@ impl Daemon {
             Daemon::Agent => "yard-agent",
             Daemon::Coordinator => "yard-coordinator",
             Daemon::Provider => "yard-provider",
+            Daemon::Portal => "yard-portal",
         }
     }
 
@@ -71,6 +75,7 @@ impl Daemon {
             Daemon::Agent => "yard agent join HOST:PORT -",
             Daemon::Coordinator => "yard coordinator init HOST:PORT, or yard coordinator join",
             Daemon::Provider => "yard provider install --token-file FILE",
+            Daemon::Portal => "yard portal install --token-file FILE",
         }
     }
 }

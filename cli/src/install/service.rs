@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 use yard_cli::failure::Failure;
 use yard_cli::output::say;
-use yard_provider::service::{TOKEN_FILE, has_identity};
 use yard_runtime::files;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::tls;
 use yard_sdk::error::chain;
+use yard_service::{TOKEN_FILE, has_identity};
 use zeroize::Zeroizing;
 
 const TOKEN_BYTES_MAX: usize = 1_024;

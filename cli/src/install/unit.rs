@@ -178,7 +178,7 @@ pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machine
     let (program, settings, directory) =
         (program.display(), settings.display(), directory.display());
     let sandbox = if runs_machines { MACHINE_HOST } else { SERVICE_SANDBOX };
-    let (usage, refused) = (exit::USAGE, yard_provider::service::EXIT_REFUSED);
+    let (usage, refused) = (exit::USAGE, yard_service::EXIT_REFUSED);
     format!(
         "\
 {HEAD}{unit}

@@ -86,8 +86,23 @@ impl Column {
         Column { cause: true, ..self }
     }
 
-    /// A cell of this column as a table shows it.
-    fn display(&self, cell: &str) -> String {
+    /// Its heading.
+    pub fn title(&self) -> &str {
+        &self.title
+    }
+
+    /// Whether only wide tables show it.
+    pub fn is_wide(&self) -> bool {
+        self.wide
+    }
+
+    /// Whether its cells are aligned to the right.
+    pub fn is_right(&self) -> bool {
+        self.right
+    }
+
+    /// A cell as people read it.
+    pub fn display(&self, cell: &str) -> String {
         if self.cause { one_line(&crate::text::with_signal_name(cell)) } else { one_line(cell) }
     }
 }
@@ -117,21 +132,19 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// The value that `-o json` prints.
+    pub fn to_json(&self) -> Value {
+        let items: Vec<&Value> = self.rows.iter().map(|row| &row.value).collect();
+        json!({ "api_version": API_VERSION, "kind": format!("{}List", self.kind), "items": items })
+    }
+
     /// The whole, in one form. Tables carry colours: whoever writes them strips those if need be.
     pub fn render(&self, format: Format) -> String {
         match format {
             Format::Table => self.table(false),
             Format::Wide => self.table(true),
-            Format::Json => {
-                let items: Vec<&Value> = self.rows.iter().map(|row| &row.value).collect();
-                let kind = format!("{}List", self.kind);
-                pretty(&json!({ "api_version": API_VERSION, "kind": kind, "items": items }))
-            }
-            Format::Yaml => {
-                let items: Vec<&Value> = self.rows.iter().map(|row| &row.value).collect();
-                let kind = format!("{}List", self.kind);
-                yaml(&json!({ "api_version": API_VERSION, "kind": kind, "items": items }))
-            }
+            Format::Json => pretty(&self.to_json()),
+            Format::Yaml => yaml(&self.to_json()),
             Format::Jsonl => {
                 self.rows.iter().map(|row| format!("{}\n", marked(self.kind, &row.value))).collect()
             }
@@ -229,6 +242,11 @@ pub struct Item {
 }
 
 impl Item {
+    /// The value that `-o json` prints.
+    pub fn to_json(&self) -> Value {
+        marked(self.kind, &self.row.value)
+    }
+
     /// An object with this name and JSON value.
     pub fn new(kind: &'static str, name: String, value: Value, text: String) -> Item {
         Item { kind, row: Row { value, name, ..Row::default() }, text }

@@ -93,7 +93,7 @@ impl Cluster {
                 (options.on_notice)(Notice::Note(note));
             }
             let client = Client::connect(&found)?;
-            return Ok(Cluster { client, options, members: None, _renewal: Arc::default() });
+            return Ok(Cluster::with_client(client, options));
         }
         let contexts = Contexts::load(&environment.folder()?)?;
         let SelectedContext { context, addresses_only, .. } = contexts.choose(
@@ -121,6 +121,12 @@ impl Cluster {
             }
         });
         Ok(Cluster { client, options, members, _renewal: Arc::new(renewal) })
+    }
+
+    /// A connection through a client whose certificate the caller manages.
+    #[must_use]
+    pub fn with_client(client: Client, options: ConnectOptions) -> Cluster {
+        Cluster { client, options, members: None, _renewal: Arc::default() }
     }
 
     /// The workspace with the given name, or else the user's default: `default` if the user can
@@ -155,6 +161,10 @@ impl Cluster {
         (self.options.on_notice)(notice);
     }
 
+    pub(crate) fn warn(&self, text: String) {
+        self.notify(Notice::Warning(text));
+    }
+
     pub(crate) fn note(&self, text: String) {
         self.notify(Notice::Note(text));
     }
@@ -172,7 +182,7 @@ impl Login {
     async fn renew_if_due(&mut self) -> Result<(), Error> {
         let now_ms = now_wall_ms();
         let is_due = |identity: &Identity| identity.peer().asks(now_ms, 0);
-        if !is_due(&self.identity) {
+        if !is_due(&self.identity) || !self.identity.peer().is_renewable() {
             return Ok(());
         }
         let found = self.context.load_identity().ok().filter(|found| !is_due(found));

@@ -141,7 +141,8 @@ impl From<ClientError> for Error {
             ClientError::Token(_) => Error::invalid(message, "ask for a new token"),
             ClientError::Address(_) => Error::invalid(message, "write HOST:PORT"),
             ClientError::Tls(_) => {
-                let fix = "log in again: an administrator creates a token with `yard user invite`";
+                let fix = "log in again: an administrator creates a token with `yard user invite`; \
+                     with single sign-on, run `yard login PORTAL_URL`";
                 Error::new(ErrorKind::Denied, message, fix)
             }
             ClientError::Identity(_) | ClientError::Incomplete(_) => {

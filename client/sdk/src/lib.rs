@@ -11,7 +11,7 @@
 //! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
 //!   [`submit`] sends it.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
-//!   downloads.
+//!   downloads. [`inspect`] reads its details, and [`retry`] submits it again.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -26,11 +26,13 @@ pub mod files;
 pub mod follow;
 pub mod hints;
 pub mod input;
+pub mod inspect;
 mod job;
 mod members;
 pub mod metrics;
 mod notice;
 pub mod pages;
+pub mod retry;
 pub mod select;
 pub mod submit;
 mod submit_context;

@@ -127,6 +127,14 @@ pub async fn latest(cluster: &Cluster, jobs: &[u64]) -> Result<v1::LatestMetrics
     Ok(all)
 }
 
+/// As [`latest`], for callers that can do without metrics: problems become warnings.
+pub async fn latest_or_warn(cluster: &Cluster, jobs: &[u64]) -> Vec<v1::TaskMetrics> {
+    let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
+    let found = latest(cluster, jobs).await.inspect_err(warn).unwrap_or_default();
+    found.warnings.into_iter().for_each(|text| cluster.warn(text));
+    found.tasks
+}
+
 fn next_page(info: Option<v1::PageInfo>) -> Option<v1::Page> {
     let info = info.filter(|info| !info.next_key.is_empty())?;
     Some(v1::Page { after_key: info.next_key, applied_index: info.applied_index, size: 0 })

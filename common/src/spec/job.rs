@@ -164,7 +164,7 @@ record! {
         search: Option<Search> = None,
         /// Batch scoring: runs the command as workers that receive batches of items on stdin.
         batch: Option<Batch> = None,
-        /// Reserved for webhooks that receive job events.
+        /// Job events to send to webhooks that an operator has defined in the portal.
         notify: Vec<Notify> = Vec::new(),
     }
 }

@@ -382,7 +382,7 @@ fn check_stall(value: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 words! {
-    /// What a webhook is told of.
+    /// An event that is sent to a webhook.
     pub enum NotifyOn("a job event") {
         /// An attempt runs.
         Started = "started",
@@ -402,7 +402,7 @@ words! {
 }
 
 record! {
-    /// A webhook of the cluster that is told of events.
+    /// A webhook of the portal, and the events that it receives.
     pub struct Notify {
         /// Events that are sent to the webhook.
         on: Vec<NotifyOn>,

@@ -28,7 +28,7 @@ fn each_page_shows_its_mistake_and_its_remedy() {
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
         let [bad, good] = examples(&page).try_into().unwrap();
         let features = match code {
-            ErrorCode::NotInThisVersion => Features::all().without(Feature::Notifications),
+            ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };
         if code != ErrorCode::FileTooLarge {

@@ -199,6 +199,10 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
         conditions += " AND EXISTS (SELECT 1 FROM labels WHERE label = ? AND job = id)";
         values.push(label.clone().into());
     }
+    if !request.search.is_empty() {
+        conditions += " AND instr(lower(name || char(10) || experiment), lower(?))";
+        values.push(request.search.clone().into());
+    }
     let (tables, id) = match index {
         Some("label") => ("labels CROSS JOIN jobs ON id = job".into(), "job"),
         Some(column) => (format!("jobs INDEXED BY jobs_{column}"), "id"),

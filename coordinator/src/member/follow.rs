@@ -171,6 +171,7 @@ impl News {
                 | Command::Holder(_)
                 | Command::Job(_)
                 | Command::Plan(_)
+                | Command::Portal(_)
                 | Command::Report(_) => {}
             }
         }

@@ -156,6 +156,7 @@ fn job(tasks: Tasks) -> Job {
         checkpoint: None,
         search: None,
         batch_size: None,
+        notify: None,
         sizing: None,
     };
     Job {

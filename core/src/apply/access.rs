@@ -34,6 +34,7 @@ impl State {
                 self.add_user(context, level, name, unix.as_deref(), grants)
             }
             Access::SetUser { user, unix, grants } => {
+                self.check_role_source(*user, grants)?;
                 self.set_user(context, *user, unix.as_deref(), grants)
             }
             Access::DisableUser { user, disabled } => self.disable_user(context, *user, *disabled),
@@ -113,11 +114,12 @@ impl State {
             grants,
             disabled: false,
             valid_from_wall_ms: None,
+            sso: None,
         };
         Ok(self.principals.push(name, user))
     }
 
-    fn set_user(
+    pub(super) fn set_user(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
@@ -168,16 +170,18 @@ impl State {
     /// A key that fell into wrong hands may have made tokens that outlive it.
     fn drop_tokens_of(&mut self, context: &mut Context, id: PrincipalId) {
         self.drop_tokens(context, |token| {
-            token.by == Actor::User(id) || token.scope == Scope::Login(id)
+            token.by == Actor::User(id)
+                || token.scope == Scope::Login(id)
+                || token.scope.is_session_of(id)
         });
     }
 
-    fn user(&self, id: PrincipalId) -> Result<&Principal, Rejection> {
+    pub(super) fn user(&self, id: PrincipalId) -> Result<&Principal, Rejection> {
         self.principals.get(id).ok_or(Rejection::NotFound(Object::User(id)))
     }
 
     /// Puts a user's new record in place, unless no admin would be left.
-    fn replace_user(
+    pub(super) fn replace_user(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
@@ -231,7 +235,7 @@ impl State {
     }
 
     /// Checks roles, and sorts them: one in each workspace.
-    fn legal_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
+    pub(super) fn legal_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
         between("grants", grants.len(), 0, limits::GRANTS_MAX)?;
         let mut grants = grants.to_vec();
         grants.sort_unstable();
@@ -280,10 +284,15 @@ impl State {
             Scope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
             Scope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
             Scope::Member => (true, Object::Cluster),
-            Scope::Login(user) if self.user(user)?.disabled => {
+            Scope::Login(user) | Scope::Session { user, .. } if self.user(user)?.disabled => {
                 return Err(Rejection::Revoked(Object::User(user)));
             }
             Scope::Login(user) => (true, Object::User(user)),
+            Scope::Session { user, .. } => {
+                let unused = self.tokens.iter().filter(|(_, it)| it.scope.is_session_of(user));
+                room(detail::too_many_sessions, unused.count(), limits::USER_SESSION_TOKENS_MAX)?;
+                (true, Object::User(user))
+            }
         };
         if exists { Ok(()) } else { Err(Rejection::NotFound(object)) }
     }
@@ -324,9 +333,10 @@ impl State {
         id: TokenId,
         secret_sha256: &[u8; 32],
     ) -> Result<Reply, Rejection> {
-        let is_login = |scope: &Scope| matches!(scope, Scope::Login(_));
+        let is_login = |scope: &Scope| matches!(scope, Scope::Login(_) | Scope::Session { .. });
         match self.redeem_token(context, id, secret_sha256, is_login)? {
             Scope::Login(user) => Ok(Reply::Login(user)),
+            Scope::Session { user, life_ms } => Ok(Reply::Session { user, life_ms }),
             Scope::Join(_) | Scope::Member | Scope::Renew(_) => Err(Rejection::BadToken),
         }
     }

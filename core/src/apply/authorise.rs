@@ -35,6 +35,8 @@ impl State {
             Need::AgentOrOperator(node) => detail::needs_agent_or_operator(node),
             Need::LeaderOrOperator => self.describe_need(Need::Cluster(Role::Operator)),
             Need::Service(ServiceKind::Provider) => detail::needs_provider(),
+            Need::Service(ServiceKind::Portal) => detail::needs_portal(),
+            Need::Session(_) => detail::needs_same_user(),
             Need::Cluster(role) => detail::needs_cluster_role(detail::role_key(role)),
             Need::Workspace(role, id) => {
                 let name = self.name_of(Object::Workspace(id));
@@ -66,6 +68,12 @@ impl State {
             }
             Need::Service(kind) => matches!(actor, Actor::User(id)
                 if self.services.get(&id).is_some_and(|service| service.kind == kind)),
+            Need::Session(user) => {
+                let sso = self.principals.get(user).and_then(|user| user.sso.as_ref());
+                let is_linked = sso.is_some_and(|sso| sso.subject.is_some());
+                actor == Actor::User(user) && !self.services.contains(&user)
+                    || is_linked && self.meets(actor, Need::Service(ServiceKind::Portal))
+            }
             Need::Cluster(role) => self.has_role(actor, role, None),
             Need::Workspace(role, workspace) => self.has_role(actor, role, Some(workspace)),
             Need::Job(id) => self.owns_or_is(actor, id, Role::Operator),

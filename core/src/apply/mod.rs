@@ -21,6 +21,7 @@ mod node_failures;
 mod notice;
 mod outcome;
 mod plan;
+mod portal;
 mod progress;
 mod provision;
 mod reclaim;
@@ -175,6 +176,7 @@ impl State {
             Command::Job(command) => self.run_job(context, command),
             Command::Plan(plan) => self.run_plan(context, plan),
             Command::Report(report) => self.run_report(context, report),
+            Command::Portal(command) => self.run_portal(context, command),
             Command::Provision(command) => self.run_provision(context, command),
         }
     }
@@ -185,6 +187,7 @@ impl State {
         self.fire_timers(context);
         self.review_spares(context);
         self.settle_machines(context);
+        self.queue_notifications(context);
         self.dedup.expire(context.now_ms);
         self.forget_ended_jobs(context);
     }

@@ -177,6 +177,7 @@ impl State {
         self.queues[job.queue].jobs -= 1;
         self.leave_experiment(context, job.experiment);
         self.shapes.release(job.shape);
+        self.forget_notifications(id);
         context.events.push(crate::event::Event::Forgotten(id));
     }
 }

@@ -204,6 +204,16 @@ pub enum Scope {
     /// The machine that had this node id renews a certificate that has run out.
     #[n(3)]
     Renew(#[n(0)] NodeId),
+    /// This user gets one certificate that cannot be renewed.
+    #[n(4)]
+    Session {
+        /// The user.
+        #[n(0)]
+        user: PrincipalId,
+        /// The lifetime of the certificate.
+        #[n(1)]
+        life_ms: u64,
+    },
 }
 
 /// A role in a workspace, or in the whole cluster.
@@ -233,4 +243,10 @@ pub enum Role {
     /// Everything: users, tokens, secrets, settings.
     #[n(3)]
     Admin,
+}
+
+impl Scope {
+    pub(crate) fn is_session_of(self, id: PrincipalId) -> bool {
+        matches!(self, Scope::Session { user, .. } if user == id)
+    }
 }

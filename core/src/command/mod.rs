@@ -33,6 +33,7 @@ pub use rules::{Rule, requires, rule};
 pub use setup::{Setup, SetupId, SetupReport, SetupStage};
 
 use crate::agent::Report;
+use crate::portal::PortalCommand;
 use crate::provision::ProvisionCommand;
 use minicbor::{Decode, Encode};
 use yard_common::id::{LeaderId, NodeId, PrincipalId, RequestId};
@@ -113,6 +114,9 @@ pub enum Command {
     /// Services, managed pools and machines.
     #[n(7)]
     Provision(#[n(0)] ProvisionCommand),
+    /// Single sign-on and notifications.
+    #[n(8)]
+    Portal(#[n(0)] PortalCommand),
 }
 
 impl Command {
@@ -141,6 +145,7 @@ impl Command {
             ) => "service",
             Command::Provision(ProvisionCommand::Configure { .. }) => "holder",
             Command::Provision(_) => "machine",
+            Command::Portal(_) => "portal",
         }
     }
 }

@@ -59,6 +59,16 @@ pub enum Reply {
     /// The number of a machine that joined as a member.
     #[n(10)]
     Member(#[n(0)] MemberId),
+    /// A session token was redeemed.
+    #[n(11)]
+    Session {
+        /// The user.
+        #[n(0)]
+        user: PrincipalId,
+        /// The lifetime of the certificate.
+        #[n(1)]
+        life_ms: u64,
+    },
 }
 
 /// An object that a reply names.

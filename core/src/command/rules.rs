@@ -12,8 +12,9 @@ use super::{
 use crate::agent::Report;
 use crate::feature;
 use crate::job::JobPlan;
+use crate::portal::PortalCommand;
 use crate::provision::{ProvisionCommand, ServiceKind};
-use yard_common::id::{FeatureLevel, JobId, NodeId, TokenId, WorkspaceId};
+use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
 /// What an actor must be for a command.
@@ -42,6 +43,8 @@ pub(crate) enum Need {
     Interact(JobId),
     /// Whoever may make this token.
     Token(TokenId),
+    /// This user, or the portal if the user has signed in through it.
+    Session(PrincipalId),
 }
 
 /// What is to be known of a command.
@@ -99,6 +102,11 @@ pub fn rule(command: &Command) -> Rule {
         Command::Holder(command) => of_holder(command),
         Command::Node(command) => of_node(command),
         Command::Job(command) => of_job(command),
+        Command::Portal(PortalCommand::SetSso(..)) => ADMIN.since(feature::PORTAL),
+        Command::Portal(_) => Rule::of(Need::Service(ServiceKind::Portal)).since(feature::PORTAL),
+        Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
+            ADMIN.new_work().since(feature::PORTAL)
+        }
         Command::Provision(command) => of_provision(command).since(feature::PROVISIONING),
     }
 }
@@ -144,6 +152,9 @@ fn of_access(command: &Access) -> Rule {
         Access::AddUser { .. } => ADMIN.new_work(),
         Access::SetUser { .. } | Access::DisableUser { .. } | Access::Revoke { .. } => ADMIN,
         Access::RevokeUser(_) => ADMIN.since(feature::USER_QUOTAS),
+        Access::AddToken { scope: Scope::Session { user, .. }, .. } => {
+            Rule::of(Need::Session(*user)).since(feature::PORTAL)
+        }
         Access::AddToken { scope, .. } => Rule::of(Need::of_token(*scope)).new_work(),
         Access::DropToken(token) => Rule::of(Need::Token(*token)),
         // Whoever shall make room on a disk may have to log in first, or to join.
@@ -162,7 +173,7 @@ impl Need {
     pub(crate) fn of_token(scope: Scope) -> Need {
         match scope {
             Scope::Join(_) | Scope::Renew(_) => Need::Cluster(Role::Operator),
-            Scope::Login(_) | Scope::Member => Need::Cluster(Role::Admin),
+            Scope::Login(_) | Scope::Session { .. } | Scope::Member => Need::Cluster(Role::Admin),
         }
     }
 }
@@ -292,6 +303,9 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
+    if plan.notify.is_some() {
+        return feature::PORTAL;
+    }
     let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
     let spot = plan.shape.place.spot.map(|_| feature::PROVISIONING);
     let progress = plan.reports_progress().then_some(feature::SEARCH);

@@ -518,6 +518,30 @@ catalog! {
     too_many_services()
         key "too_many_services"
         message "the cluster has the maximum number of services; remove one first";
+    needs_portal()
+        key "needs_portal"
+        message "the certificate of the portal service";
+    needs_same_user()
+        key "needs_same_user"
+        message "the certificate of the same user";
+    needs_mapped_group()
+        key "needs_mapped_group"
+        message "a group that the portal's configuration maps to a role; ask an admin";
+    sso_cluster_admin()
+        key "sso_cluster_admin"
+        message "groups cannot grant the cluster's admin role; name a workspace";
+    sso_not_linked(name)
+        key "sso_not_linked {name}"
+        message "not linked to this account of the identity provider; if it is the same person, \
+                 an admin runs `yard user sso {name} --off`, and then the same without --off (with \
+                 --groups, if groups set their roles)";
+    sso_roles(name)
+        key "sso_roles {name}"
+        message "given roles by the identity provider's groups; to set them here, first run \
+                 `yard user sso {name}`";
+    too_many_sessions()
+        key "too_many_sessions"
+        message "you have too many unused sign-in links; they expire after five minutes";
     not_a_user()
         key "not_a_user"
         message "not a user: it has no roles and cannot be disabled; remove it with `yard service \

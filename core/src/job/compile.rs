@@ -116,6 +116,7 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
         sizing,
         search: spec.search.as_ref().map(|search| Box::new(search.into())),
         batch_size: spec.batch.as_ref().map(|batch| batch.size.get()),
+        notify: crate::portal::subscriptions(&spec.notify),
         shape: main,
     }
 }

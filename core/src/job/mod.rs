@@ -16,6 +16,7 @@ pub use sizing::Sizing;
 use crate::command::capability;
 use crate::launch::CodeRef;
 use crate::locality::LocalityKeys;
+use crate::portal::Subscription;
 use crate::retry::RetryPolicy;
 use crate::search::SearchPolicy;
 use minicbor::{Decode, Encode};
@@ -96,6 +97,9 @@ pub struct JobPlan {
     /// Present for a batch scoring job: the items per batch.
     #[n(22)]
     pub batch_size: Option<u32>,
+    /// The events that are sent to webhooks.
+    #[n(23)]
+    pub notify: Option<Vec<Subscription>>,
 }
 
 /// How long a stop waits for a checkpoint.

@@ -9,6 +9,9 @@ pub enum ServiceKind {
     /// Creates and deletes the machines of managed pools.
     #[n(0)]
     Provider,
+    /// Serves the web portal, signs users in, and sends notifications.
+    #[n(1)]
+    Portal,
 }
 
 /// A service. Its name and certificates belong to a principal that has no roles.
@@ -48,6 +51,7 @@ pub struct Instance {
     #[n(2)]
     pub driver: Box<str>,
     /// Identifies the set of machines that it can see: a cloud account, or a host's directory.
+    /// For a portal, its URL.
     #[n(3)]
     pub account: Box<str>,
 }

@@ -1,6 +1,7 @@
 //! Users, tokens, revocations and secrets.
 
 use crate::command::{Actor, Grant, Role, Scope};
+use crate::portal::Sso;
 use crate::table::Shared;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
@@ -24,6 +25,9 @@ pub struct Principal {
     /// a whole second, as certificates have them. None: all count.
     #[n(4)]
     pub valid_from_wall_ms: Option<u64>,
+    /// None: the user cannot use single sign-on.
+    #[n(5)]
+    pub sso: Option<Sso>,
 }
 
 impl Principal {

@@ -60,6 +60,7 @@ use crate::command::{Promise, Stamp};
 use crate::encoding::bytes_of;
 use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
+use crate::portal::Outbox;
 use crate::provision::{Machine, ManagedPool, Service};
 use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
@@ -229,6 +230,10 @@ pub struct State {
     #[n(46)]
     #[cbor(default)]
     pub machine_index: MachineIndex,
+    /// Webhooks, and notifications that await delivery.
+    #[n(47)]
+    #[cbor(default)]
+    pub outbox: Outbox,
 }
 
 impl Default for State {
@@ -281,6 +286,7 @@ impl Default for State {
             machines: Ordered::default(),
             machine_last: 0,
             machine_index: MachineIndex::default(),
+            outbox: Outbox::default(),
         }
     }
 }

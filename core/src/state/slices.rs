@@ -47,7 +47,7 @@ fields! {
     queues, settings, mounts, mount_names, holdings, nodes, pending, dependents, ended, shapes,
     allocations, reservations, dedup, timers, usage, members, member_last, level_version,
     missing, past, rolls, repairs, flexible, services, managed_pools, machines, machine_last,
-    machine_index,
+    machine_index, outbox,
 }
 
 /// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
@@ -68,6 +68,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::OPERATIONS, 45),
     (feature::METRICS, 45),
     (feature::SEARCH, 45),
+    (feature::PORTAL, 46),
 ];
 
 /// How the state is hashed at a feature level.

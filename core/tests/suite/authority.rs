@@ -6,6 +6,7 @@ use yard_common::id::*;
 use yard_common::image::Digest;
 use yard_core::command::*;
 use yard_core::lease::{Lift, Lost};
+use yard_core::portal::PortalCommand;
 use yard_core::provision::{ProvisionCommand, Reason, RunningJobs, ServiceKind};
 
 /// The actors, one letter each.
@@ -75,6 +76,9 @@ fn who(command: &Command) -> &'static str {
         Command::Plan(_) => "L",
         Command::Report(_) => "n",
         Command::Provision(command) => who_of_provision(command),
+        Command::Portal(PortalCommand::SetSso(..)) => "A",
+        // The cast has no portal; see `portal.rs`.
+        Command::Portal(_) => "",
         Command::Cluster(command) => match command {
             Cluster::Initialise { .. }
             | Cluster::LeaderStarted
@@ -95,6 +99,7 @@ fn who(command: &Command) -> &'static str {
             | Access::Revoke { .. } => "A",
             Access::AddToken { scope: Scope::Join(_) | Scope::Renew(_), .. } => "AO",
             Access::AddToken { scope: Scope::Login(_) | Scope::Member, .. } => "A",
+            Access::AddToken { scope: Scope::Session { .. }, .. } => "",
             Access::RedeemLogin { .. } | Access::JoinMember { .. } => "B",
             Access::PutSecret { .. } | Access::DropSecret { .. } => "Aa",
             Access::PutRegistryLogin { .. } | Access::DropRegistryLogin(_) => "AO",

@@ -23,6 +23,7 @@ mod lease_model;
 mod lease_random;
 mod members;
 mod notices;
+mod portal;
 mod prop_any_order;
 mod prop_arrays;
 mod prop_members;

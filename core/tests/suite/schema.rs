@@ -63,6 +63,9 @@ fn story(level: FeatureLevel) -> State {
     if level >= feature::PROVISIONING {
         managed_pools(&mut lab);
     }
+    if level >= feature::PORTAL {
+        crate::portal::story(&mut lab);
+    }
     // Until the digest has seen all of it.
     for _ in 0..50 {
         lab.wait(100);

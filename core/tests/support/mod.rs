@@ -391,6 +391,7 @@ pub fn single() -> JobPlan {
         checkpoint: None,
         search: None,
         batch_size: None,
+        notify: None,
         sizing: None,
     }
 }

@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 33] = [
+const PAGES: [&str; 34] = [
     "README.md",
     "docs/README.md",
     "docs/batch-scoring.md",
@@ -50,6 +50,7 @@ const PAGES: [&str; 33] = [
     "docs/python.md",
     "docs/pytorch.md",
     "docs/running-jobs.md",
+    "docs/portal.md",
     "docs/search.md",
     "docs/secrets.md",
     "docs/storage.md",
@@ -221,6 +222,7 @@ guides! {
     outputs: "docs/outputs.md",
     pipelines: "docs/pipelines.md",
     running_jobs: "docs/running-jobs.md",
+    portal: "docs/portal.md",
     search: "docs/search.md",
     batch_scoring: "docs/batch-scoring.md",
     secrets: "docs/secrets.md",

@@ -1,14 +1,8 @@
-//! The payloads and the timing of the stream between the leader and an instance of a service.
+//! The payloads of the stream between the leader and an instance of a service.
 
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;
-use std::time::Duration;
 use yard_core::provision::{Instance, Observation, ProviderHello, ProviderWork};
-
-/// How often an instance sends a heartbeat.
-pub const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Either side closes the stream after this long without a message.
-pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Payload for ProviderHello {
     const NAME: &'static str = "provider hello";

@@ -3,6 +3,7 @@
 use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
 use yard_core::command::{Grant, LimitScope, Role};
+use yard_core::portal::RoleSource;
 use yard_core::state::{HoldingKey, Principal, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
@@ -16,6 +17,12 @@ pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
         unix_login: user.unix.as_deref().unwrap_or_default().to_string(),
         grants: user.grants.iter().map(|grant| grant_message(state, grant)).collect(),
         disabled: user.disabled,
+        sso: match user.sso.as_ref().map(|sso| sso.roles) {
+            None => v1::Sso::Unspecified,
+            Some(RoleSource::Groups) => v1::Sso::Groups,
+            Some(RoleSource::Local) => v1::Sso::Local,
+        }
+        .into(),
         held: Some(state.holdings.get(HoldingKey::Owner(id)).to_proto()),
         limit: state.holdings.limit(LimitScope::Owner(id)).map(ToProto::to_proto),
     }

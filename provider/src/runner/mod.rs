@@ -3,7 +3,6 @@
 use crate::config::{Config, Context};
 use crate::driver::{Driver, NewVm, VmKey, VmState};
 use crate::error::transient;
-use crate::service::{self, Active, Service, ServiceError};
 use crate::{first_boot, text};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_B
 use yard_core::provision::{
     ErrorKind, Instance, Observation, ProviderError, ProviderHello, ProviderWork,
 };
+use yard_service::{self as service, Active, Service, ServiceError};
 use zeroize::Zeroizing;
 
 /// Runs the provider service until SIGTERM or SIGINT. Its machines keep running.
@@ -34,7 +34,7 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
         account: driver.account().into(),
     };
     tracing::info!(driver = config.driver, account = &*instance.account, "provider starting");
-    let hello = ProviderHello { instance }.to_payload()?;
+    let hello = ProviderHello { instance }.to_payload().map_err(unreadable)?;
     let limit = Duration::from_millis(config.call_timeout_ms);
     let caller = Arc::new(Caller { driver, first_boot: config.first_boot, limit });
     let (active, work) = watch::channel(None);
@@ -44,10 +44,8 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
     }
 }
 
-impl From<PayloadError> for ServiceError {
-    fn from(error: PayloadError) -> ServiceError {
-        ServiceError::Failed(error.to_string())
-    }
+fn unreadable(error: PayloadError) -> ServiceError {
+    ServiceError::Failed(error.to_string())
 }
 
 async fn reconcile(
@@ -66,7 +64,10 @@ async fn reconcile(
                 reconciler.disconnect();
             }
             if let Some(next) = &next {
-                reconciler.set_work(ProviderWork::from_payload(&next.work)?, now_ms());
+                reconciler.set_work(
+                    ProviderWork::from_payload(&next.work).map_err(unreadable)?,
+                    now_ms(),
+                );
             }
             active = next;
         }
@@ -74,7 +75,7 @@ async fn reconcile(
         if let Some(active) = &active {
             for batch in step.observations.chunks(OBSERVATIONS_MAX) {
                 batch.iter().for_each(log_observation);
-                active.report(batch.to_vec().to_payload()?);
+                active.report(batch.to_vec().to_payload().map_err(unreadable)?);
             }
         }
         for call in step.calls {

@@ -97,6 +97,7 @@ pub(super) fn job(rng: &mut Rng, pool: PoolId) -> JobPlan {
         checkpoint: None,
         search: None,
         batch_size: None,
+        notify: None,
         sizing: None,
     }
 }

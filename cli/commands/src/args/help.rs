@@ -9,13 +9,13 @@ pub(super) const GROUPS: [(&str, &str); 6] = [
         "run submit wait cancel retry set hold release suspend resume requeue checkpoint report \
          exec forward notebook ssh rm",
     ),
-    ("Inspect jobs", "ls show why logs top metrics results diff experiment tensorboard events"),
+    ("Inspect jobs", "ui ls show why logs top metrics results diff experiment tensorboard events"),
     ("Manage data", "files mount fileserver secret image"),
     (
         "Administer the cluster",
         "node pool machine queue workspace user service cluster usage audit",
     ),
-    ("Run daemons", "dev coordinator agent provider"),
+    ("Run daemons", "dev coordinator agent provider portal"),
     ("Set up and get help", "login config init schema completion doctor explain help"),
 ];
 

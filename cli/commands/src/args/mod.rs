@@ -13,6 +13,7 @@ mod images;
 mod interactive;
 mod job;
 mod machines;
+mod portal;
 #[cfg(test)]
 mod reference;
 mod services;
@@ -27,6 +28,7 @@ pub use images::*;
 pub use interactive::{NotebookArgs, SshArgs};
 pub use job::*;
 pub use machines::*;
+pub use portal::*;
 pub use services::*;
 pub use users::*;
 
@@ -150,6 +152,8 @@ pub enum Command {
     Diff(DiffArgs),
     /// View the metrics of jobs or experiments in TensorBoard
     Tensorboard(TensorboardArgs),
+    /// Open the web portal in your browser, served from this machine with your own login
+    Ui(UiArgs),
     /// List, compare and delete groups of related jobs
     #[command(subcommand)]
     Experiment(ExperimentCommand),
@@ -207,6 +211,8 @@ pub enum Command {
     Agent(AgentCommand),
     /// Run or install the service that creates and deletes the VMs of managed pools
     Provider(ProviderArgs),
+    /// Run or install the shared web portal, or get a sign-in link or an API token for it
+    Portal(PortalArgs),
     /// Diagnose problems with your login and the cluster, and suggest fixes
     Doctor,
     /// Write a template job file
@@ -236,17 +242,17 @@ impl Command {
             Command::Coordinator(CoordinatorCommand::Run(_))
                 | Command::Agent(AgentCommand::Run(_))
                 | Command::Provider(ProviderArgs { command: None, .. })
+                | Command::Portal(PortalArgs { command: None, .. })
         )
     }
 }
 
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// Address of a coordinator
-    #[arg(value_name = "HOST:PORT")]
+    /// HOST:PORT of a coordinator, or the URL of a portal with single sign-on
     pub address: String,
-    /// Token from `yard user invite`; `-` reads it from stdin, which hides it from `ps`
-    pub token: String,
+    /// For a coordinator: a token from `yard user invite`; `-` reads it from stdin, unseen by `ps`
+    pub token: Option<String>,
     /// Name of the context to save [default: derived from the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,

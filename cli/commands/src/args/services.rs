@@ -49,4 +49,6 @@ pub struct ServiceTokenArgs {
 pub enum ServiceKindName {
     /// Creates and deletes the VMs of managed pools
     Provider,
+    /// Serves the web portal and the REST API, and sends notifications
+    Portal,
 }

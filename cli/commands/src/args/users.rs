@@ -41,6 +41,17 @@ pub enum UserCommand {
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
     },
+    /// Link an existing user to the account of the same name at the portal's identity provider
+    Sso {
+        /// User name
+        user: String,
+        /// Replace the user's roles by those of their groups at each sign-in
+        #[arg(long)]
+        groups: bool,
+        /// Remove the link
+        #[arg(long, conflicts_with = "groups")]
+        off: bool,
+    },
     /// Print a single-use token for `yard login`
     Invite {
         /// User name

@@ -1,8 +1,7 @@
 //! `diff`: compares the specs, code, packages, images and results of two jobs.
 
-use super::metrics;
 use crate::args::DiffArgs;
-use crate::failure::{Failure, exit};
+use crate::failure::Failure;
 use crate::output::{put, say};
 use crate::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +11,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_present::output::Format;
 use yard_present::view::diff::{self, Difference, Side};
-use yard_proto::v1;
 use yard_runtime::digest::{Hash, Sha256};
-use yard_sdk::select::resolve_one;
+use yard_sdk::inspect::side;
 
 /// A larger file gets no patch.
 const PATCH_BYTES_MAX: u64 = 1 << 20;
@@ -38,33 +36,6 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
         say("no differences");
     }
     Ok(0)
-}
-
-async fn side(session: &Session, selector: &str) -> Result<Side, Failure> {
-    let chosen = resolve_one(session, selector).await?;
-    let (job_id, index) = (chosen.job, chosen.only_task()?);
-    let details = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let mut side = Side { label: chosen.to_string(), details, ..Side::default() };
-    if let Some(first) = index {
-        let request = v1::ListTasksRequest {
-            job_id,
-            tasks: Some(v1::TaskRange { first, len: 1 }),
-            ..Default::default()
-        };
-        let missing = || Failure::new(exit::NOT_FOUND, format!("there is no task {chosen}"), "");
-        side.task = Some(session.client.tasks(request).await?.runs.pop().ok_or_else(missing)?);
-    }
-    let is_array = side.details.job.as_ref().is_some_and(|job| job.is_array);
-    if is_array && index.is_none() {
-        say(&format!("note: to compare the metrics of an array, select a task: '{job_id}[N]'"));
-    }
-    for task in metrics::latest(session, &[job_id]).await {
-        side.packages.extend(task.packages);
-        if !is_array || index == Some(task.task) {
-            side.values = task.values;
-        }
-    }
-    Ok(side)
 }
 
 async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Difference>, Failure> {

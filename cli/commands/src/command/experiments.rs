@@ -1,14 +1,12 @@
 //! `experiment`: the jobs that share the job field of that name.
 
 use super::history::{self, Page};
-use super::{inspect, metrics, remove};
+use super::{metrics, remove};
 use crate::args::{ExperimentArgs, ExperimentCommand, JobsArgs, SortArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
-use crate::output::say;
 use crate::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::spec::JobSpec;
 use yard_present::view::history::Run;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -87,40 +85,21 @@ async fn show(
         let message = format!("experiment {} has more than {RUNS_MAX} runs", experiment.name);
         return Err(Failure::usage(message, "show one job at a time: yard results JOB"));
     }
-    let tasks = metrics::latest(session, &jobs.iter().map(|job| job.id).collect::<Vec<_>>()).await;
+    let tasks = yard_sdk::metrics::latest_or_warn(
+        session,
+        &jobs.iter().map(|job| job.id).collect::<Vec<_>>(),
+    )
+    .await;
     let by_task: BTreeMap<_, _> = tasks.iter().map(|it| ((it.job_id, it.task), it)).collect();
     let mut runs = Vec::new();
     for job in &jobs {
-        runs.extend(runs_of(session, job).await?);
+        runs.extend(yard_sdk::inspect::runs_of(session, job, usize::MAX).await?);
     }
     let key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task, _)| task));
     let tasks: Vec<_> = runs.iter().map(|run| by_task.get(&key(run)).copied()).collect();
     let listing = view::history::runs(&runs);
     let at = listing.columns.len();
     metrics::print_table(session, listing, at, &tasks, sort, None).map(|()| 0)
-}
-
-async fn runs_of<'a>(session: &Session, job: &'a v1::Job) -> Result<Vec<Run<'a>>, Failure> {
-    if !job.is_array {
-        return Ok(vec![Run { job, task: None, parameters: BTreeMap::new() }]);
-    }
-    let details = session.client.job(v1::GetJobRequest { job_id: job.id }).await?;
-    let (spec, mut runs) = (JobSpec::from_json(&details.spec).ok(), Vec::new());
-    if spec.is_none() {
-        say(&format!("note: cannot read the parameters of job {}; upgrade this client", job.id));
-    }
-    for group in inspect::task_runs(session, job.id, &[]).await? {
-        let range = group.tasks.unwrap_or_default();
-        for task in range.first..range.first.saturating_add(range.len) {
-            let parameters = view::results::parameters(&details, spec.as_ref(), task);
-            runs.push(Run { job, task: Some((task, group.state)), parameters });
-        }
-    }
-    let missing = (job.task_count as usize).saturating_sub(runs.len());
-    if missing > 0 {
-        say(&format!("note: {missing} further tasks of job {} are not shown", job.id));
-    }
-    Ok(runs)
 }
 
 async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {

@@ -4,12 +4,13 @@ use super::{history, metrics};
 use crate::args::{LsArgs, PastTime, ResultsArgs, ShowArgs, SortArgs, WhyArgs};
 use crate::failure::Failure;
 use crate::output::{put, say};
-use crate::session::{Session, all_pages};
+use crate::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::spec::JobSpec;
 use yard_present::output::{Format, Row};
 use yard_present::view;
 use yard_proto::v1;
+use yard_sdk::inspect::{self, attempts, state, task_runs};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::{resolve, resolve_one};
 
@@ -39,7 +40,11 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
         if args.wide && session.format == Format::Table { Format::Wide } else { session.format };
     if format == Format::Wide {
         let single = jobs.iter().filter(|job| !job.is_array && job.attempt > 0);
-        let latest = metrics::latest(session, &single.map(|job| job.id).collect::<Vec<_>>()).await;
+        let latest = yard_sdk::metrics::latest_or_warn(
+            session,
+            &single.map(|job| job.id).collect::<Vec<_>>(),
+        )
+        .await;
         let by_job: BTreeMap<_, _> = latest.iter().map(|it| (it.job_id, it)).collect();
         let tasks: Vec<_> = jobs.iter().map(|job| by_job.get(&job.id).copied()).collect();
         if latest.iter().any(|task| !task.values.is_empty()) {
@@ -51,7 +56,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
 }
 
 async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
-    let states: Result<Vec<i32>, Failure> = args.state.iter().map(|word| state(word)).collect();
+    let states: Result<Vec<i32>, _> = args.state.iter().map(|word| state(word)).collect();
     let (since_wall_ms, ended_until_wall_ms) = history::period(args.since, args.until)?;
     let history = args.all || args.since.is_some() || args.until.is_some();
     // A duration counts from the cluster's clock, not from that of this machine.
@@ -76,16 +81,6 @@ async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failu
     history::jobs(session, request, args.limit).await
 }
 
-/// The state of a word, in any case.
-fn state(word: &str) -> Result<i32, Failure> {
-    let name = format!("JOB_STATE_{}", word.trim().to_uppercase());
-    let found = v1::JobState::from_str_name(&name);
-    let found = found.filter(|state| *state != v1::JobState::Unspecified);
-    let hint = "valid states: queued, preparing, running, stopping, succeeded, failed, cancelled";
-    let bad = || Failure::usage(format!("unknown job state {word:?}"), hint);
-    found.map(i32::from).ok_or_else(bad)
-}
-
 /// Shows one job.
 pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failure> {
     let job_id = resolve_one(session, &args.job).await?.whole("show")?;
@@ -101,75 +96,8 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
         session.list(&view::job::tasks(&runs))?;
         return Ok(0);
     }
-    let page = v1::Page {
-        size: u32::try_from(view::timeline::ATTEMPTS_SHOWN).unwrap_or(0),
-        ..v1::Page::default()
-    };
-    let request = v1::AttemptsRequest { job_id, tasks: None, page: Some(page) };
-    let latest = session.client.attempts(request).await?;
-    let mut answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-    if let Some(search) = &mut answer.search {
-        view::search::update(search, &metrics::latest(session, &[job_id]).await);
-    }
-    let job = answer.job.clone().unwrap_or_default();
-    let outputs = match job.archived {
-        true => v1::ListOutputsResponse::default(),
-        false => super::output_report::list(session, &job, &answer.spec).await,
-    };
-    let mut warnings = match JobSpec::from_json(&answer.spec) {
-        Ok(spec) if job.attempt > 0 || job.is_array => warnings(session, job_id, &spec).await,
-        Ok(_) | Err(_) => Vec::new(),
-    };
-    // `yard results` has the metrics of an array.
-    let has_metrics = !job.is_array && job.attempt > 0;
-    let task = metrics::latest(session, has_metrics.then_some(job_id).as_slice()).await.pop();
-    warnings.extend(metrics::warnings(&task));
-    session.show(&view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings))?;
+    session.show(&inspect::details(session, job_id).await?)?;
     Ok(0)
-}
-
-/// The warnings of a job's last attempt. A job that cannot have any costs no call.
-pub(super) async fn warnings(session: &Session, job_id: u64, spec: &JobSpec) -> Vec<String> {
-    let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
-    let has_progress = spec.search.is_some() || spec.batch.is_some();
-    if !is_gang && !has_progress && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none()) {
-        return Vec::new();
-    }
-    // The rest of the output is useful without them.
-    let answer = session.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
-    let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
-    let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
-    // Workers report skipped files with their metrics.
-    let workers = metrics::latest(session, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
-    warnings.map(yard_present::text::harmless).chain(metrics::warnings(&workers)).collect()
-}
-
-async fn attempts(session: &Session, job_id: u64) -> Result<Rows<v1::Attempt>, Failure> {
-    all_pages(|page| async move {
-        let request =
-            v1::AttemptsRequest { job_id, page: Some(page), ..v1::AttemptsRequest::default() };
-        let answer = session.client.attempts(request).await?;
-        Ok((answer.attempts, answer.page))
-    })
-    .await
-}
-
-/// The tasks of a job in these states; none: in all.
-pub(super) async fn task_runs(
-    session: &Session,
-    job_id: u64,
-    states: &[i32],
-) -> Result<Vec<v1::TaskRun>, Failure> {
-    let request = v1::ListTasksRequest { job_id, states: states.to_vec(), ..Default::default() };
-    let Rows { rows: runs, .. } = all_pages(|page| {
-        let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
-        async move {
-            let answer = session.client.tasks(request).await?;
-            Ok((answer.runs, answer.page))
-        }
-    })
-    .await?;
-    Ok(runs)
 }
 
 /// Explains a job.
@@ -211,7 +139,7 @@ pub(super) async fn print_results(
     // The server's canonical text is a valid spec; without parameters there are still results.
     let spec = JobSpec::from_json(&answer.spec).ok();
     let listing = view::results::listing(job_id, &runs, &attempts, spec.as_ref(), session.format);
-    let latest = metrics::latest(session, &[job_id]).await;
+    let latest = yard_sdk::metrics::latest_or_warn(session, &[job_id]).await;
     let by_task: BTreeMap<_, _> = latest.iter().map(|it| (it.task.to_string(), it)).collect();
     let tasks: Vec<_> = listing.rows.iter().map(|row| by_task.get(&row.name).copied()).collect();
     // In CSV, the other columns keep their positions.
@@ -230,25 +158,11 @@ async fn print_trials(
     sort: &SortArgs,
 ) -> Result<(), Failure> {
     let jobs: BTreeSet<u64> = search.trials.iter().map(|trial| trial.job_id).collect();
-    let latest = metrics::latest(session, &Vec::from_iter(jobs)).await;
+    let latest = yard_sdk::metrics::latest_or_warn(session, &Vec::from_iter(jobs)).await;
     view::search::update(&mut search, &latest);
     let by_task: BTreeMap<_, _> = latest.iter().map(|it| (it.task, it)).collect();
     let tasks: Vec<_> = search.trials.iter().map(|it| by_task.get(&it.task).copied()).collect();
     let listing = view::search::listing(&search, session.format);
     let at = listing.columns.len();
     metrics::print_table(session, listing, at, &tasks, sort, Some(&search.metric))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn states_are_read_in_any_case() {
-        assert_eq!(state("running").unwrap(), i32::from(v1::JobState::Running));
-        assert_eq!(state(" Failed ").unwrap(), i32::from(v1::JobState::Failed));
-        for bad in ["", "unspecified", "done"] {
-            assert_eq!(state(bad).unwrap_err().exit, 64, "{bad}");
-        }
-    }
 }

@@ -8,6 +8,7 @@ use crate::output::{put, say};
 use crate::session::on_wait;
 use std::path::Path;
 use yard_client::{Client, Options};
+use yard_portal::device::Approval;
 use yard_present::view::doctor::{
     EXPIRY_MS, Finding, expiry, finding, of_alarm, of_cluster, of_cordons, of_detours, of_health,
     of_members, of_shortages,
@@ -20,23 +21,31 @@ use yard_sdk::now_wall_ms;
 
 /// Logs in, and remembers the cluster.
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
-    let token = match args.token.as_str() {
-        "-" => all_of_standard_input()?,
-        token => token.to_string(),
-    };
     let folder = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&folder)?;
-    let host = args.address.rsplit_once(':').map_or(args.address.as_str(), |(host, _)| host);
+    let authority =
+        args.address.split("://").last().and_then(|it| it.split('/').next()).unwrap_or_default();
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
     let name = match &args.name {
         Some(name) => name.clone(),
         None => context_name(host),
     };
     check_name(&name)?;
-    let logged_in = yard_client::login(&args.address, &token).await?;
-    let own = contexts.add(&folder, &name, vec![args.address.clone()]);
+    let given = |token| Approval { token, coordinators: vec![args.address.clone()] };
+    let Approval { token, coordinators } = match args.token.as_deref() {
+        Some("-") => given(all_of_standard_input()?),
+        Some(token) => given(token.into()),
+        None => super::portal::authorize(&args.address).await?,
+    };
+    let logged_in = yard_client::login_at_any(&coordinators, &token).await?;
+    let own = contexts.add(&folder, &name, coordinators);
     logged_in.identity.save(&own).map_err(|error| Failure::local(&error, ""))?;
     contexts.save(&folder)?;
     say(&format!("logged in as {} at {}; the context is {name}", logged_in.name, args.address));
+    let peer = logged_in.identity.peer();
+    if !peer.is_renewable() {
+        say(&format!("note: log in again after {}", text::moment(peer.not_after_wall_ms)));
+    }
     Ok(0)
 }
 
@@ -124,7 +133,7 @@ pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
 }
 
 /// The options with which other commands connect, and where they come from.
-fn client_options(
+pub(super) fn client_options(
     global: &Global,
     environment: &Environment,
 ) -> Result<(String, Options), Failure> {

@@ -6,16 +6,15 @@ use crate::output::{put, say, warn};
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::session::Session;
 use crate::terminal;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_metrics::SYSTEM_PREFIX;
-use yard_metrics::limits::WARNINGS_MAX;
 use yard_present::output::{Format, Listing};
 use yard_present::view::{self, chart};
 use yard_proto::v1;
-use yard_sdk::metrics::{self, MetricReader};
+use yard_sdk::metrics::MetricReader;
 use yard_sdk::select::{SelectedJob, resolve_one};
 
 const POLL: Duration = Duration::from_millis(250);
@@ -164,36 +163,6 @@ async fn print(
     Ok(names)
 }
 
-/// The last values of jobs, for a command that works without them too.
-pub(super) async fn latest(session: &Session, jobs: &[u64]) -> Vec<v1::TaskMetrics> {
-    let found = metrics::latest(session, jobs).await;
-    let found =
-        found.inspect_err(|error| say(&format!("warning: cannot show metrics: {}", error.message)));
-    let found = found.unwrap_or_default();
-    warn(&found.warnings);
-    found.tasks
-}
-
-/// The first few distinct warnings of tasks.
-pub(super) fn warnings<'a>(tasks: impl IntoIterator<Item = &'a v1::TaskMetrics>) -> Vec<String> {
-    let (mut all, mut count) = (BTreeMap::<&String, Vec<_>>::new(), 0);
-    for task in tasks {
-        task.warnings.iter().for_each(|text| all.entry(text).or_default().push(task));
-        count += 1;
-    }
-    let line = |(text, tasks): (&String, Vec<&v1::TaskMetrics>)| {
-        let field = if text.starts_with("batch") { "" } else { "metrics: " };
-        let v1::TaskMetrics { job_id, task, .. } = tasks[0];
-        let scope = match tasks.len() {
-            all if all == count => String::new(),
-            1 => format!(" (in {job_id}[{task}])"),
-            some => format!(" (in {job_id}[{task}] and {} more)", some - 1),
-        };
-        format!("{field}{}{scope}", yard_present::text::harmless(text))
-    };
-    all.into_iter().take(WARNINGS_MAX).map(line).collect()
-}
-
 /// Prints a table with a column per metric inserted at `at`. `tasks` has an entry per row.
 pub(super) fn print_table(
     session: &Session,
@@ -204,7 +173,7 @@ pub(super) fn print_table(
     already_shown: Option<&str>,
 ) -> Result<(), Failure> {
     let (mut names, sort) = (view::metrics::names(tasks), order.sort.as_deref());
-    warn(&warnings(tasks.iter().flatten().copied()));
+    warn(&view::metrics::warnings(tasks.iter().flatten().copied()));
     if let Some(name) = sort.filter(|name| !names.contains(name)) {
         let hint = match names.is_empty() {
             true => "no metrics were reported so far; leave out --sort".into(),

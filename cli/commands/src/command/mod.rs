@@ -30,6 +30,7 @@ mod notebook;
 mod output_report;
 mod owned_jobs;
 mod pools;
+mod portal;
 mod printer;
 mod progress;
 mod provisioning;
@@ -50,7 +51,7 @@ mod upload;
 mod users;
 mod wait;
 
-use crate::args::{Cli, ClusterCommand, Command, Global, RunArgs, SubmitArgs};
+use crate::args::{Cli, ClusterCommand, Command, Global, PortalCommand, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;
 
@@ -80,10 +81,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
         | Command::Schema
-        | Command::Report(_) => {
-            let message = "this program has only the client commands";
-            return Err(Failure::usage(message, "run this command on Linux"));
-        }
+        | Command::Report(_) => return Err(needs_linux()),
         Command::Exec(args) if exec_pipes::is_due(args) => return exec_pipes::lead(),
         Command::Explain { code } => return local::explain(code),
         Command::Completion(completion) => return local::completion(completion.shell),
@@ -137,6 +135,12 @@ async fn run_on_cluster(
         Command::Metrics(args) => metrics::metrics(session, args, global.output).await,
         Command::Diff(args) => diff::diff(session, args).await,
         Command::Tensorboard(args) => tensorboard::tensorboard(session, args).await,
+        Command::Ui(args) => portal::ui(session, args).await,
+        Command::Portal(args) => match &args.command {
+            Some(PortalCommand::Link) => portal::link(session).await,
+            Some(PortalCommand::Token { life }) => portal::token(session, global, *life).await,
+            _ => Err(needs_linux()),
+        },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
         Command::Audit(args) => history::audit(session, args).await,
@@ -187,4 +191,8 @@ async fn run_on_cluster(
         | Command::Explain { .. }
         | Command::Completion(_) => Ok(0),
     }
+}
+
+fn needs_linux() -> Failure {
+    Failure::usage("this program has only the client commands", "run this command on Linux")
 }

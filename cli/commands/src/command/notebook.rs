@@ -136,7 +136,7 @@ async fn read_info(session: &Session, place: v1::RankPlace) -> Result<Value, Fai
 }
 
 /// Opens a private page that redirects to the URL.
-fn open(url: &str) -> io::Result<NamedTempFile> {
+pub(super) fn open(url: &str) -> io::Result<NamedTempFile> {
     let mut page = NamedTempFile::with_suffix(".html")?;
     write!(page, "<meta http-equiv=\"refresh\" content=\"0;url={url}\">")?;
     let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });

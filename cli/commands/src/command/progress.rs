@@ -1,6 +1,5 @@
 //! The live leaderboard of a search, and the progress line of a batch scoring job.
 
-use super::metrics;
 use super::printer::Printer;
 use crate::session::Session;
 use std::time::Duration;
@@ -48,10 +47,10 @@ impl LiveProgress {
             return;
         }
         if self.due.is_none_or(|due| due <= Instant::now()) {
-            self.latest = metrics::latest(session, &[job.id]).await;
+            self.latest = yard_sdk::metrics::latest_or_warn(session, &[job.id]).await;
             self.due = Some(Instant::now() + REFRESH);
             if details.batch.is_some() {
-                metrics::warnings(&self.latest)
+                yard_present::view::metrics::warnings(&self.latest)
                     .iter()
                     .for_each(|it| printer.say_once(&format!("warning: {it}")));
             }

@@ -6,7 +6,7 @@
 //! ends it.
 
 use super::download;
-use super::inspect::{print_results, warnings};
+use super::inspect::print_results;
 use super::logs::{first_failed, relevant_ranks};
 use super::printer::{PrintOptions, Printer};
 use super::progress::LiveProgress;
@@ -27,6 +27,7 @@ use yard_proto::v1;
 use yard_proto::v1::event::What;
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::follow::{QUIET, SAVING, watch};
+use yard_sdk::inspect::warnings;
 use yard_sdk::submit::send;
 
 /// How long the output of an attempt that has ended may take to come before its end is told: its

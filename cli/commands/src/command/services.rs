@@ -19,10 +19,14 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
             let warnings = list.services.iter().filter_map(view::service::unknown_machines);
             warnings.for_each(|warning| say(&warning));
         }
-        ServiceCommand::Add { token: args, kind: ServiceKindName::Provider } => {
+        ServiceCommand::Add { token: args, kind } => {
             let request = v1::AddServiceRequest {
                 service: args.service.clone(),
-                kind: v1::ServiceKind::Provider.into(),
+                kind: match kind {
+                    ServiceKindName::Provider => v1::ServiceKind::Provider,
+                    ServiceKindName::Portal => v1::ServiceKind::Portal,
+                }
+                .into(),
                 ..Default::default()
             };
             session.client.add_service(request).await?;
@@ -49,6 +53,10 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses: Vec<_> = status.members.iter().map(|member| member.address.as_str()).collect();
     let server = addresses.join(",");
+    let services = session.client.services(v1::ListServicesRequest {}).await?.services;
+    let is_portal =
+        services.iter().any(|it| it.name == args.service && it.kind() == v1::ServiceKind::Portal);
+    let kind = if is_portal { "portal" } else { "provider" };
     let request = v1::CreateServiceTokenRequest {
         service: args.service.clone(),
         life_ms: args.life.ms(),
@@ -73,7 +81,7 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     let ends = text::moment(answer.expires_wall_ms);
     let (server, file) = (text::quoted(&server), text::quoted(&file));
     say(&format!("The token can be used once, and expires at {ends}.\n{first}"));
-    say(&format!("  yard provider --config provider.toml --server {server} --token-file {file}"));
+    say(&format!("  yard {kind} --config {kind}.toml --server {server} --token-file {file}"));
     Ok(())
 }
 

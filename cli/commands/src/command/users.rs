@@ -35,6 +35,11 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             ));
             owned_jobs::note_unaffected(session, user).await;
         }
+        UserCommand::Sso { user, groups, off } => {
+            let linked = if *groups { v1::Sso::Groups } else { v1::Sso::Local };
+            super::portal::set_sso(session, user, if *off { v1::Sso::Unspecified } else { linked })
+                .await?;
+        }
         UserCommand::Invite { user, life } => {
             let request = v1::CreateLoginTokenRequest {
                 user: user.clone(),

@@ -273,6 +273,11 @@ pub fn users(users: &[v1::User]) -> Listing {
     let row = |user: &v1::User| {
         let grants: Vec<String> = user.grants.iter().map(grant).collect();
         let held = user.held.unwrap_or_default();
+        let sso = match user.sso() {
+            v1::Sso::Unspecified => None,
+            v1::Sso::Groups => Some("groups"),
+            v1::Sso::Local => Some("local"),
+        };
         let state = if user.disabled { "disabled" } else { "enabled" };
         let values: Vec<Value> = user
             .grants
@@ -296,6 +301,7 @@ pub fn users(users: &[v1::User]) -> Listing {
                 "unix": user.unix_login,
                 "grants": values,
                 "disabled": user.disabled,
+                "sso": sso,
                 "jobs": held.jobs,
                 "job_bytes": held.job_bytes,
                 "tasks": held.tasks,

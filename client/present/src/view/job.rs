@@ -77,7 +77,7 @@ fn is_silent(job: &v1::Job) -> bool {
 }
 
 /// Why it waits, that it does nothing, or why it ended.
-fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
+pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_silent(job) {
         let many = match job.silent_attempts {
             1 => String::new(),
@@ -128,7 +128,7 @@ fn size(job: &v1::Job) -> String {
 }
 
 /// Since when it is there, or how long ago it ended.
-fn age(job: &v1::Job, now: &v1::Stamp) -> String {
+pub fn age(job: &v1::Job, now: &v1::Stamp) -> String {
     let since = job.ended.as_ref().or(job.submitted.as_ref());
     since.map_or(NONE.into(), |since| text::duration(now.wall_ms.saturating_sub(since.wall_ms)))
 }
@@ -159,7 +159,7 @@ pub fn counts(job: &v1::Job) -> String {
 }
 
 /// Where it runs.
-fn on(job: &v1::Job) -> String {
+pub fn on(job: &v1::Job) -> String {
     let more = (job.nodes_held_count as usize).saturating_sub(job.nodes_held.len());
     match (job.nodes_held.is_empty(), more) {
         (true, 0) => NONE.into(),
@@ -311,7 +311,7 @@ fn short(revision: &str) -> String {
 }
 
 /// The files that travel with a job, for people.
-pub(super) fn code(code: &v1::CodeRef) -> String {
+pub fn code(code: &v1::CodeRef) -> String {
     let (files, bytes) = (text::count(u64::from(code.files), "file"), text::bytes(code.bytes));
     let revision = match code.revision.as_str() {
         "" => String::new(),
@@ -358,7 +358,7 @@ fn shorten_rows(spec: &mut Value, id: u64) {
 }
 
 /// Leaves out what should not be on a screen, whoever looks at it.
-pub(super) fn hide_confidential(spec: &mut Value) {
+pub fn hide_confidential(spec: &mut Value) {
     let env = spec.get_mut("env").and_then(Value::as_object_mut);
     for (_, value) in env.into_iter().flatten().filter(|(name, _)| is_confidential(name)) {
         *value = HIDDEN.into();

@@ -3,6 +3,7 @@
 use crate::output::{Format, Listing, Row, column};
 use crate::text::NONE;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
 
@@ -10,6 +11,7 @@ use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
 pub const COLUMNS_SHOWN: usize = 6;
 /// Metric columns of any table. JSON has all values.
 pub const COLUMNS_MAX: usize = 1_000;
+const WARNINGS_SHOWN: usize = 8;
 
 /// A value with about four significant digits.
 #[must_use]
@@ -170,6 +172,26 @@ pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, d
     let mut rows: Vec<_> = tasks.iter().map(key).zip(listing.rows.drain(..)).collect();
     rows.sort_by(|a, b| a.0.total_cmp(&b.0));
     listing.rows = rows.into_iter().map(|(_, row)| row).collect();
+}
+
+/// The first few distinct warnings of tasks.
+pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<String> {
+    let (mut all, mut count) = (BTreeMap::<&String, Vec<_>>::new(), 0);
+    for task in tasks {
+        task.warnings.iter().for_each(|text| all.entry(text).or_default().push(task));
+        count += 1;
+    }
+    let line = |(text, tasks): (&String, Vec<&TaskMetrics>)| {
+        let field = if text.starts_with("batch") { "" } else { "metrics: " };
+        let TaskMetrics { job_id, task, .. } = tasks[0];
+        let scope = match tasks.len() {
+            all if all == count => String::new(),
+            1 => format!(" (in {job_id}[{task}])"),
+            some => format!(" (in {job_id}[{task}] and {} more)", some - 1),
+        };
+        format!("{field}{}{scope}", crate::text::harmless(text))
+    };
+    all.into_iter().take(WARNINGS_SHOWN).map(line).collect()
 }
 
 #[cfg(test)]

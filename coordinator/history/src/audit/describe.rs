@@ -6,6 +6,7 @@ use yard_core::command::{
     Access, Actor, Adjust, Cluster, Command, Envelope, Grant, Holder, Interaction, JobCommand,
     LimitScope, NodeCommand, Object, Rejection, Reply, Role, Scope,
 };
+use yard_core::portal::{PortalCommand, RoleSource};
 use yard_core::provision::ProvisionCommand;
 use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
@@ -20,7 +21,9 @@ pub fn describe(
 ) -> Option<AuditRecord> {
     let user = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
-        (Actor::Bearer, Ok(Reply::Login(user))) => state.name_of_actor(Actor::User(*user)),
+        (Actor::Bearer, Ok(Reply::Login(user) | Reply::Session { user, .. })) => {
+            state.name_of_actor(Actor::User(*user))
+        }
         (Actor::Bearer, _) => "(token)".into(),
         (Actor::Leader | Actor::Node(_), _) => return None,
     };
@@ -30,6 +33,7 @@ pub fn describe(
         Command::Holder(command) => holder(state, command),
         Command::Node(command) => node(state, command)?,
         Command::Cluster(command) => cluster(command)?,
+        Command::Portal(command) => portal(state, command)?,
         Command::Provision(command) => provision(state, command)?,
         Command::Plan(_) | Command::Report(_) => return None,
     };
@@ -110,6 +114,25 @@ fn roles(state: &State, grants: &[Grant], unix: Option<&str>) -> String {
     format!("roles: {}{login}", grants.iter().map(role).collect::<Vec<String>>().join(", "))
 }
 
+fn portal(state: &State, command: &PortalCommand) -> Option<AuditRecord> {
+    match command {
+        PortalCommand::SignIn(user) => {
+            let detail =
+                format!("{}; {}", user.subject, roles(state, &user.grants, user.unix.as_deref()));
+            Some(record("sign-in", &format!("user {}", user.name), &detail))
+        }
+        PortalCommand::SetSso(user, roles) => {
+            let detail = match roles {
+                None => "no single sign-on",
+                Some(RoleSource::Groups) => "single sign-on with the roles of groups",
+                Some(RoleSource::Local) => "single sign-on with local roles",
+            };
+            Some(record("set", &state.name_of(Object::User(*user)), detail))
+        }
+        PortalCommand::SetWebhooks(_) | PortalCommand::Acknowledge(..) => None,
+    }
+}
+
 fn access(state: &State, command: &Access) -> AuditRecord {
     let on = |action, object, detail: &str| record(action, &state.name_of(object), detail);
     match command {
@@ -126,7 +149,7 @@ fn access(state: &State, command: &Access) -> AuditRecord {
         Access::AddToken { token, scope, .. } => {
             let object = match *scope {
                 Scope::Join(pool) => Object::Pool(pool),
-                Scope::Login(user) => Object::User(user),
+                Scope::Login(user) | Scope::Session { user, .. } => Object::User(user),
                 Scope::Member => Object::Cluster,
                 Scope::Renew(node) => Object::Node(node),
             };

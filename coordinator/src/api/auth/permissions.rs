@@ -182,6 +182,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/Add", Cluster(Admin)),
     ("/yard.v1.UserService/CreateCredential", Cluster(Admin)),
     ("/yard.v1.UserService/CreateLoginToken", Cluster(Admin)),
+    ("/yard.v1.UserService/CreateSessionToken", User),
     ("/yard.v1.UserService/Disable", Cluster(Admin)),
     ("/yard.v1.UserService/DropToken", Cluster(Operator)),
     ("/yard.v1.UserService/Get", User),
@@ -190,6 +191,8 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/RenewCertificate", UserOrService),
     ("/yard.v1.UserService/Revoke", Cluster(Admin)),
     ("/yard.v1.UserService/Set", Cluster(Admin)),
+    ("/yard.v1.UserService/SetSso", Cluster(Admin)),
+    ("/yard.v1.UserService/SignIn", Service),
     ("/yard.v1.UserService/WhoAmI", User),
     ("/yard.v1.VolumeService/Create", Cluster(Operator)),
     ("/yard.v1.VolumeService/List", Somewhere(Role::User)),
@@ -267,6 +270,7 @@ mod tests {
                 | Permission::Somewhere(_)
                 | Permission::Cluster(_)
                 | Permission::AgentOrCluster(_) => rpc.is_public(),
+                Permission::Service if rpc.path == "/yard.v1.UserService/SignIn" => true,
                 Permission::Agent | Permission::Member | Permission::Service => !rpc.is_public(),
                 Permission::Known => false,
             };

@@ -387,6 +387,7 @@ struct Filter {
     ended_since_wall_ms: u64,
     ended_until_wall_ms: Option<u64>,
     labels: Vec<String>,
+    search: String,
 }
 
 impl Filter {
@@ -407,6 +408,7 @@ impl Filter {
         }
         Ok(Filter {
             labels: request.labels.clone(),
+            search: request.search.clone(),
             ended_since_wall_ms: request.ended_since_wall_ms,
             ended_until_wall_ms: request.ended_until_wall_ms,
             workspace: given(&request.workspace).map(|name| view.workspace(&name)).transpose()?,
@@ -440,7 +442,14 @@ impl Filter {
                 .is_none_or(|since_ms| job.ended.is_none_or(|ended| ended.cluster_ms >= since_ms))
             && job.ended.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
             && self.ended_until_wall_ms.is_none_or(|ms| job.ended.is_some_and(|it| it.wall_ms < ms))
+            && (self.finds(&job.plan.name) || experiment().is_some_and(|name| self.finds(name)))
             && (self.labels.is_empty() || self.has_labels(&job_labels(job)))
+    }
+
+    fn finds(&self, name: &str) -> bool {
+        let text = self.search.as_bytes();
+        text.is_empty()
+            || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text))
     }
 
     fn has_labels(&self, labels: &[String]) -> bool {

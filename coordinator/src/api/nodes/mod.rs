@@ -73,7 +73,8 @@ impl Api {
         });
         let rows = nodes.map(|(id, node)| {
             let silent_ms = Some(self.leases.silent_ms(id));
-            let row = yard_convert::node_row(state, id, node, silent_ms);
+            let convert = if request.shares { yard_convert::node } else { yard_convert::node_row };
+            let row = convert(state, id, node, silent_ms);
             (id, view.redact_node(self.with_session_status(row)))
         });
         let (nodes, next_key) = page_of(rows, request.page.as_ref());

@@ -1,5 +1,6 @@
 //! The calls about services, and the stream of their instances.
 
+pub(super) mod portal;
 mod stream;
 
 use crate::api::Api;
@@ -38,8 +39,9 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let kind = match request.kind() {
             v1::ServiceKind::Provider => ServiceKind::Provider,
+            v1::ServiceKind::Portal => ServiceKind::Portal,
             v1::ServiceKind::Unspecified => {
-                return Err(Refusal::invalid("kind", "the only kind of service is `provider`"));
+                return Err(Refusal::invalid("kind", "expected `provider` or `portal`"));
             }
         };
         let add = ProvisionCommand::AddService { name: request.service, kind };
@@ -94,6 +96,7 @@ impl Api {
     fn service_row(&self, state: &State, id: PrincipalId, service: &Service) -> v1::Service {
         let kind = match service.kind {
             ServiceKind::Provider => v1::ServiceKind::Provider,
+            ServiceKind::Portal => v1::ServiceKind::Portal,
         };
         v1::Service {
             name: state.principals[id].name.to_string(),

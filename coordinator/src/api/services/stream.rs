@@ -5,6 +5,7 @@
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
 //! every message.
 
+use super::portal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
@@ -19,8 +20,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
-use yard_convert::instance::TIMEOUT;
 use yard_core::provision::ServiceKind;
+use yard_proto::instance::TIMEOUT;
 use yard_proto::internal::instance_message::What as Received;
 use yard_proto::internal::instance_reply::What as Reply;
 use yard_proto::internal::{
@@ -117,6 +118,7 @@ impl Session {
         let kind = state.services.get(&service).ok_or_else(revoked)?.kind;
         let instance = match kind {
             ServiceKind::Provider => provider::instance(&hello.payload)?,
+            ServiceKind::Portal => portal::instance(&hello.payload)?,
         };
         provider::check_account(&state, service, &instance)?;
         let Attachment { serial, activated, closed } = api.instances.attach(service, instance)?;
@@ -208,6 +210,7 @@ impl Session {
             }
             Some(Received::Report(report)) if self.work.is_some() => match self.kind {
                 ServiceKind::Provider => provider::record(&self.api, self.service, &report).await?,
+                ServiceKind::Portal => portal::record(&self.api, self.service, &report).await?,
             },
             // `None` is a message of a later version.
             Some(Received::Report(_) | Received::Hello(_)) | None => {}
@@ -220,6 +223,7 @@ impl Session {
         let (began, (_, state)) = (Instant::now(), self.api.raft.state());
         let work = match self.kind {
             ServiceKind::Provider => provider::work(&self.api, &state, self.service)?,
+            ServiceKind::Portal => portal::work(&state),
         };
         self.rest_until = Instant::now() + REST_MIN.max(began.elapsed() * REST);
         if self.work.as_ref() == Some(&work) {

@@ -1,5 +1,7 @@
 //! The calls about users.
 
+mod sessions;
+
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
@@ -28,6 +30,9 @@ serve!(UserService [] {
     login: v1::LoginRequest => v1::CertificateResponse = log_in;
     renew_certificate: v1::RenewCertificateRequest => v1::CertificateResponse = renew_user;
     revoke: v1::RevokeRequest => v1::Changed = revoke;
+    create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken = own_session;
+    sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
+    set_sso: v1::SetSsoRequest => v1::Changed = link_user;
 });
 
 fn unix(login: String) -> Option<String> {
@@ -188,7 +193,10 @@ impl Api {
         let redeem = Command::Access(Access::RedeemLogin { token, secret_sha256 });
         let written = self.write(Actor::Bearer, &request_id, redeem).await?;
         match written.reply {
-            Reply::Login(user) => self.certify_user(user, &request.csr_der),
+            Reply::Login(user) => self.certify_user(user, &request.csr_der, None),
+            Reply::Session { user, life_ms } => {
+                self.certify_user(user, &request.csr_der, Some(life_ms))
+            }
             other => {
                 tracing::error!(?other, "unexpected reply to a login");
                 Err(Refusal::plain(
@@ -213,13 +221,14 @@ impl Api {
         // one would, as it is issued later.
         self.fresh(LogIndex(0)).await?;
         who.admitted(self)?;
-        self.certify_user(who.user()?, &request.csr_der)
+        self.certify_user(who.user()?, &request.csr_der, None)
     }
 
     fn certify_user(
         &self,
         id: PrincipalId,
         csr: &[u8],
+        session_ms: Option<u64>,
     ) -> Result<v1::CertificateResponse, Refusal> {
         let (_, state) = self.raft.state();
         let user = state.principals.get(id).filter(|user| !user.disabled);
@@ -229,7 +238,10 @@ impl Api {
             Refusal::new(Code::PermissionDenied, ErrorCode::Revoked, message)
         })?;
         let wall_ms = state.certificate_wall_ms(user);
-        let issued = self.issue_at(csr, Principal::User(id), &[], wall_ms)?;
+        let issued = match session_ms {
+            None => self.issue_at(csr, Principal::User(id), &[], wall_ms)?,
+            Some(life_ms) => self.authority()?.issue_credential(csr, id, wall_ms, life_ms)?,
+        };
         self.user_certificate(issued, user.name.to_string())
     }
 

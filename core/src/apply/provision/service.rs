@@ -3,7 +3,7 @@
 use super::validation::check_instance;
 use crate::apply::Context;
 use crate::apply::validation::{legal_name, room};
-use crate::command::{LimitScope, Object, Rejection, Reply, Scope};
+use crate::command::{Actor, LimitScope, Object, Rejection, Reply, Scope};
 use crate::detail;
 use crate::limits::SERVICES_MAX;
 use crate::provision::{Instance, Service, ServiceKind};
@@ -18,7 +18,8 @@ impl State {
         kind: ServiceKind,
     ) -> Result<Reply, Rejection> {
         legal_name(self.feature_level, "name", name)?;
-        if let Some(taken) = self.service_named(name) {
+        let portal = self.portal().filter(|_| kind == ServiceKind::Portal).map(|(id, _)| *id);
+        if let Some(taken) = self.service_named(name).or(portal) {
             return Err(Rejection::AlreadyExists(Object::Service(taken)));
         }
         room(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
@@ -49,11 +50,15 @@ impl State {
             let what = detail::service_used_by_pool(&self.pools[pool].name);
             return Err(Rejection::InUse(object, what));
         }
-        self.services.remove(&id);
+        if self.services.remove(&id).is_some_and(|it| it.kind == ServiceKind::Portal) {
+            self.outbox.webhooks = Default::default();
+        }
         let name = self.principals[id].name.clone();
         self.principals.remove(id, &name);
         self.holdings.set_limit(LimitScope::Owner(id), None);
-        self.drop_tokens(context, |token| token.scope == Scope::Login(id));
+        self.drop_tokens(context, |token| {
+            token.scope == Scope::Login(id) || token.by == Actor::User(id)
+        });
         context.changed(object);
         Ok(Reply::Done)
     }

@@ -128,7 +128,9 @@ fn check_references(state: &State, findings: &mut Findings) {
     for (id, token) in state.tokens.iter() {
         let exists = match token.scope {
             Scope::Join(pool) => state.pools.get(pool).is_some(),
-            Scope::Login(user) => state.principals.get(user).is_some(),
+            Scope::Login(user) | Scope::Session { user, .. } => {
+                state.principals.get(user).is_some()
+            }
             Scope::Renew(node) => state.nodes.get(node).is_some(),
             Scope::Member => true,
         };

@@ -133,6 +133,7 @@ impl Api {
                 .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
         });
         remarks.extend(notes);
+        remarks.extend(crate::api::services::portal::warnings(&view.state, id, self.env.wall_ms()));
         if job.plan.reports_progress() {
             let details = super::job_details(&view.state, id, job);
             remarks.extend(details.search.as_ref().and_then(|it| search::decision(it, task)));

@@ -409,6 +409,7 @@ impl Api {
         let spec = completed.as_ref().unwrap_or(spec);
         crate::api::volumes::check(state, workspace, spec)?;
         secrets::check(state, workspace, spec)?;
+        crate::api::services::portal::check_webhooks(state, spec)?;
         let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
         let volume = |name: &str| launch::volume(state, workspace, name);
         let sources = Sources { code: read.code.as_ref(), volume: &volume };

@@ -2,7 +2,7 @@
 
 use super::roster::Roster;
 use super::{Active, ServiceError};
-use crate::error::chain;
+use crate::chain;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
-use yard_convert::instance::{HEARTBEAT, TIMEOUT};
+use yard_proto::instance::{HEARTBEAT, TIMEOUT};
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
 use yard_proto::internal::{
     Heartbeat, InstanceHello, InstanceMessage, InstanceReply, instance_message, instance_reply,

@@ -3,9 +3,11 @@
 use super::ServiceError;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use yard_client::Options;
 use yard_common::limits::{CONFIG_FILE_BYTES_MAX, MEMBERS_MAX};
 use yard_proto::internal::Members;
 use yard_runtime::files;
+use yard_runtime::identity::Identity;
 
 const FILE: &str = "coordinators.json";
 
@@ -53,6 +55,15 @@ impl Roster {
     pub(super) fn addresses(&self) -> Vec<String> {
         let Saved { members, given, .. } = &self.current;
         members.iter().chain(given.iter().filter(|it| !members.contains(it))).cloned().collect()
+    }
+
+    pub(super) fn client(&self, identity: Identity) -> Options {
+        // A service may not ask for the cluster's status, so the client must not learn from it.
+        Options {
+            members_index: u64::MAX,
+            life: self.incarnation(),
+            ..Options::new(self.addresses(), identity)
+        }
     }
 
     pub(super) fn incarnation(&self) -> u32 {

@@ -4,6 +4,8 @@
 //! shares every page with its original; the first change of a page after a clone copies that
 //! page alone. Two versions are compared by the pages that they still share.
 
+#![forbid(unsafe_code)]
+
 mod ordered;
 mod paged;
 mod run_length;

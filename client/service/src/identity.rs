@@ -2,7 +2,7 @@
 
 use super::roster::Roster;
 use super::{Options, ServiceError, TOKEN_FILE, has_identity};
-use crate::error::chain;
+use crate::chain;
 use std::cell::RefCell;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -126,9 +126,7 @@ pub(super) async fn renew_when_due(
     }
     let mut backoff = Backoff::new(1_000, 300_000);
     loop {
-        let mut options = yard_client::Options::new(roster.borrow().addresses(), identity.clone());
-        // A service may not ask for the cluster's status, so the client must not learn from it.
-        (options.members_index, options.life) = (u64::MAX, roster.borrow().incarnation());
+        let options = roster.borrow().client(identity.clone());
         let why = match renew(&options).await {
             Ok(renewed) if is_successor(&renewed, identity) => {
                 save(&renewed, directory)?;

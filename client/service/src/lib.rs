@@ -7,11 +7,13 @@
 //!
 //! Work and reports are opaque bytes here. A service watches [`Active`], and does the rest.
 
+#![forbid(unsafe_code)]
+#![cfg(target_os = "linux")]
+
 mod identity;
 mod roster;
 mod session;
 
-use crate::error::chain;
 use bytes::Bytes;
 use roster::Roster;
 use session::{End, Session};
@@ -24,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use yard_proto::internal::{InstanceMessage, instance_message};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, FileError, FolderLock};
-use yard_runtime::identity::IDENTITY_FILE;
+use yard_runtime::identity::{IDENTITY_FILE, Identity};
 use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_runtime::tls::ClientTls;
@@ -52,6 +54,19 @@ pub struct Options {
     pub coordinators: Vec<String>,
     /// The file with a token; none: [`TOKEN_FILE`] in the data directory, if it exists.
     pub token_file: Option<PathBuf>,
+}
+
+impl Options {
+    /// The options of a client with the service's current certificate and coordinators.
+    ///
+    /// # Errors
+    /// If the service has not redeemed its token yet.
+    pub fn client(&self) -> Result<yard_client::Options, ServiceError> {
+        let directory = self.directory.join(IDENTITY);
+        let identity =
+            Identity::load(&directory).map_err(|error| ServiceError::Failed(chain(&error)))?;
+        Ok(Roster::load(&directory, &self.coordinators)?.client(identity))
+    }
 }
 
 /// Why a service exits.
@@ -202,7 +217,7 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
         if welcomed {
             (denied_since, warned) = (None, None);
             // A leader that closes each stream immediately is not retried in a tight loop.
-            if began.elapsed() > yard_convert::instance::HEARTBEAT {
+            if began.elapsed() > yard_proto::instance::HEARTBEAT {
                 (backoff, tries) = (RECONNECT, 0);
             }
         }
@@ -233,4 +248,11 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
             sleep(backoff.next(rand::random())).await;
         }
     }
+}
+
+/// An error with all of its causes.
+#[must_use]
+pub fn chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

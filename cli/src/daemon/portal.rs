@@ -1,0 +1,33 @@
+//! `yard portal`: the shared web portal.
+
+use super::{absolute, log, settings};
+use std::path::Path;
+use yard_cli::args::PortalArgs;
+use yard_cli::failure::Failure;
+use yard_coordinator::Build;
+use yard_portal::config::Config;
+use yard_sdk::error::chain;
+
+/// The configuration file, unless the command line names another.
+pub(crate) const SETTINGS: &str = "/etc/yard/portal.toml";
+
+/// Runs the service until it is stopped or refused.
+pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> {
+    log(args.log_json)?;
+    let file = settings(args.config.as_deref(), SETTINGS).ok_or_else(|| {
+        let hint = "pass --config FILE, or run `yard portal install`; `yard ui` needs no setup";
+        Failure::usage(format!("the configuration file {SETTINGS} does not exist"), hint)
+    })?;
+    let mut config = read(&file)?;
+    if !args.server.is_empty() {
+        config.coordinators.clone_from(&args.server);
+    }
+    config.token_file = args.token_file.as_deref().map(absolute).transpose()?.or(config.token_file);
+    yard_runtime::fd_limit::raise();
+    let result = yard_portal::service::run(config, build.version).await;
+    result.map(|()| 0).map_err(|error| Failure::new(error.exit_code(), error.to_string(), ""))
+}
+
+pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
+    Config::read(file).map_err(|error| Failure::usage(chain(&error), ""))
+}

@@ -1,0 +1,190 @@
+//! Single sign-on, and the outbox of notifications.
+//!
+//! **Invariant.** The portal can act only as users that it created or that an admin has linked, and
+//! cannot grant the admin role of the cluster.
+
+use super::Context;
+use super::validation::{at_most_bytes, between, legal_name};
+use crate::command::{Grant, Object, Rejection, Reply, Role};
+use crate::detail;
+use crate::event::Event;
+use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, SUBJECT_BYTES_MAX, WEBHOOKS_MAX};
+use crate::portal::{
+    Notification, NotificationId, PortalCommand, RoleSource, SignIn, Sso, Trigger, Webhook,
+};
+use crate::provision::{Service, ServiceKind};
+use crate::state::{Principal, State};
+use crate::table::Ordered;
+use yard_common::ExitCause;
+use yard_common::id::{JobId, PrincipalId};
+use yard_common::state::{JobState, TaskState};
+
+impl State {
+    /// The portal service. A cluster has at most one.
+    #[must_use]
+    pub fn portal(&self) -> Option<(&PrincipalId, &Service)> {
+        self.services.iter().find(|(_, service)| service.kind == ServiceKind::Portal)
+    }
+
+    pub(super) fn run_portal(
+        &mut self,
+        context: &mut Context,
+        command: &PortalCommand,
+    ) -> Result<Reply, Rejection> {
+        match command {
+            PortalCommand::SignIn(sign_in) => self.sign_in(context, sign_in),
+            PortalCommand::SetSso(id, roles) => {
+                let old = self.user(*id)?;
+                let subject = old.sso.as_ref().and_then(|sso| sso.subject.clone());
+                let sso = roles.map(|roles| Sso { subject, roles });
+                self.replace_user(context, *id, Principal { sso, ..old.clone() })
+            }
+            PortalCommand::SetWebhooks(webhooks) => self.set_webhooks(webhooks),
+            PortalCommand::Acknowledge(id, failure) => {
+                at_most_bytes(
+                    "failure",
+                    failure.as_deref().unwrap_or_default().as_bytes(),
+                    REASON_BYTES_MAX,
+                )?;
+                if let (Some(_), Some(failure)) = (self.outbox.pending.remove(id), failure) {
+                    self.outbox.failures.insert(id.job, failure.as_str().into());
+                }
+                Ok(Reply::Done)
+            }
+        }
+    }
+
+    fn sign_in(&mut self, context: &mut Context, sign_in: &SignIn) -> Result<Reply, Rejection> {
+        let SignIn { subject, name, unix, grants } = sign_in;
+        between("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
+        if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
+            return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
+        }
+        let link = |roles| Some(Sso { subject: Some(subject.as_str().into()), roles });
+        let has_subject = |sso: &Sso| sso.subject.as_deref() == Some(subject);
+        let linked =
+            self.principals.iter().find(|(_, user)| user.sso.as_ref().is_some_and(has_subject));
+        let Some(id) = linked.map(|(id, _)| id).or_else(|| self.principals.find(name)) else {
+            if grants.is_empty() {
+                return Err(Rejection::NotAllowed(detail::needs_mapped_group()));
+            }
+            self.add_user(context, self.feature_level, name, unix.as_deref(), grants)?;
+            let id = self.principals.find(name).expect("the user was just added");
+            self.principals[id].sso = link(RoleSource::Groups);
+            return Ok(Reply::Login(id));
+        };
+        let user = self.principals[id].clone();
+        let Some(sso) = user.sso.filter(|sso| sso.subject.is_none() || has_subject(sso)) else {
+            return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));
+        };
+        if user.disabled {
+            return Err(Rejection::Revoked(Object::User(id)));
+        }
+        if sso.roles == RoleSource::Groups {
+            self.set_user(context, id, user.unix.as_deref().or(unix.as_deref()), grants)?;
+        }
+        self.principals[id].sso = link(sso.roles);
+        Ok(Reply::Login(id))
+    }
+
+    /// Refuses roles that the user's next sign-in would overwrite.
+    pub(super) fn check_role_source(
+        &self,
+        id: PrincipalId,
+        grants: &[Grant],
+    ) -> Result<(), Rejection> {
+        let user = self.user(id)?;
+        let is_mapped = user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
+        match is_mapped && self.legal_grants(grants)? != user.grants {
+            true => Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name))),
+            false => Ok(()),
+        }
+    }
+
+    fn set_webhooks(&mut self, webhooks: &[Webhook]) -> Result<Reply, Rejection> {
+        between("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
+        let mut all = Ordered::default();
+        for webhook in webhooks {
+            between("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
+            for name in webhook.workspaces.iter().chain([&webhook.name]) {
+                legal_name(self.feature_level, "webhooks", name)?;
+            }
+            all.insert(webhook.name.clone(), webhook.clone());
+        }
+        self.outbox.webhooks = all;
+        Ok(Reply::Done)
+    }
+
+    /// Adds a notification for each event of this command that its job has subscribed to.
+    pub(super) fn queue_notifications(&mut self, context: &Context) {
+        for event in &context.events {
+            if let Some(job) = self.first_start(event) {
+                self.outbox.started.insert(job, ());
+                self.queue_notification(context, job, Trigger::Started);
+            }
+            if let Some((job, trigger)) = self.trigger_of(event) {
+                self.queue_notification(context, job, trigger);
+            }
+        }
+    }
+
+    fn queue_notification(&mut self, context: &Context, job: JobId, trigger: Trigger) {
+        let subscriptions = self.jobs.get(job).and_then(|job| job.plan.notify.as_ref());
+        let pending = &mut self.outbox.pending;
+        for (position, subscription) in (0..).zip(subscriptions.into_iter().flatten()) {
+            let is_pending =
+                pending.range(NotificationId::of_job(job)).any(|(id, _)| id.position == position);
+            if subscription.trigger == trigger && !is_pending {
+                let notification =
+                    Notification { subscription: subscription.clone(), wall_ms: context.wall_ms };
+                pending
+                    .insert(NotificationId { job, index: context.index, position }, notification);
+            }
+        }
+    }
+
+    /// A job is never `Running` if its start and its exit arrive in one report.
+    fn first_start(&self, event: &Event) -> Option<JobId> {
+        let (Event::Job { job, state: JobState::Running }
+        | Event::AttemptEnded {
+            job, cause: ExitCause::Exited(_) | ExitCause::Signaled(_), ..
+        }) = event
+        else {
+            return None;
+        };
+        self.jobs.get(*job)?.plan.notify.as_ref()?;
+        (!self.outbox.started.contains(job)).then_some(*job)
+    }
+
+    fn trigger_of(&self, event: &Event) -> Option<(JobId, Trigger)> {
+        if let Event::Silence { job, since_ms: Some(_), .. } = event {
+            return Some((*job, Trigger::Stalled));
+        }
+        if let Event::AttemptEnded { job, tasks, .. } = event {
+            let record = self.jobs.get(*job).filter(|job| job.plan.notify.is_some())?;
+            let state = record.tasks.get(tasks.first)?.phase.state();
+            return matches!(state, TaskState::Queued | TaskState::Backoff)
+                .then_some((*job, Trigger::Retried));
+        }
+        let Event::Job { job, state } = event else { return None };
+        let trigger = match state {
+            JobState::Succeeded => Trigger::Succeeded,
+            JobState::Failed => Trigger::Failed,
+            JobState::Cancelled => Trigger::Cancelled,
+            JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
+                return None;
+            }
+        };
+        Some((*job, trigger))
+    }
+
+    pub(super) fn forget_notifications(&mut self, job: JobId) {
+        let ids: Vec<_> =
+            self.outbox.pending.range(NotificationId::of_job(job)).map(|(id, _)| *id).collect();
+        for id in ids {
+            self.outbox.pending.remove(&id);
+        }
+        self.outbox.failures.remove(&job);
+        self.outbox.started.remove(&job);
+    }
+}

@@ -1,0 +1,116 @@
+
+// Keeps a page live. The server renders everything; the page asks for its own address again, and
+// merges the answer. No connection stays busy, so the number of tabs is not limited.
+(() => {
+  const HIDDEN_MS = 15000;
+  const TIMEOUT_MS = 20000;
+  // A page waits this many times as long as its last request took, so a slow cluster gets fewer.
+  const REST = 3;
+  const byId = (id) => document.getElementById(id);
+  const edited = new WeakSet();
+  let version = "none";
+  let wake = () => {};
+
+  function localizeTimes(root) {
+    const style = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "short" });
+    for (const time of root.querySelectorAll("time")) {
+      time.textContent = style.format(new Date(time.dateTime));
+    }
+  }
+
+  function isReading(log) {
+    const selection = getSelection();
+    const isSelecting = !selection.isCollapsed && log.contains(selection.anchorNode);
+    return isSelecting || log.scrollHeight - log.scrollTop - log.clientHeight > 40;
+  }
+
+  // An update leaves alone what the user is working with.
+  function beforeNodeMorphed(old, next) {
+    if (old.dataset?.chart && next.dataset?.chart) {
+      old.dataset.chart = next.dataset.chart;
+      old.ariaLabel = next.ariaLabel;
+      return false;
+    }
+    if (old.nodeName === "DETAILS") next.open = old.open;
+    if (old.id === "filters") return !edited.has(old) && !old.contains(document.activeElement);
+    if (old.id === "log" && document.body.classList.contains("reading")) return false;
+    return !(old.nodeName === "DIALOG" && old.open) && !old.isEqualNode(next);
+  }
+
+  function merge(html) {
+    const template = Object.assign(document.createElement("template"), { innerHTML: html });
+    localizeTimes(template.content);
+    const isPaused = document.body.classList.toggle("reading", !!byId("log") && isReading(byId("log")));
+    Idiomorph.morph(byId("live"), template.content.firstChild, { callbacks: { beforeNodeMorphed } });
+    if (isPaused) version = "none";
+    else scrollToEnd();
+    drawCharts();
+  }
+
+  function scrollToEnd() {
+    const log = document.querySelector(".log.end");
+    if (log) log.scrollTop = log.scrollHeight;
+  }
+
+  // Returns why the page could not be updated, if so.
+  async function update() {
+    const options = { headers: { "yard-version": version }, signal: AbortSignal.timeout(TIMEOUT_MS) };
+    const response = await fetch(location.href, options).catch(() => null);
+    const text = await response?.text().catch(() => null);
+    if (text == null) return "the portal cannot be reached";
+    if (response.status === 401) return location.reload();
+    if (response.status === 204) return "";
+    if (response.headers.get("content-type") === "application/json") return JSON.parse(text).message;
+    if (!response.headers.has("yard-version")) return `HTTP status ${response.status}`;
+    version = response.headers.get("yard-version");
+    merge(text);
+    return "";
+  }
+
+  async function follow() {
+    let restMs = 0;
+    while (Number(byId("live")?.dataset.refresh)) {
+      const pauseMs = document.hidden ? HIDDEN_MS : Math.max(byId("live").dataset.refresh, restMs);
+      await new Promise((resolve) => setTimeout((wake = resolve), pauseMs));
+      const began = performance.now();
+      const problem = await update();
+      restMs = problem ? 2000 : Math.min(REST * (performance.now() - began), HIDDEN_MS);
+      byId("offline").hidden = !problem;
+      byId("offline").textContent = problem ? `This page is not up to date: ${problem}. Retrying.` : "";
+    }
+  }
+
+  function selectLine(number) {
+    const lines = byId("spec").value.split("\n").slice(0, number);
+    const end = lines.join("\n").length;
+    byId("spec").focus();
+    byId("spec").setSelectionRange(end - lines.at(-1).length, end);
+  }
+
+  function takeToken() {
+    if (!byId("token") || !location.hash.startsWith("#yard-")) return;
+    byId("token").value = location.hash.slice(1);
+    history.replaceState(null, "", location.pathname + location.search);
+    byId("token").form.querySelector("button").focus();
+  }
+
+  addEventListener("click", ({ target }) => {
+    if (target.dataset.opens) byId(target.dataset.opens).showModal();
+    if (target.dataset.line) selectLine(Number(target.dataset.line));
+  });
+  addEventListener("keydown", (event) => {
+    const search = document.querySelector("[name=q]");
+    if (event.key !== "/" || !search || event.target.matches("input, textarea, select")) return;
+    event.preventDefault();
+    search.focus();
+  });
+  addEventListener("input", ({ target }) => target.form && edited.add(target.form));
+  addEventListener("visibilitychange", () => wake());
+  addEventListener("hashchange", takeToken);
+  document.querySelector("[data-line]")?.click();
+  takeToken();
+  localizeTimes(document);
+  scrollToEnd();
+  drawCharts();
+  follow();
+})();

@@ -1,0 +1,294 @@
+//! The configuration file of `yard portal`.
+
+use crate::site::{PublicUrl, secure_url};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use yard_common::limits::{MEMBERS_MAX, SESSION_LIFE_MS, WEBHOOKS_MAX};
+use yard_common::spec::time::DurationMs;
+use yard_proto::v1::{Grant, Role};
+use yard_runtime::config::{self, ConfigError, Section, Setting};
+use yard_runtime::files;
+
+/// The default data directory.
+pub const DIRECTORY: &str = "/var/lib/yard/portal";
+const PORT: u16 = 8443;
+const LIST_MAX: usize = 256;
+const SECRET_BYTES_MAX: usize = 4_096;
+
+/// The configuration of the portal service.
+#[derive(Debug)]
+pub struct Config {
+    /// The address that users open.
+    pub url: PublicUrl,
+    /// The directory for the service's identity.
+    pub directory: PathBuf,
+    /// Coordinators to try in addition to those that it has learned.
+    pub coordinators: Vec<String>,
+    /// The file with the token for the first start.
+    pub token_file: Option<PathBuf>,
+    pub(crate) listen: SocketAddr,
+    pub(crate) hosts: Vec<String>,
+    pub(crate) tls: bool,
+    pub(crate) certificate: Option<[PathBuf; 2]>,
+    pub(crate) session_ms: u64,
+    pub(crate) oidc: Option<OidcConfig>,
+    pub(crate) webhooks: Vec<WebhookConfig>,
+}
+
+#[derive(Debug)]
+pub(crate) struct OidcConfig {
+    pub(crate) issuer: String,
+    pub(crate) client_id: String,
+    pub(crate) client_secret_file: Option<PathBuf>,
+    pub(crate) scopes: Vec<String>,
+    pub(crate) name_claim: String,
+    pub(crate) groups_claim: String,
+    pub(crate) unix_claim: Option<String>,
+    pub(crate) login_ms: u64,
+    pub(crate) groups: Vec<Group>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    pub(crate) name: String,
+    pub(crate) grants: Vec<Grant>,
+}
+
+#[derive(Debug)]
+pub(crate) struct WebhookConfig {
+    pub(crate) name: String,
+    pub(crate) url: Option<String>,
+    pub(crate) url_file: Option<PathBuf>,
+    pub(crate) secret_file: Option<PathBuf>,
+    pub(crate) is_slack: bool,
+    pub(crate) workspaces: Vec<String>,
+    pub(crate) per_minute: u32,
+}
+
+impl Config {
+    /// Reads a configuration file.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or has invalid values or unknown keys.
+    pub fn read(path: &Path) -> Result<Config, ConfigError> {
+        config::read(path, Config::build)
+    }
+
+    /// Every setting, other than those of groups and webhooks.
+    #[must_use]
+    pub fn settings() -> Vec<Setting> {
+        config::settings(Config::build)
+    }
+
+    pub(crate) fn build(root: &mut Section<'_>) -> Option<Config> {
+        let url: Option<PublicUrl> =
+            root.about("The address that users open").required("url", "a URL");
+        root.about("Where to listen; by default on all addresses, at the port of url or else 8443");
+        let listen: Option<SocketAddr> = root.optional("listen", "\"address:port\"");
+        let tls =
+            root.about("false: plain HTTP, for a reverse proxy on this host").flag("tls", true);
+        let address = if tls { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
+        let listen = listen
+            .unwrap_or((address, url.as_ref().and_then(|it| it.0.port()).unwrap_or(PORT)).into());
+        if !tls && !listen.ip().is_loopback() {
+            root.refuse(
+                "listen",
+                &listen.to_string(),
+                "tls = false needs a loopback address",
+                "use 127.0.0.1",
+            );
+        }
+        if let Some(url) = url.as_ref().filter(|it| tls && it.0.scheme() == "http") {
+            root.refuse(
+                "url",
+                &url.to_string(),
+                "the portal serves TLS",
+                "write https://, or set tls = false",
+            );
+        }
+        root.about("Certificate chain in PEM format; by default a self-signed certificate");
+        let chain: Option<PathBuf> = root.optional("cert_file", "a path");
+        let key: Option<PathBuf> =
+            root.about("Private key of cert_file").optional("key_file", "a path");
+        if chain.is_some() != key.is_some() {
+            root.refuse("key_file", "", "cert_file and key_file belong together", "set both");
+        }
+        let hosts = root
+            .about("Host names to accept in addition to that of url")
+            .list("hosts", LIST_MAX, "names");
+        let session_ms =
+            lifetime(root.about("How long a browser stays signed in"), "session_life", "12h");
+        let directory = root
+            .about("Data directory, for the service's identity")
+            .path("directory", Path::new(DIRECTORY));
+        if !directory.is_absolute() {
+            root.refuse(
+                "directory",
+                &directory.display().to_string(),
+                "the path is relative",
+                "write an absolute path",
+            );
+        }
+        root.about("Coordinators to try; those learned from the cluster are remembered");
+        let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
+        root.about("File with a token from `yard service add`, for the first start");
+        let token_file = root.optional("token_file", "a path");
+        let oidc = root.section("oidc", oidc);
+        let webhooks = root.named("webhooks", WEBHOOKS_MAX, webhook);
+        let certificate = chain.zip(key).map(Into::into);
+        Some(Config {
+            url: url?,
+            directory,
+            coordinators,
+            token_file,
+            listen,
+            hosts,
+            tls,
+            certificate,
+            session_ms,
+            oidc,
+            webhooks,
+        })
+    }
+}
+
+fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
+    section.about("Issuer URL of the OpenID Connect provider; without it, users sign in by link");
+    let issuer: Option<String> = section.optional("issuer", "a URL");
+    let client_id = section.about("The portal's client ID").optional("client_id", "text");
+    let client_secret_file = section
+        .about("File with the client secret, if there is one")
+        .optional("client_secret_file", "a path");
+    let scopes = ["openid", "profile", "email"].map(String::from).into();
+    let scopes = section.about("Scopes to request").list_or("scopes", scopes, LIST_MAX, "scopes");
+    let name_claim = section.about("Claim with the user name").value(
+        "name_claim",
+        "preferred_username".into(),
+        "a claim",
+    );
+    let groups_claim = section.about("Claim with the user's groups").value(
+        "groups_claim",
+        "groups".into(),
+        "a claim",
+    );
+    section.about("Claim with the Unix account; users must not be able to edit it");
+    let unix_claim = section.optional("unix_claim", "a claim");
+    let login_ms = lifetime(section.about("How long `yard login` lasts"), "login_life", "7d");
+    let groups = section.named("groups", LIST_MAX, |name, group| {
+        let roles = group.list::<GroupRole>("roles", LIST_MAX, "\"WORKSPACE:ROLE\"");
+        Group { name: name.into(), grants: roles.into_iter().map(|role| role.0).collect() }
+    });
+    if issuer.is_some() != client_id.is_some() || issuer.is_none() && !groups.is_empty() {
+        section.refuse("issuer", "", "single sign-on needs issuer and client_id", "set both");
+    }
+    let issuer = issuer?;
+    if let Err(fix) = secure_url(&issuer) {
+        section.refuse("issuer", &issuer, "invalid issuer", &fix);
+    }
+    Some(OidcConfig {
+        issuer,
+        client_id: client_id?,
+        client_secret_file,
+        scopes,
+        name_claim,
+        groups_claim,
+        unix_claim,
+        login_ms,
+        groups,
+    })
+}
+
+fn webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
+    let format: String = section.value("format", "generic".into(), "generic or slack");
+    let config = WebhookConfig {
+        name: name.into(),
+        url: section.optional("url", "a URL"),
+        url_file: section.optional("url_file", "a path"),
+        secret_file: section.optional("secret_file", "a path"),
+        is_slack: format == "slack",
+        workspaces: section.list("workspaces", LIST_MAX, "names"),
+        per_minute: section.number("per_minute", 60, 1..=6_000) as u32,
+    };
+    if !config.is_slack && format != "generic" {
+        section.refuse("format", &format, "unknown format", "write generic or slack");
+    }
+    if config.url.is_some() == config.url_file.is_some() {
+        section.refuse("url", "", "a webhook needs one address", "set either url or url_file");
+    }
+    if !config.is_slack && config.secret_file.is_none() {
+        let fix = "name a file with the output of: openssl rand -base64 32";
+        section.refuse("secret_file", "", "only Slack webhooks work without a secret", fix);
+    }
+    for name in
+        config.workspaces.iter().chain([&config.name]).filter(|it| !yard_common::name::is_name(it))
+    {
+        let key = if *name == config.name { "name" } else { "workspaces" };
+        section.refuse(key, name, "invalid name", "use lowercase letters, digits and dashes");
+    }
+    config
+}
+
+fn lifetime(section: &mut Section<'_>, key: &'static str, default: &str) -> u64 {
+    let life: DurationMs =
+        section.value(key, default.parse().expect("the default is a duration"), "a duration");
+    if !SESSION_LIFE_MS.contains(&life.ms()) {
+        section.refuse(key, &life.to_string(), "out of range", "write a duration from 1m to 30d");
+    }
+    life.ms()
+}
+
+/// `WORKSPACE:ROLE`, where the workspace `*` is the whole cluster.
+struct GroupRole(Grant);
+
+impl FromStr for GroupRole {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<GroupRole, &'static str> {
+        let (workspace, role) = text
+            .split_once(':')
+            .filter(|it| !it.0.is_empty())
+            .ok_or("name a workspace, or * for the cluster")?;
+        match Role::from_str_name(&format!("ROLE_{}", role.to_uppercase())) {
+            None | Some(Role::Unspecified) => Err("the roles are viewer, user, operator and admin"),
+            Some(Role::Admin) if workspace == "*" => {
+                Err("groups cannot grant the cluster's admin role; see `yard user sso`")
+            }
+            Some(role) => Ok(GroupRole(Grant {
+                workspace: if workspace == "*" { "" } else { workspace }.into(),
+                role: role.into(),
+            })),
+        }
+    }
+}
+
+/// Reads a file that only the service's account can access.
+pub(crate) fn read_secret(path: &Path) -> Result<String, String> {
+    let text = files::read_private(path, SECRET_BYTES_MAX)
+        .map_err(|error| yard_sdk::error::chain(&error))?;
+    Ok(text.trim_start_matches('\u{feff}').trim().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsafe_and_incomplete_settings_are_refused() {
+        let cases = [
+            ("tls = false\nlisten = '0.0.0.0:1'", "loopback"),
+            ("cert_file = '/a'", "set both"),
+            ("session_life = '31d'", "1m to 30d"),
+            ("[oidc]\nissuer = 'http://a.example'\nclient_id = 'a'", "https://"),
+            ("[oidc.groups.a]\nroles = ['*:admin']", "cluster's admin role"),
+            ("[oidc.groups.a]\nroles = [':operator']", "name a workspace"),
+            ("[webhooks.a]\nurl = 'https://a.example'", "without a secret"),
+            ("[webhooks.'a b']\nformat = 'slack'", "invalid name"),
+        ];
+        for (text, expected) in cases {
+            let text = format!("url = 'https://yard.example'\n{text}");
+            let error = config::parse(&text, "portal.toml", Config::build).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

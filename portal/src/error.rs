@@ -1,0 +1,114 @@
+//! Errors with their HTTP status.
+
+use axum::Extension;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use yard_client::{ClientError, INVALID_ARGUMENT};
+use yard_present::problems;
+use yard_sdk::{Error, ErrorKind};
+
+pub(crate) type Result<T> = std::result::Result<T, WebError>;
+
+/// Why a request failed.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct WebError {
+    #[serde(skip)]
+    pub(crate) status: StatusCode,
+    /// The stable error code, such as `Y2003`.
+    pub(crate) code: Option<String>,
+    pub(crate) message: String,
+    /// What to do about it; may be empty.
+    pub(crate) fix: String,
+    /// For an invalid job, each problem with its field.
+    pub(crate) problems: Vec<Problem>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Problem {
+    pub(crate) field: String,
+    /// From 1; 0: unknown.
+    pub(crate) line: usize,
+    pub(crate) value: String,
+    pub(crate) message: String,
+    pub(crate) fix: String,
+}
+
+impl WebError {
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>, fix: &str) -> WebError {
+        WebError {
+            status,
+            code: None,
+            message: message.into(),
+            fix: fix.into(),
+            problems: Vec::new(),
+        }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>, fix: &str) -> WebError {
+        WebError::new(StatusCode::BAD_REQUEST, message, fix)
+    }
+
+    pub(crate) fn unauthenticated(message: impl Into<String>, fix: &str) -> WebError {
+        WebError::new(StatusCode::UNAUTHORIZED, message, fix)
+    }
+
+    /// The message and the fix.
+    pub(crate) fn line(&self) -> String {
+        if self.fix.is_empty() {
+            self.message.clone()
+        } else {
+            format!("{}; {}", self.message, self.fix)
+        }
+    }
+}
+
+impl From<problems::Problem> for Problem {
+    fn from(problem: problems::Problem) -> Problem {
+        let problems::Problem { field, line, value, message, fix, nearest, .. } = problem;
+        let fix = nearest.map_or(fix, |nearest| format!("did you mean {nearest}?"));
+        Problem { field, line, value, message, fix }
+    }
+}
+
+impl From<Error> for WebError {
+    fn from(Error { kind, code, message, fix, problems }: Error) -> WebError {
+        let status = match kind {
+            ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Denied => StatusCode::FORBIDDEN,
+            ErrorKind::Refused | ErrorKind::JobFailed | ErrorKind::Incomplete => {
+                StatusCode::CONFLICT
+            }
+            ErrorKind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Local => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        WebError {
+            status,
+            code,
+            message,
+            fix,
+            problems: problems.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<ClientError> for WebError {
+    fn from(error: ClientError) -> WebError {
+        let is_invalid =
+            matches!(&error, ClientError::Refused(it) if it.status == INVALID_ARGUMENT);
+        let error = WebError::from(Error::from(error));
+        WebError {
+            status: if is_invalid { StatusCode::BAD_REQUEST } else { error.status },
+            ..error
+        }
+    }
+}
+
+/// The router turns it into a page or into JSON.
+impl IntoResponse for WebError {
+    fn into_response(self) -> Response {
+        (self.status, Extension(self)).into_response()
+    }
+}

@@ -1,0 +1,132 @@
+//! The frame of every page, and the response to a page's request for an update.
+
+use super::{banner, prose};
+use crate::app::{VERSION_HEADER, Viewer};
+use crate::assets;
+use crate::error::WebError;
+use crate::sessions::{lock, sha256};
+use crate::site::Site;
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+use yard_present::output::Tone;
+
+/// The address, the name and the icon of each section.
+const SECTIONS: [[&str; 3]; 6] = [
+    ["", "Overview", "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z"],
+    ["jobs", "Jobs", "M7 5h10M7 10h10M7 15h10M3 5h.5M3 10h.5M3 15h.5"],
+    ["experiments", "Experiments", "M7 3h6M8 3v5l-4.5 9h13L12 8V3M6 13h8"],
+    ["nodes", "Nodes", "M3 3.5h14v5H3zM3 11.5h14v5H3zM6 6h.5M6 14h.5"],
+    ["pools", "Pools", "M10 3l7 4-7 4-7-4zM3 10.5l7 4 7-4M3 14l7 4 7-4"],
+    ["usage", "Usage", "M3 17h14M5.5 14V9M10 14V3M14.5 14V7"],
+];
+
+/// The pause between the updates of a page, in milliseconds.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Refresh {
+    #[default]
+    Fast = 400,
+    Slow = 3_000,
+    Never = 0,
+}
+
+#[derive(Default)]
+pub(crate) struct Page {
+    pub(crate) title: String,
+    /// Shown after the title, such as a state.
+    pub(crate) subtitle: Markup,
+    pub(crate) actions: Markup,
+    pub(crate) body: Markup,
+    pub(crate) refresh: Refresh,
+}
+
+impl Page {
+    pub(crate) fn new(title: impl Into<String>, body: Markup) -> Page {
+        Page { title: title.into(), body, ..Default::default() }
+    }
+
+    pub(crate) fn show(self, viewer: &Viewer) -> Response {
+        let content = html! {
+            div #live data-refresh=(self.refresh as u32) {
+                header #title { h1 { (self.title) } (self.subtitle) div.row { (self.actions) } }
+                div #warnings { @for text in viewer.warnings() { (banner(Tone::Plain, &text)) } }
+                (self.body)
+            }
+        };
+        if let Some(known) = &viewer.version {
+            return match yard_runtime::digest::hex(&sha256(&content.0)) {
+                version if version == *known => StatusCode::NO_CONTENT.into_response(),
+                version => ([(VERSION_HEADER, version)], Html(content.0)).into_response(),
+            };
+        }
+        let flash = std::mem::take(&mut *lock(&viewer.session.flash));
+        let body = html! {
+            a.skip href={ "./" (viewer.address) "#main" } { "Skip to content" }
+            (navigation(viewer))
+            main #main tabindex="-1" {
+                div #status role="status" {
+                    p #offline .banner.bad hidden {}
+                    @for (tone, text) in flash { (banner(tone, &text)) }
+                }
+                (content)
+            }
+        };
+        document(&viewer.app.site, &self.title, body)
+    }
+}
+
+fn navigation(viewer: &Viewer) -> Markup {
+    let current = viewer.address.split(['/', '?']).next();
+    html! {
+        aside {
+            a.brand href="./" { img src=(assets::address("icon.svg")) alt=""; "Trainyard" }
+            nav aria-label="Main" {
+                @for [address, name, icon] in SECTIONS {
+                    @let is_current = (current == Some(address)).then_some("page");
+                    a href={ "./" (address) } aria-current=[is_current] {
+                        svg viewBox="0 0 20 20" aria-hidden="true" { path d=(icon) {} }
+                        (name)
+                    }
+                }
+            }
+            @if viewer.can_submit() { a.button.primary href="submit" { "New job" } }
+            form method="post" action="logout" { span { (viewer.user.name) } button { "Sign out" } }
+        }
+    }
+}
+
+/// A page without navigation.
+pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
+    let body = html! {
+        main.bare.card.stack { img src=(assets::address("icon.svg")) alt=""; h1 { (title) } (body) }
+    };
+    document(site, title, body)
+}
+
+pub(crate) fn error_page(site: &Site, error: &WebError) -> Response {
+    let body = html! {
+        (banner(Tone::Bad, &error.message))
+        @if !error.fix.is_empty() { p { (prose(&error.fix)) } }
+        a.button href="./" { "Go to the overview" }
+    };
+    bare_page(site, error.status.canonical_reason().unwrap_or("Error"), body)
+}
+
+fn document(site: &Site, title: &str, body: Markup) -> Response {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                base href=(site.base());
+                title { (title) " · Trainyard" }
+                link rel="icon" href=(assets::address("icon.svg"));
+                link rel="stylesheet" href=(assets::address("portal.css"));
+                script defer src=(assets::address("portal.js")) {}
+            }
+            body { (body) }
+        }
+    };
+    Html(page.0).into_response()
+}

@@ -1,0 +1,58 @@
+//! Query strings, forms and JSON bodies, with errors that name the field.
+
+use crate::error::{Result, WebError};
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use serde::de::{DeserializeOwned, Deserializer};
+use url::form_urlencoded;
+
+/// The query string of a request.
+pub(crate) struct Query<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = WebError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query<T>> {
+        form(parts.uri.query().unwrap_or_default().as_bytes()).map(Query)
+    }
+}
+
+/// Parses a form. A field that was left empty counts as absent.
+pub(crate) fn form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let filled = form_urlencoded::parse(bytes).filter(|(_, value)| !value.trim().is_empty());
+    let text = form_urlencoded::Serializer::new(String::new()).extend_pairs(filled).finish();
+    parse(serde_urlencoded::Deserializer::new(form_urlencoded::parse(text.as_bytes())))
+}
+
+/// Parses a JSON object. An empty body counts as `{}`.
+pub(crate) fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let object = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
+    let invalid =
+        |error| WebError::invalid(format!("invalid request body: {error}"), "send a JSON object");
+    parse(serde_json::Value::Object(object.map_err(invalid)?))
+}
+
+fn parse<'a, T: DeserializeOwned>(from: impl Deserializer<'a>) -> Result<T> {
+    serde_path_to_error::deserialize(from)
+        .map_err(|error| WebError::invalid(format!("invalid request: {error}"), ""))
+}
+
+/// An address with some of its query parameters replaced. An empty value removes a parameter.
+pub(crate) fn with_query(address: &str, changes: &[(&str, &str)]) -> String {
+    let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    let kept = form_urlencoded::parse(query.as_bytes())
+        .filter(|(key, _)| changes.iter().all(|it| it.0 != key));
+    let all = kept.chain(changes.iter().map(|&(key, value)| (key.into(), value.into())));
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(all.filter(|it| !it.1.is_empty()))
+        .finish();
+    if query.is_empty() { path.into() } else { format!("{path}?{query}") }
+}
+
+/// Percent-encodes a path segment.
+pub(crate) fn segment(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes())
+        .collect::<String>()
+        .replace('+', "%20")
+        .replace('*', "%2A")
+}

@@ -1,0 +1,135 @@
+//! One webhook: its payload, its signature (Standard Webhooks), its rate limit and its retries.
+
+use crate::config::{WebhookConfig, read_secret};
+use crate::outbound;
+use crate::site::{self, PublicUrl};
+use data_encoding::BASE64;
+use ring::hmac;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+use url::Url;
+use yard_present::{text, view};
+use yard_proto::internal::Notification;
+use yard_runtime::backoff::Backoff;
+use yard_sdk::now_wall_ms;
+
+/// A notification is retried until it is this old.
+const AGE_MS_MAX: u64 = 3_600_000;
+const DELAY_MS_MAX: u64 = 300_000;
+const SECRET_BYTES_MIN: usize = 24;
+
+pub(super) struct Webhook {
+    config: WebhookConfig,
+    url: Url,
+    key: Option<hmac::Key>,
+    portal: PublicUrl,
+    http: reqwest::Client,
+    next_request: Instant,
+}
+
+impl Webhook {
+    pub(super) fn new(
+        config: WebhookConfig,
+        portal: PublicUrl,
+        http: reqwest::Client,
+    ) -> Result<Webhook, String> {
+        let url = config.url_file.as_deref().map(read_secret).transpose()?.or(config.url.clone());
+        let url = url
+            .and_then(|it| Url::parse(&it).ok())
+            .filter(|it| ["http", "https"].contains(&it.scheme()));
+        let url = url.ok_or("the address must be an https:// or http:// URL")?;
+        let key = config
+            .secret_file
+            .as_deref()
+            .map(|path| signing_key(&read_secret(path)?))
+            .transpose()?;
+        Ok(Webhook { config, url, key, portal, http, next_request: Instant::now() })
+    }
+
+    pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
+        let (allowed, job) = (&self.config.workspaces, notification.job.as_ref());
+        if !allowed.is_empty() && !job.is_some_and(|job| allowed.contains(&job.workspace)) {
+            return Err("the job's workspace may no longer use it".into());
+        }
+        let mut backoff = Backoff::new(1_000, DELAY_MS_MAX);
+        loop {
+            sleep_until(self.next_request).await;
+            let answer = self.request(notification).send().await;
+            self.next_request = Instant::now() + Duration::from_secs(60) / self.config.per_minute;
+            let (why, after_s) = match answer {
+                Ok(response) if response.status().is_success() => return Ok(()),
+                Ok(response) => {
+                    let why = format!("HTTP status {}", response.status());
+                    if !matches!(response.status().as_u16(), 408 | 429 | 500..) {
+                        return Err(why);
+                    }
+                    (
+                        why,
+                        site::header(response.headers(), "retry-after")
+                            .and_then(|it| it.parse().ok()),
+                    )
+                }
+                Err(error) => (outbound::describe(error), None),
+            };
+            if now_wall_ms().saturating_sub(notification.wall_ms) > AGE_MS_MAX {
+                return Err(why);
+            }
+            tracing::warn!(webhook = self.config.name, why, "cannot send a notification; retrying");
+            let requested = Duration::from_secs(after_s.unwrap_or(0).min(DELAY_MS_MAX / 1_000));
+            self.next_request += backoff.next(rand::random()).max(requested);
+        }
+    }
+
+    fn request(&self, notification: &Notification) -> reqwest::RequestBuilder {
+        let key = notification.key.unwrap_or_default();
+        // Log indexes start again after a restore, but times do not.
+        let id =
+            format!("msg_{}_{}_{}_{}", key.job_id, notification.wall_ms, key.index, key.position);
+        let (body, now_s) = (
+            payload(notification, &self.portal, self.config.is_slack).to_string(),
+            now_wall_ms() / 1_000,
+        );
+        let mut request =
+            self.http.post(self.url.clone()).header("content-type", "application/json");
+        if let Some(key) = &self.key {
+            let tag = hmac::sign(key, format!("{id}.{now_s}.{body}").as_bytes());
+            request =
+                request.header("webhook-signature", format!("v1,{}", BASE64.encode(tag.as_ref())));
+        }
+        request.header("webhook-id", id).header("webhook-timestamp", now_s).body(body)
+    }
+}
+
+fn signing_key(secret: &str) -> Result<hmac::Key, String> {
+    let bytes = BASE64
+        .decode(secret.trim_start_matches("whsec_").as_bytes())
+        .ok()
+        .filter(|it| it.len() >= SECRET_BYTES_MIN);
+    let fix = "secret_file needs at least 24 bytes in Base64: openssl rand -base64 32";
+    Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes.ok_or(fix)?))
+}
+
+fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> Value {
+    let (job, event) = (notification.job.clone().unwrap_or_default(), notification.event.as_str());
+    let (url, title) =
+        (format!("{portal}jobs/{}", job.id), format!("Job {} ({})", job.id, job.name));
+    let cause = job.cause.as_ref().filter(|_| matches!(event, "failed" | "retried"));
+    let cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
+    let verb = match event {
+        "retried" => "is being retried",
+        "cancelled" => "was canceled",
+        other => other,
+    };
+    let rest = format!("of {} {verb}{cause}", job.owner);
+    if is_slack {
+        let escape =
+            |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        return json!({ "text": format!("<{url}|{}> {}", escape(&title), escape(&rest)) });
+    }
+    json!({
+        "type": format!("job.{event}"),
+        "timestamp": text::moment(notification.wall_ms),
+        "data": { "url": url, "text": format!("{title} {rest}"), "job": view::job::value(&job) },
+    })
+}

@@ -1,0 +1,225 @@
+//! The OpenID Connect client: discovery, the code flow with PKCE, and the device flow.
+
+mod claims;
+mod id_token;
+
+use crate::config::{OidcConfig, read_secret};
+use crate::device::Prompt;
+use crate::error::{Result, WebError};
+use crate::input::segment;
+use crate::outbound;
+use crate::sessions::sha256;
+use crate::site::{PublicUrl, secure_url};
+use axum::http::StatusCode;
+use data_encoding::BASE64URL_NOPAD;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::{OnceCell, Semaphore};
+use yard_proto::v1;
+
+/// Concurrent requests to the provider. Users who are not signed in can cause them.
+const REQUESTS_MAX: usize = 4;
+
+pub(crate) struct Oidc {
+    pub(crate) config: OidcConfig,
+    secret: Option<String>,
+    redirect_uri: String,
+    http: reqwest::Client,
+    /// Fetched at the first sign-in, so that the portal starts while the provider is down.
+    endpoints: OnceCell<Endpoints>,
+    requests: Semaphore,
+}
+
+#[derive(Deserialize)]
+struct Endpoints {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: String,
+    jwks_uri: String,
+    userinfo_endpoint: Option<String>,
+    device_authorization_endpoint: Option<String>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Tokens {
+    id_token: Option<String>,
+    access_token: String,
+}
+
+/// The provider's response to a grant.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Grant<T> {
+    Refused { error: String, error_description: Option<String> },
+    Issued(T),
+}
+
+impl<T> Grant<T> {
+    pub(crate) fn issued(self) -> Result<T> {
+        match self {
+            Grant::Issued(it) => Ok(it),
+            Grant::Refused { error, error_description } => {
+                let detail = error_description.map_or(String::new(), |it| format!(" ({it})"));
+                Err(refused(format!("the identity provider answered {error}{detail}")))
+            }
+        }
+    }
+}
+
+/// The secrets of one browser's sign-in, all derived from the seed in its cookie.
+pub(crate) struct Flow {
+    pub(crate) state: String,
+    nonce: String,
+    verifier: String,
+}
+
+impl Flow {
+    pub(crate) fn new(seed: &str) -> Flow {
+        let derive = |purpose| BASE64URL_NOPAD.encode(&sha256(format!("{purpose}.{seed}")));
+        Flow { state: derive("state"), nonce: derive("nonce"), verifier: derive("verifier") }
+    }
+}
+
+impl Oidc {
+    pub(crate) fn new(
+        config: OidcConfig,
+        url: &PublicUrl,
+        http: reqwest::Client,
+    ) -> std::result::Result<Oidc, String> {
+        let secret = config.client_secret_file.as_deref().map(read_secret).transpose()?;
+        let (redirect_uri, requests) =
+            (format!("{url}auth/callback"), Semaphore::new(REQUESTS_MAX));
+        Ok(Oidc { config, secret, redirect_uri, http, endpoints: OnceCell::new(), requests })
+    }
+
+    pub(crate) async fn authorization_url(&self, flow: &Flow) -> Result<String> {
+        let mut url = endpoint(&self.endpoints().await?.authorization_endpoint)?;
+        url.query_pairs_mut().extend_pairs([
+            ("response_type", "code"),
+            ("client_id", &self.config.client_id),
+            ("redirect_uri", &self.redirect_uri),
+            ("scope", &self.config.scopes.join(" ")),
+            ("state", &flow.state),
+            ("nonce", &flow.nonce),
+            ("code_challenge", &BASE64URL_NOPAD.encode(&sha256(&flow.verifier))),
+            ("code_challenge_method", "S256"),
+        ]);
+        Ok(url.into())
+    }
+
+    pub(crate) async fn redeem_code(&self, flow: &Flow, code: &str) -> Result<v1::SignInRequest> {
+        let form = [
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", &self.redirect_uri),
+            ("code_verifier", &flow.verifier),
+        ];
+        let tokens = self.post(&self.endpoints().await?.token_endpoint, &form).await?.issued()?;
+        self.identify(tokens, Some(&flow.nonce)).await
+    }
+
+    pub(crate) async fn start_device(&self) -> Result<Prompt> {
+        let url = self.endpoints().await?.device_authorization_endpoint.as_ref();
+        let url = url.ok_or_else(|| WebError {
+            fix: "an operator must enable it for this client".into(),
+            ..unusable("the device flow is not enabled".into())
+        })?;
+        self.post(url, &[("scope", &self.config.scopes.join(" "))]).await?.issued()
+    }
+
+    pub(crate) async fn poll_device(&self, code: &str) -> Result<Grant<Tokens>> {
+        let form =
+            [("grant_type", "urn:ietf:params:oauth:grant-type:device_code"), ("device_code", code)];
+        self.post(&self.endpoints().await?.token_endpoint, &form).await
+    }
+
+    /// Verifies the tokens, and maps their claims to a user.
+    pub(crate) async fn identify(
+        &self,
+        tokens: Tokens,
+        nonce: Option<&str>,
+    ) -> Result<v1::SignInRequest> {
+        let endpoints = self.endpoints().await?;
+        let token = tokens
+            .id_token
+            .ok_or_else(|| unusable("no ID token; add openid to oidc.scopes".into()))?;
+        // Sign-ins are rare, and without a cache a rotated or withdrawn key needs no handling.
+        let keys = self.send(self.http.get(endpoint(&endpoints.jwks_uri)?)).await?;
+        let expected = id_token::Expected {
+            issuer: &endpoints.issuer,
+            client_id: &self.config.client_id,
+            nonce,
+            now_s: yard_sdk::now_wall_ms() / 1_000,
+        };
+        let claims = id_token::verify(&token, &keys, &expected)
+            .map_err(|why| refused(format!("the ID token {why}")))?;
+        let mut sources = vec![claims];
+        if let Some(url) = endpoints
+            .userinfo_endpoint
+            .as_ref()
+            .filter(|_| !claims::are_complete(&self.config, &sources))
+        {
+            let more: Value =
+                self.send(self.http.get(endpoint(url)?).bearer_auth(&tokens.access_token)).await?;
+            if more["sub"] != sources[0]["sub"] {
+                return Err(unusable("the UserInfo endpoint did not describe this user".into()));
+            }
+            sources.push(more);
+        }
+        claims::user(&self.config, &sources).map_err(refused)
+    }
+
+    async fn endpoints(&self) -> Result<&Endpoints> {
+        let discover = || async {
+            let issuer = self.config.issuer.trim_end_matches('/');
+            let url = format!("{issuer}/.well-known/openid-configuration");
+            let found: Endpoints = self.send(self.http.get(url)).await?;
+            match found.issuer.trim_end_matches('/') == issuer {
+                true => Ok(found),
+                false => Err(unusable(format!("its issuer is {}, not {issuer}", found.issuer))),
+            }
+        };
+        self.endpoints.get_or_try_init(discover).await
+    }
+
+    async fn post<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        form: &[(&str, &str)],
+    ) -> Result<Grant<T>> {
+        let methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
+        let has_basic = methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic"));
+        let (mut request, mut form, id) =
+            (self.http.post(endpoint(url)?), form.to_vec(), &self.config.client_id);
+        match &self.secret {
+            Some(secret) if has_basic => {
+                request = request.basic_auth(segment(id), Some(segment(secret)))
+            }
+            Some(secret) => form.extend([("client_id", &**id), ("client_secret", secret)]),
+            None => form.push(("client_id", id)),
+        }
+        self.send(request.form(&form)).await
+    }
+
+    async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Result<T> {
+        let _permit = self.requests.acquire().await;
+        outbound::json(request).await.map_err(unusable)
+    }
+}
+
+fn endpoint(url: &str) -> Result<url::Url> {
+    secure_url(url).map_err(|why| unusable(format!("{url}: {why}")))
+}
+
+fn unusable(why: String) -> WebError {
+    tracing::warn!(why, "cannot use the identity provider");
+    let fix = "try again, or ask an operator to check [oidc] in the portal's configuration";
+    WebError::new(StatusCode::BAD_GATEWAY, format!("cannot use the identity provider: {why}"), fix)
+}
+
+pub(crate) fn refused(why: String) -> WebError {
+    tracing::warn!(why, "sign-in refused");
+    WebError::unauthenticated(format!("cannot sign you in: {why}"), "")
+}

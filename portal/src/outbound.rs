@@ -1,0 +1,39 @@
+//! HTTP requests to the identity provider, to webhooks, and from the CLI to a portal.
+
+use reqwest::{Client, RequestBuilder};
+use serde::de::DeserializeOwned;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// A client that follows no redirects: they could lead to a host that the operator has not named.
+pub(crate) fn client() -> Result<Client, String> {
+    // An error means that it is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT);
+    let client = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION"))).build();
+    client.map_err(|error| {
+        format!("cannot set up HTTPS: {}; install ca-certificates", describe(error))
+    })
+}
+
+/// An error without its URL, which may be a secret.
+pub(crate) fn describe(error: reqwest::Error) -> String {
+    yard_sdk::error::chain(&error.without_url())
+}
+
+/// Sends a request, and parses the response, whatever its status.
+pub(crate) async fn json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, String> {
+    let mut response =
+        request.header("accept", "application/json").send().await.map_err(describe)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(describe)? {
+        body.extend(chunk);
+        if body.len() > RESPONSE_BYTES_MAX {
+            return Err("the response is larger than 1 MiB".into());
+        }
+    }
+    serde_json::from_slice(&body)
+        .map_err(|_| format!("unexpected response with HTTP status {}", response.status()))
+}

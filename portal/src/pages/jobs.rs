@@ -1,0 +1,130 @@
+//! `/jobs`: current and past jobs, with the reason why each one waits.
+
+use crate::app::Viewer;
+use crate::error::Result;
+use crate::html::layout::Page;
+use crate::html::{self, badge, input, select};
+use crate::input::Query;
+use crate::queries::{self, JobFilter};
+use crate::reasons::Reason;
+use axum::response::Response;
+use maud::{Markup, html};
+use yard_present::{text, view};
+use yard_proto::v1;
+
+pub(super) const ACTIVE: &str = "preparing,running,stopping";
+const STATES: [(&str, &str); 6] = [
+    ("", "All"),
+    ("queued", "Queued"),
+    (ACTIVE, "Running"),
+    ("succeeded", "Succeeded"),
+    ("failed", "Failed"),
+    ("cancelled", "Cancelled"),
+];
+const METRICS_SHOWN: usize = 2;
+
+pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Result<Response> {
+    let (mut found, workspaces, queues) = tokio::try_join!(
+        queries::jobs(&viewer, filter.clone().request()?),
+        queries::workspaces(&viewer),
+        queries::queues(&viewer)
+    )?;
+    if let (Ok(job_id), "") = (filter.q.trim().trim_start_matches('#').parse(), &*filter.after)
+        && let Ok(answer) = viewer.client.job(v1::GetJobRequest { job_id }).await
+    {
+        found.jobs.retain(|job| job.id != job_id);
+        found.jobs.splice(0..0, answer.job);
+    }
+    let table = table(&viewer, &found.jobs, &found.now).await;
+    let workspaces: Vec<_> = [("", "All")]
+        .into_iter()
+        .chain(workspaces.iter().map(|it| (&*it.name, &*it.name)))
+        .collect();
+    let queues: Vec<_> =
+        [("", "All")].into_iter().chain(queues.iter().map(|it| (&*it.name, &*it.name))).collect();
+    let body = html! {
+        form #filters .filters action="jobs" role="search" {
+            (input("Search", "q", &filter.q, "Name, experiment, id or label=value"))
+            (select("State", "state", &filter.state, &STATES))
+            (input("Owner", "owner", &filter.owner, "All"))
+            (select("Workspace", "workspace", &filter.workspace, &workspaces))
+            (select("Queue", "queue", &filter.queue, &queues))
+            button { "Filter" }
+        }
+        section.card {
+            @if found.jobs.is_empty() { (html::empty("No jobs match.")) } @else { (table) }
+            (html::pager(&viewer.address, &found.next))
+        }
+    };
+    let mine = crate::input::with_query("jobs", &[("owner", &viewer.user.name)]);
+    Ok(Page { actions: html! { a.button href=(mine) { "My jobs" } }, ..Page::new("Jobs", body) }
+        .show(&viewer))
+}
+
+pub(super) fn name(job: &v1::Job) -> Markup {
+    html! { a.job href={ "jobs/" (job.id) } { (job.name) " " span.muted { "#" (job.id) } } }
+}
+
+pub(super) fn size(job: &v1::Job) -> String {
+    let nodes = text::count(job.nodes.into(), "node");
+    match text::gpus(job.gpu_parts).as_str() {
+        "0" => nodes,
+        "1" => format!("{nodes}, 1 GPU"),
+        gpus => format!("{nodes}, {gpus} GPUs"),
+    }
+}
+
+pub(super) async fn table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) -> Markup {
+    let has_metrics = |job: &&v1::Job| {
+        !job.is_array && matches!(job.state(), v1::JobState::Running | v1::JobState::Succeeded)
+    };
+    let ids: Vec<u64> = jobs.iter().filter(has_metrics).map(|job| job.id).collect();
+    let (reasons, latest) = tokio::join!(
+        viewer.session.reasons.of(&viewer.client, &viewer.app.explain_turn, jobs),
+        yard_sdk::metrics::latest_or_warn(viewer, &ids),
+    );
+    let rows = html! {
+        @for job in jobs {
+            @let metrics = latest.iter().find(|it| it.job_id == job.id && !it.values.is_empty());
+            tr id={ "job-" (job.id) } {
+                td { (name(job)) }
+                td { (badge(&text::job_state(job.state))) }
+                td.wrap { (status(job, reasons.get(&job.id), metrics, now)) }
+                td { (job.owner) span.muted { " / " (job.workspace) } }
+                td { (size(job)) }
+                td.num { (view::job::age(job, now)) }
+            }
+        }
+    };
+    html! {
+        div.jobs {
+            (html::table("Jobs", &["Job", "State", "Status", "Owner", "Size", ">Age"], rows))
+        }
+    }
+}
+
+fn status(
+    job: &v1::Job,
+    reason: Option<&Reason>,
+    metrics: Option<&v1::TaskMetrics>,
+    now: &v1::Stamp,
+) -> Markup {
+    let counts = job.counts.unwrap_or_default();
+    let finished = f64::from(counts.succeeded + counts.failed + counts.cancelled);
+    let progress = match job.is_array {
+        true => Some(finished / f64::from(job.task_count)),
+        false => metrics.and_then(|it| Some(it.step as f64 / it.total_steps? as f64)),
+    };
+    let why = view::job::why(job, Some(now));
+    html! {
+        @if let Some(reason) = reason { (reason.name) p.muted { (reason.detail) } }
+        @else if job.silent_attempts > 0 || job.state() == v1::JobState::Queued { (why) }
+        @else if job.is_array { (view::job::counts(job)) }
+        @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN)) }
+        @else if job.ended.is_some() { (why) }
+        @else { span.muted { "on " (view::job::on(job)) } }
+        @if let (Some(done), v1::JobState::Running) = (progress, job.state()) {
+            (html::meter(done))
+        }
+    }
+}

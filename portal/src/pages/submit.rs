@@ -1,0 +1,202 @@
+//! `/submit`: a job from a form or from YAML, with each problem at its field or line.
+
+use crate::actions::Outcome;
+use crate::app::Viewer;
+use crate::error::{Problem, Result, WebError};
+use crate::html::layout::{Page, Refresh};
+use crate::html::{banner, prose};
+use crate::input::{self, Query};
+use crate::queries;
+use crate::sessions::new_secret;
+use crate::submit::{self, Spec, Submission};
+use axum::response::Response;
+use bytes::Bytes;
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+use yard_common::spec::Draft;
+use yard_present::output::{self, Tone};
+
+/// The path, the label and the placeholder of each field.
+const FIELDS: [[&str; 3]; 15] = [
+    ["command", "Command", "python train.py --lr 3e-4"],
+    ["name", "Name", "From the command"],
+    ["image", "Container image", "The pool's, or none"],
+    ["workdir", "Working directory", "A path on the nodes"],
+    ["nodes", "Nodes", "1"],
+    ["resources.gpus", "GPUs per node", "0; for example 8 or h100:8"],
+    ["launch", "Launcher", "plain"],
+    ["resources.cpus", "CPUs per node", "auto"],
+    ["resources.memory", "Memory per node", "auto; for example 64GiB"],
+    ["time_limit", "Time limit", "For example 12h"],
+    ["workspace", "Workspace", "Your default"],
+    ["queue", "Queue", "default"],
+    ["pool", "Pool", "Any"],
+    ["experiment", "Experiment", "None"],
+    ["priority", "Priority", "0"],
+];
+const EXAMPLE: &str = "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
+
+#[derive(serde::Deserialize)]
+#[serde(transparent)]
+pub(super) struct Form(BTreeMap<String, String>);
+
+impl Form {
+    /// Browsers send line ends as CRLF, which would break a script.
+    fn get(&self, name: &str) -> String {
+        self.0.get(name).map_or(String::new(), |it| it.replace("\r\n", "\n"))
+    }
+
+    fn is_yaml(&self) -> bool {
+        self.get("mode") == "yaml"
+    }
+
+    /// The job file. It is YAML, or JSON from the fields.
+    fn spec(&self) -> Result<String> {
+        if self.is_yaml() {
+            return Ok(self.get("spec"));
+        }
+        let mut draft = Draft::empty();
+        for [path, label, _] in FIELDS.into_iter().filter(|[path, ..]| self.0.contains_key(*path)) {
+            match path {
+                "command" => draft.set_text(path, &self.get(path), label),
+                _ => draft.set(path, self.get(path).trim(), label),
+            }
+        }
+        Ok(submit::validate(&draft)?.to_json())
+    }
+
+    async fn send(&self, viewer: &Viewer) -> Result<Outcome> {
+        let (spec, workspace) = (self.spec()?, self.get("workspace").trim().to_string());
+        // A double click submits one job, but an edited form submits another.
+        let request_id = self.0.get("request").map(|id| format!("{id} {workspace} {spec}"));
+        let dry_run = self.get("action") == "check";
+        submit::submit(
+            viewer,
+            Submission { spec: Spec::Text(spec), workspace, dry_run, request_id },
+        )
+        .await
+    }
+
+    fn convert_to_yaml(&mut self) -> Result<Outcome> {
+        let mut spec: serde_json::Value = serde_json::from_str(&self.spec()?).unwrap_or_default();
+        // The canonical form leaves out `default`, which may not be this user's default.
+        if let Some(workspace) = self.0.get("workspace") {
+            spec["workspace"] = workspace.trim().into();
+        }
+        self.0 = [("mode".into(), "yaml".into()), ("spec".into(), output::yaml(&spec))].into();
+        Ok(Outcome::default())
+    }
+}
+
+pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
+    // A link must not be able to fill in a command.
+    let form = Form([("mode".into(), form.get("mode")), ("spec".into(), EXAMPLE.into())].into());
+    render(&viewer, &form, Ok(Outcome::default())).await
+}
+
+pub(super) async fn post(viewer: Viewer, body: Bytes) -> Result<Response> {
+    let mut form: Form = input::form(&body)?;
+    let converts = form.get("action") == "yaml" && !form.is_yaml();
+    Ok(match if converts { form.convert_to_yaml() } else { form.send(&viewer).await } {
+        Ok(outcome) if !outcome.job_ids.is_empty() => {
+            viewer.app.site.redirect(&outcome.flash(&viewer.session).unwrap_or_default())
+        }
+        result => render(&viewer, &form, result).await,
+    })
+}
+
+async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Response {
+    // Without suggestions the form still works, and keeps what the user has typed.
+    let (workspaces, queues, pools) =
+        tokio::join!(queries::workspaces(viewer), queries::queues(viewer), queries::pools(viewer));
+    let suggestions: [(&str, Vec<String>); 4] = [
+        ("workspace", workspaces.into_iter().flatten().map(|it| it.name).collect()),
+        ("queue", queues.into_iter().flatten().map(|it| it.name).collect()),
+        ("pool", pools.into_iter().flatten().map(|it| it.name).collect()),
+        ("launch", ["plain", "torch", "mpi", "jax", "tensorflow"].map(String::from).into()),
+    ];
+    let problems = result.as_ref().err().map_or(&[][..], |error| &error.problems);
+    let current = |is_yaml| (form.is_yaml() == is_yaml).then_some("page");
+    let body = html! {
+        nav.tabs aria-label="Editor" {
+            a href="submit" aria-current=[current(false)] { "Form" }
+            a href="submit?mode=yaml" aria-current=[current(true)] { "YAML" }
+        }
+        @match &result {
+            Ok(it) => @if !it.message.is_empty() { (banner(Tone::Good, &it.message)) },
+            Err(WebError { problems, .. }) if !problems.is_empty() => {
+                (banner(Tone::Bad, "The job was not submitted. Correct the problems below."))
+            },
+            Err(error) => (banner(Tone::Bad, &error.line())),
+        }
+        form.card.stack method="post" action="submit" {
+            input type="hidden" name="request" value=(new_secret());
+            input type="hidden" name="mode" value=(form.get("mode"));
+            @if form.is_yaml() { (editor(&form.get("spec"), problems)) }
+            @else { (fields(form, problems)) }
+            div.row {
+                button.primary { "Submit job" }
+                button name="action" value="check" { "Validate" }
+                @if !form.is_yaml() { button name="action" value="yaml" { "Continue in YAML" } }
+            }
+        }
+        @for (path, names) in suggestions {
+            datalist id={ "list-" (path) } { @for name in names { option value=(name) {} } }
+        }
+    };
+    Page { refresh: Refresh::Never, ..Page::new("New job", body) }.show(viewer)
+}
+
+fn describe(Problem { field, message, fix, .. }: &Problem) -> Markup {
+    html! { p.problem { code { (field) } ": " (prose(message)) span { (prose(fix)) } } }
+}
+
+fn fields(form: &Form, problems: &[Problem]) -> Markup {
+    let field_of =
+        |it: &Problem| FIELDS.iter().position(|[path, ..]| it.field.starts_with(path)).unwrap_or(0);
+    let first = problems.iter().map(field_of).min();
+    html! {
+        div.fields {
+            @for (at, [path, label, hint]) in FIELDS.into_iter().enumerate() {
+                @let own: Vec<_> = problems.iter().filter(|it| field_of(it) == at).collect();
+                @let (id, is_invalid) = (format!("problems-{at}"), !own.is_empty());
+                div {
+                    label {
+                        span { (label) }
+                        @if at == 0 {
+                            textarea name=(path) rows="3" placeholder=(hint) spellcheck="false"
+                                aria-invalid=(is_invalid) aria-describedby=(id)
+                                autofocus[first == Some(at)] { (form.get(path)) }
+                        } @else {
+                            input name=(path) value=(form.get(path)) placeholder=(hint)
+                                aria-invalid=(is_invalid) aria-describedby=(id)
+                                autofocus[first == Some(at)] list={ "list-" (path) };
+                        }
+                    }
+                    div id=(id) { @for problem in own { (describe(problem)) } }
+                }
+            }
+        }
+    }
+}
+
+fn editor(spec: &str, problems: &[Problem]) -> Markup {
+    html! {
+        label {
+            span { "Job file" }
+            // The parser of HTML drops one leading newline.
+            textarea #spec name="spec" rows="16" spellcheck="false" aria-describedby="problems"
+                aria-invalid=(!problems.is_empty()) { "\n" (spec) }
+        }
+        div #problems .stack {
+            @for problem in problems { div {
+                @if let Some(line) = spec.lines().nth(problem.line.wrapping_sub(1)) {
+                    button.line type="button" data-line=(problem.line) {
+                        "Line " (problem.line) ": " (line.trim())
+                    }
+                }
+                (describe(problem))
+            } }
+        }
+    }
+}

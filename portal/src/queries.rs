@@ -1,0 +1,259 @@
+//! The reads that pages and the REST API share.
+
+use crate::app::Viewer;
+use crate::error::{Result, WebError};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use yard_proto::v1;
+use yard_sdk::pages::{Rows, all_pages};
+use yard_sdk::{Notice, inspect};
+
+pub(crate) const DAY_MS: u64 = 86_400_000;
+pub(crate) const ROWS: u32 = 50;
+const ROWS_MAX: u32 = 1_000;
+/// A coordinator scans a limited number of jobs per call, and so may return an empty page.
+const SCANS_MAX: usize = 16;
+
+#[derive(Clone, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct JobFilter {
+    /// Text in the name or the experiment, or a label as `KEY=VALUE`.
+    pub(crate) q: String,
+    /// States separated by commas, such as `queued,running`.
+    pub(crate) state: String,
+    pub(crate) owner: String,
+    pub(crate) workspace: String,
+    pub(crate) queue: String,
+    pub(crate) experiment: String,
+    /// The `next` value of the previous page.
+    pub(crate) after: String,
+    /// Jobs per page; by default 50.
+    #[schemars(range(min = 1, max = ROWS_MAX))]
+    pub(crate) limit: Option<u32>,
+}
+
+impl JobFilter {
+    /// The request for current and past jobs, newest first.
+    pub(crate) fn request(self) -> Result<v1::ListJobsRequest> {
+        let JobFilter { q, state, owner, workspace, queue, experiment, after, limit } = self;
+        let size = limit.unwrap_or(ROWS);
+        if !(1..=ROWS_MAX).contains(&size) {
+            return Err(WebError::invalid(format!("invalid limit {size}"), "use 1 to 1000"));
+        }
+        let states: Vec<i32> = state
+            .split_terminator(',')
+            .map(inspect::state)
+            .collect::<std::result::Result<_, _>>()?;
+        let has_ended = |&state: &i32| {
+            yard_present::view::state::has_ended(&v1::Job { state, ..Default::default() })
+        };
+        let (q, is_label) = (q.trim().to_string(), q.contains('='));
+        Ok(v1::ListJobsRequest {
+            page: Some(v1::Page { size, after_key: after, applied_index: 0 }),
+            labels: is_label.then(|| q.clone()).into_iter().collect(),
+            search: if is_label { String::new() } else { q },
+            history: states.is_empty() || states.iter().any(has_ended),
+            newest_first: true,
+            owner: owner.trim().into(),
+            workspace,
+            queue,
+            experiment,
+            states,
+            ..Default::default()
+        })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Jobs {
+    pub(crate) jobs: Vec<v1::Job>,
+    pub(crate) now: v1::Stamp,
+    /// Empty: this is the last page.
+    pub(crate) next: String,
+}
+
+pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<Jobs> {
+    let (mut found, text) = (Jobs::default(), request.search.to_ascii_lowercase());
+    for _ in 0..SCANS_MAX {
+        let answer = viewer.client.jobs(request.clone()).await?;
+        viewer.add_warnings(answer.warnings);
+        let page = answer.page.unwrap_or_default();
+        found = Jobs { jobs: answer.jobs, now: page.now.unwrap_or_default(), next: page.next_key };
+        // Coordinators before 0.8.0 ignore the search.
+        found.jobs.retain(|job| {
+            [&job.name, &job.experiment].iter().any(|it| it.to_ascii_lowercase().contains(&text))
+        });
+        if !found.jobs.is_empty() || found.next.is_empty() {
+            break;
+        }
+        request.page.get_or_insert_default().after_key.clone_from(&found.next);
+    }
+    Ok(found)
+}
+
+/// The request for the newest jobs in some states.
+pub(crate) fn in_states(states: &str, limit: u32) -> Result<v1::ListJobsRequest> {
+    JobFilter { state: states.into(), limit: Some(limit), ..Default::default() }.request()
+}
+
+pub(crate) async fn explain(
+    viewer: &Viewer,
+    job_id: u64,
+    task_index: Option<u32>,
+) -> Result<v1::ExplainResponse> {
+    let mut answer = viewer.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
+    if answer.explanation.as_ref().is_some_and(|it| it.failure.is_some()) {
+        yard_sdk::hints::add(viewer, &mut answer).await;
+    }
+    Ok(answer)
+}
+
+fn warn(viewer: &Viewer) -> impl FnOnce(Notice) {
+    |notice| viewer.add_warnings([notice.to_string()])
+}
+
+pub(crate) async fn nodes(viewer: &Viewer) -> Result<Vec<v1::Node>> {
+    let page = |page| async move {
+        let answer = viewer
+            .client
+            .nodes(v1::ListNodesRequest { page: Some(page), ..Default::default() })
+            .await?;
+        Ok((answer.nodes, answer.page))
+    };
+    Ok(all_pages(warn(viewer), page).await?.rows)
+}
+
+pub(crate) async fn pools(viewer: &Viewer) -> Result<Vec<v1::Pool>> {
+    let page = |page| async move {
+        viewer
+            .client
+            .pools(v1::ListPoolsRequest { page: Some(page) })
+            .await
+            .map(|it| (it.pools, it.page))
+    };
+    Ok(all_pages(warn(viewer), page).await?.rows)
+}
+
+pub(crate) async fn queues(viewer: &Viewer) -> Result<Vec<v1::Queue>> {
+    let page = |page| async move {
+        viewer
+            .client
+            .queues(v1::ListQueuesRequest { page: Some(page) })
+            .await
+            .map(|it| (it.queues, it.page))
+    };
+    Ok(all_pages(warn(viewer), page).await?.rows)
+}
+
+pub(crate) async fn workspaces(viewer: &Viewer) -> Result<Vec<v1::Workspace>> {
+    let page = |page| async move {
+        viewer
+            .client
+            .workspaces(v1::ListWorkspacesRequest { page: Some(page) })
+            .await
+            .map(|it| (it.workspaces, it.page))
+    };
+    Ok(all_pages(warn(viewer), page).await?.rows)
+}
+
+pub(crate) async fn machines(viewer: &Viewer, deleted: bool) -> Result<Rows<v1::Machine>> {
+    let page = |page| async move {
+        let request = v1::ListMachinesRequest { page: Some(page), pool: String::new(), deleted };
+        viewer.client.machines(request).await.map(|it| (it.machines, it.page))
+    };
+    Ok(all_pages(warn(viewer), page).await?)
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Paging {
+    /// The `next` value of the previous page.
+    pub(crate) after: String,
+}
+
+pub(crate) async fn experiments(
+    viewer: &Viewer,
+    paging: Paging,
+) -> Result<v1::ExperimentsResponse> {
+    let page = Some(v1::Page { size: ROWS, after_key: paging.after, applied_index: 0 });
+    let answer = viewer
+        .client
+        .experiment_summaries(v1::ExperimentsRequest { page, workspace: String::new() })
+        .await?;
+    viewer.add_warnings(answer.warnings.clone());
+    Ok(answer)
+}
+
+pub(crate) const USAGE_GROUPS: [&str; 5] = ["workspace", "owner", "queue", "pool", "experiment"];
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct UsageFilter {
+    /// What to sum by.
+    #[schemars(extend("enum" = USAGE_GROUPS))]
+    pub(crate) by: String,
+    /// Days in UTC, including today.
+    pub(crate) days: u16,
+}
+
+impl Default for UsageFilter {
+    fn default() -> UsageFilter {
+        UsageFilter { by: USAGE_GROUPS[0].into(), days: 30 }
+    }
+}
+
+pub(crate) async fn usage(
+    viewer: &Viewer,
+    UsageFilter { by, days }: &UsageFilter,
+) -> Result<v1::UsageReportResponse> {
+    let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", by.to_uppercase()));
+    let invalid = || {
+        WebError::invalid(
+            format!("cannot sum by {by:?}"),
+            &format!("use one of: {}", USAGE_GROUPS.join(", ")),
+        )
+    };
+    let since_wall_ms =
+        yard_sdk::now_wall_ms().saturating_sub(u64::from(days.saturating_sub(1)) * DAY_MS);
+    let request = v1::UsageReportRequest {
+        group: group.ok_or_else(invalid)?.into(),
+        since_wall_ms,
+        ..Default::default()
+    };
+    let answer = viewer.client.usage_report(request).await?;
+    viewer.add_warnings(answer.warnings.clone());
+    Ok(answer)
+}
+
+/// The series of one task. `names` are as in the request.
+pub(crate) async fn series(
+    viewer: &Viewer,
+    job_id: u64,
+    task: u32,
+    names: &[&str],
+    points_max: u32,
+) -> Result<Vec<v1::MetricSeries>> {
+    let (tasks, names) = (
+        Some(v1::TaskRange { first: task, len: 1 }),
+        names.iter().map(ToString::to_string).collect(),
+    );
+    let answer = viewer
+        .client
+        .metrics(v1::ReadMetricsRequest { job_id, tasks, names, points_max, ..Default::default() })
+        .await?;
+    viewer.add_warnings(answer.warnings);
+    Ok(answer.series)
+}
+
+/// Refuses to choose silently among the tasks of an array.
+pub(crate) async fn require_task(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<()> {
+    if task.is_none()
+        && viewer.client.job(v1::GetJobRequest { job_id }).await?.job.is_some_and(|it| it.is_array)
+    {
+        return Err(WebError::invalid(
+            format!("job {job_id} is an array"),
+            "request each task with task=INDEX",
+        ));
+    }
+    Ok(())
+}

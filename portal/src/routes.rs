@@ -1,0 +1,123 @@
+//! All addresses, and the checks and headers of every request.
+
+use crate::app::{App, Mode, SESSION_COOKIE, VERSION_HEADER};
+use crate::error::{Result, WebError};
+use crate::html::layout;
+use crate::{api, assets, pages, sign_in, site};
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::header::{ALLOW, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use axum::routing::get;
+use std::sync::Arc;
+use std::time::Duration;
+use yard_common::limits::JOB_FILE_BYTES_MAX;
+
+/// The time until a response begins, including the upload of the request.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; form-action 'self'; base-uri 'self'; frame-ancestors 'none'";
+const HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", POLICY),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+pub(crate) fn router(app: Arc<App>) -> Router {
+    let routes = pages::routes()
+        .merge(api::routes())
+        // Percent-encoding can triple the size of a job file.
+        .layer(DefaultBodyLimit::max(4 * JOB_FILE_BYTES_MAX))
+        .merge(sign_in::routes())
+        .route("/assets/{version}/{name}", get(assets::serve))
+        .route("/healthz", get("ok\n"))
+        .with_state(Arc::clone(&app));
+    // The outer router lets `handle` remove the path prefix before a route is chosen.
+    Router::new().fallback_service(routes).layer(from_fn_with_state(app, handle))
+}
+
+async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
+    let target = request.uri().path_and_query().map_or("/", |it| it.as_str());
+    let address = app.site.relative(target).to_string();
+    let wants_json = ["api/", "auth/device"].iter().any(|it| address.starts_with(it))
+        || request.headers().contains_key(VERSION_HEADER);
+    let back =
+        if request.method().is_safe() && !address.starts_with("auth/") { &address } else { "" };
+    let mut allow = None;
+    let answer = run(&app, &address, request, next).await.and_then(|mut response| {
+        allow = response.headers_mut().remove(ALLOW);
+        error_of(&mut response).map_or(Ok(response), Err)
+    });
+    let mut response = answer.unwrap_or_else(|error| {
+        let mut response = match error.status {
+            _ if wants_json => api::json(&error),
+            StatusCode::UNAUTHORIZED => sign_in::page(&app, back, &error.line()),
+            _ => layout::error_page(&app.site, &error),
+        };
+        *response.status_mut() = error.status;
+        response
+    });
+    if response.status() == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response.headers_mut().extend(allow.map(|methods| (ALLOW, methods)));
+    for (name, value) in HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Result<Response> {
+    let headers = request.headers();
+    let host = request
+        .uri()
+        .authority()
+        .map(|it| it.as_str())
+        .or(site::header(headers, "host"))
+        .unwrap_or_default();
+    if address != "healthz" && !app.site.accepts_host(host) {
+        let fix = "add it to `hosts` in the portal's configuration, or pass --url to `yard ui`";
+        return Err(WebError::new(
+            StatusCode::MISDIRECTED_REQUEST,
+            format!("unknown host name {host:?}"),
+            fix,
+        ));
+    }
+    let changes_sign_in = address.starts_with("login") || address.starts_with("logout");
+    let uses_cookie =
+        site::bearer(headers).is_none() && app.site.cookie(headers, SESSION_COOKIE).is_some();
+    if !request.method().is_safe()
+        && (changes_sign_in || uses_cookie)
+        && !app.site.is_same_origin(headers, host)
+    {
+        let message = "the request did not come from a page of this portal";
+        return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
+    }
+    if let (Mode::Local { .. }, Some(token)) = (&app.mode, address.strip_prefix("?token=")) {
+        return sign_in::with_token(app, token, "").await;
+    }
+    *request.uri_mut() =
+        format!("/{address}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;
+    let message = "the cluster did not answer in time";
+    let timed_out = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
+    tokio::time::timeout(TIMEOUT, next.run(request)).await.map_err(timed_out)
+}
+
+/// A handler's error, or the router's own refusal.
+fn error_of(response: &mut Response) -> Option<WebError> {
+    response.extensions_mut().remove().or_else(|| {
+        let message = match response.status() {
+            StatusCode::BAD_REQUEST => "invalid address; a job is addressed by its number",
+            StatusCode::NOT_FOUND => "there is nothing at this address",
+            StatusCode::METHOD_NOT_ALLOWED => "this address does not support the HTTP method",
+            StatusCode::PAYLOAD_TOO_LARGE => "the request is too large",
+            _ => return None,
+        };
+        Some(WebError::new(response.status(), message, ""))
+    })
+}

@@ -1,0 +1,53 @@
+//! `yard portal`. Every instance serves pages, and the active one sends notifications.
+
+use crate::app::{App, Mode, Shared};
+use crate::config::Config;
+use crate::error::WebError;
+use crate::oidc::Oidc;
+use crate::site::Site;
+use crate::tls::Tls;
+use crate::{notify, outbound, routes, server};
+use axum::http::StatusCode;
+use prost::Message;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use yard_proto::internal::PortalHello;
+use yard_service::ServiceError::{self, Failed, Refused};
+use yard_service::{Options, Service};
+
+/// Runs the service until SIGTERM or SIGINT.
+///
+/// # Errors
+/// If a configured file or the port cannot be used, or the cluster refuses the service.
+pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
+    let Config { url, listen, hosts, directory, coordinators, token_file, session_ms, .. } = config;
+    let options = Options { directory, coordinators, token_file };
+    let service = Service::open(options.clone())?;
+    let tls = config.tls.then(|| match config.certificate {
+        Some(paths) => Tls::load(paths),
+        None => Tls::self_signed(&options.directory, url.0.host_str().unwrap_or_default()),
+    });
+    let tls = tls.transpose().map_err(Refused)?;
+    let http = outbound::client().map_err(Refused)?;
+    let oidc =
+        config.oidc.map(|it| Oidc::new(it, &url, http.clone())).transpose().map_err(Refused)?;
+    let notifier = notify::Notifier::new(config.webhooks, url.clone(), http).map_err(Refused)?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .map_err(|error| Failed(format!("cannot listen on {listen}: {error}")))?;
+    tracing::info!(%url, %listen, "portal listening");
+
+    let host = rustix::system::uname().nodename().to_string_lossy().into();
+    let hello = PortalHello { host, version: version.into(), url: url.to_string() };
+    let message = "the portal has not joined its cluster yet";
+    let starting = move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
+    let shared =
+        Shared { service: Box::new(move || options.client().map_err(starting)), oidc, session_ms };
+    let app = App::new(Site { url, hosts }, Mode::Shared(Box::new(shared)));
+    let (active, work) = watch::channel(None);
+    tokio::select! {
+        result = service.run(hello.encode_to_vec().into(), &active) => result,
+        never = server::serve(listener, tls, routes::router(app)) => match never {},
+        never = notifier.run(work) => match never {},
+    }
+}

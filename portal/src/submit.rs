@@ -1,0 +1,75 @@
+//! Submits a job from text. The portal never reads a file or a variable of its own host for it.
+
+use crate::actions::{Outcome, done};
+use crate::app::Viewer;
+use crate::error::{Problem, Result, WebError};
+use crate::sessions::sha256;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use yard_common::spec::{Draft, Features, JobSpec};
+use yard_present::{problems, view};
+use yard_proto::v1;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Submission {
+    /// A job file, as YAML text or as a JSON object.
+    #[schemars(example = &"command: hostname")]
+    pub(crate) spec: Spec,
+    /// Overrides the workspace of the job file.
+    #[serde(default)]
+    pub(crate) workspace: String,
+    /// Only validates the job.
+    #[serde(default)]
+    pub(crate) dry_run: bool,
+    /// Any unique text. Repeating a request with the same one returns the same job.
+    pub(crate) request_id: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected the job file as a string or an object")]
+pub(crate) enum Spec {
+    Text(String),
+    Fields(Map<String, Value>),
+}
+
+pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Outcome> {
+    let Submission { spec, workspace, dry_run, request_id } = submission;
+    let spec = match spec {
+        Spec::Text(text) => text,
+        Spec::Fields(fields) => Value::Object(fields).to_string(),
+    };
+    if let Some(code) = &validate(&Draft::read(spec.as_bytes(), None))?.code {
+        return Err(invalid(vec![Problem {
+            field: "code".into(),
+            line: spec.lines().position(|line| line.starts_with("code:")).map_or(0, |at| at + 1),
+            value: code.as_str().into(),
+            message: "the portal cannot upload a directory".into(),
+            fix: "use `yard submit`, or run code from an image or a volume".into(),
+        }]));
+    }
+    let request_id = request_id.map(|text| sha256(text)[..16].to_vec()).unwrap_or_default().into();
+    let answer = viewer
+        .client
+        .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
+        .await?;
+    viewer.add_warnings(answer.warnings.iter().map(view::submission::warning));
+    Ok(match dry_run {
+        true => done(viewer, "the job is valid; it was not submitted".into()),
+        false => Outcome {
+            job_ids: vec![answer.job_id],
+            ..done(viewer, format!("job {} submitted", answer.job_id))
+        },
+    })
+}
+
+pub(crate) fn validate(draft: &Draft) -> Result<JobSpec> {
+    draft
+        .validate(&Features::all())
+        .map_err(|all| invalid(problems::from_parser(&all).into_iter().map(Into::into).collect()))
+}
+
+fn invalid(problems: Vec<Problem>) -> WebError {
+    WebError { problems, ..WebError::invalid("the job is invalid", "") }
+}
