@@ -158,6 +158,14 @@ need_browser() {
   npm install --silent --no-audit --prefix target/browser axe-core@4.14
 }
 
+# need_cloud_fakes: moto, and the packages with Azure's and Google's schemas, in target/clouds.
+need_cloud_fakes() {
+  need_uv
+  target/uv/bin/uv venv --quiet --allow-existing --python /usr/bin/python3 target/clouds
+  target/uv/bin/uv pip install --quiet --python target/clouds 'moto==5.2.*' flask flask-cors \
+    azure-mgmt-compute==35.0.0 google-api-python-client jsonschema pyjwt pytest pytest-xdist
+}
+
 # need_python_linters: ruff and mypy, in target/linters. Debian's mypy is several times slower.
 need_python_linters() {
   [ -x target/linters/bin/mypy ] && return

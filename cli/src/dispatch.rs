@@ -27,6 +27,7 @@ pub(crate) async fn run(
         Command::Agent(command) => of_agent(command, build).await,
         Command::Provider(args) => match &args.command {
             None => daemon::provider::run(args, build).await,
+            Some(ProviderCommand::Test(args)) => daemon::provider::test(args).await,
             Some(ProviderCommand::Install(args)) => install::install_provider(args),
             Some(ProviderCommand::Uninstall(args)) => install::uninstall_provider(args),
         },

@@ -125,6 +125,8 @@ calls! {
         read machine = get(GetMachineRequest) -> GetMachineResponse;
         /// Starts to remove a machine.
         change remove_machine = remove(RemoveMachineRequest) -> Changed;
+        /// Asks a pool's provider whether it could create the pool's VMs.
+        read check_pool = check_pool(CheckPoolRequest) -> CheckPoolResponse;
     }
 }
 

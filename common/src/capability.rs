@@ -96,6 +96,7 @@ capabilities! {
     METRICS "metrics" "0.6.0" Always "training metrics and trackers",
     SEARCH "search" "0.7.0" Always "hyperparameter searches",
     BATCH "batch" "0.7.0" Always "batch scoring",
+    EGRESS "egress" "0.8.0" Probed "network restrictions",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -280,6 +280,14 @@ pub const JOB: &[Group] = &[
                 "`YARD_JOB_TEMP`, and its parent directory.",
             ),
             ("AZ_BATCHAI_SHARED_JOB_TEMP", "The same as `YARD_SHARED_TEMP`."),
+            (
+                "AZ_BATCHAI_MOUNT_ROOT",
+                "The directory below which `yard import batchai` mounts the pool's volumes.",
+            ),
+            (
+                "AZ_BATCHAI_JOB_MASTER_NODE_IP AZ_BATCHAI_MPI_MASTER_NODE",
+                "The first entry of `YARD_HOSTS`.",
+            ),
             ("AZ_BATCHAI_JOB_MOUNT_ROOT", "The same as `YARD_JOB_MOUNT_ROOT`."),
             (
                 "AZ_BATCHAI_INPUT_<ID> AZ_BATCHAI_OUTPUT_<ID>",
@@ -374,3 +382,6 @@ pub const TOOLS: &[Group] = &[
         ],
     },
 ];
+
+/// The value of `AZ_BATCHAI_MOUNT_ROOT`, as it was in Azure Batch AI.
+pub const BATCH_AI_MOUNT_ROOT: &str = "/mnt/batch/tasks/shared/LS_root/mounts";

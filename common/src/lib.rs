@@ -13,6 +13,7 @@
 //! - `condition`: what can be wrong with a machine or a GPU, and what that keeps from running
 //! - `reason`, `cause`: why a task waits; how an attempt ended. Closed sets that users rely on
 //! - `decode`: text of files as editors and spreadsheets save them
+//! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, which generates their reference page
 //! - `limits`: every bound of the system, with relations between them checked by the compiler
 //! - `code`: error codes; each has a page in `docs/errors`
@@ -28,6 +29,7 @@ pub mod cause;
 pub mod code;
 pub mod condition;
 pub mod decode;
+pub mod egress;
 pub mod environment;
 pub mod gpu;
 pub mod id;

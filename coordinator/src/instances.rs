@@ -5,14 +5,15 @@
 //! disconnected when this coordinator stops leading.
 
 use crate::limits::SERVICE_INSTANCES_MAX;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::PrincipalId;
 use yard_core::provision::Instance;
-use yard_proto::instance::TIMEOUT;
+use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
 
 /// The connected instances of all services.
 #[derive(Default)]
@@ -31,6 +32,9 @@ pub(crate) enum Close {
     Refuse(String),
 }
 
+/// A question, and where its answer goes.
+pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
+
 /// The stream's side of an entry.
 pub(crate) struct Attachment {
     /// Identifies the entry.
@@ -39,6 +43,8 @@ pub(crate) struct Attachment {
     pub(crate) activated: CancellationToken,
     /// Resolves when the entry is removed.
     pub(crate) closed: oneshot::Receiver<Close>,
+    /// Questions for the instance.
+    pub(crate) queries: mpsc::Receiver<Query>,
 }
 
 /// The instance of a service that is active, or is next.
@@ -62,6 +68,7 @@ struct Entry {
     deadline: Instant,
     activated: CancellationToken,
     close: oneshot::Sender<Close>,
+    queries: mpsc::Sender<Query>,
 }
 
 impl Close {
@@ -104,9 +111,17 @@ impl Instances {
         }
         let (activated, (close, closed)) = (CancellationToken::new(), oneshot::channel());
         let deadline = Instant::now() + TIMEOUT;
-        entries.push(Entry { serial, instance, deadline, activated: activated.clone(), close });
+        let (asked, queries) = mpsc::channel(QUERIES_MAX);
+        entries.push(Entry {
+            serial,
+            instance,
+            deadline,
+            activated: activated.clone(),
+            close,
+            queries: asked,
+        });
         self.changed.notify_one();
-        Ok(Attachment { serial, activated, closed })
+        Ok(Attachment { serial, activated, closed, queries })
     }
 
     /// Removes an instance, and closes its stream.
@@ -153,6 +168,13 @@ impl Instances {
             instance: instance.clone(),
             activated: activated.clone(),
         })
+    }
+
+    /// Asks the active instance of a service; none: it is gone or too busy.
+    pub(crate) async fn ask(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
+        let (sender, answer) = oneshot::channel();
+        self.lock().services.get(&service)?.first()?.queries.try_send((payload, sender)).ok()?;
+        answer.await.ok()
     }
 
     /// The other instances of a service, in order of arrival.

@@ -47,7 +47,7 @@ levels! {
     12 OPERATIONS "0.5.0" "Checkpoints and attempt numbers that survive a restore; access control.",
     13 METRICS "0.6.0" "Jobs with metric sources or an external tracker.",
     14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
-    15 PORTAL "0.8.0" "The portal service, sessions, single sign-on and notifications.",
+    15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",
 }
 
 /// The highest feature level that this version supports.

@@ -8,8 +8,8 @@ const FILE_LINES_MAX: usize = 800;
 const LINE_COLUMNS_MAX: usize = 100;
 /// Folders at the root of a file system that say where somebody's checkout lies.
 const PRIVATE_FOLDERS: [&str; 4] = ["home", "root", "work", "Users"];
-/// People of the examples, whose home folders may be named.
-const EXAMPLE_PEOPLE: [&str; 3] = ["ann", "ben", "user"];
+/// Accounts whose home directories may be named: those of the examples, and that of Azure's VMs.
+const EXAMPLE_PEOPLE: [&str; 4] = ["ann", "ben", "user", "azureuser"];
 
 /// Whether a file is code that people write: Rust, shell or TOML.
 fn is_code(file: &File) -> bool {

@@ -34,7 +34,8 @@ const WITHOUT_REQUEST_ID: [&str; 14] = [
     "/yard.v1.ClusterService/SaveSnapshot",
 ];
 /// How calls are named that change nothing. A new certificate changes nothing of the old one.
-const READING: [&str; 15] = [
+const READING: [&str; 16] = [
+    "CheckPool",
     "List",
     "Get",
     "Attempts",

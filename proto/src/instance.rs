@@ -6,3 +6,8 @@ use std::time::Duration;
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Either side closes the stream after this long without a message.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an instance may work on a query. It is shorter than a client's timeout.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(25);
+/// Unanswered queries of one instance; further ones fail.
+pub const QUERIES_MAX: usize = 16;

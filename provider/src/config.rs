@@ -26,6 +26,9 @@ const DRIVERS: &[(&str, ReadSettings)] = &[
     ("local", crate::local::read),
     ("command", crate::command::read),
     ("qemu", crate::qemu::read),
+    ("azure", crate::azure::read),
+    ("aws", crate::aws::read),
+    ("gcp", crate::gcp::read),
 ];
 
 /// The data directory, unless the configuration names another.
@@ -47,6 +50,11 @@ pub trait DriverSettings: Debug + Send + Sync {
     /// Whether its machines read cloud-init data. Otherwise `[first_boot]` is refused.
     fn uses_first_boot(&self) -> bool {
         true
+    }
+
+    /// The agent's name for the cloud whose eviction notices its machines watch.
+    fn notices(&self) -> Option<&'static str> {
+        None
     }
 
     /// How consistent its answers are, and how often it is asked for a list.
@@ -141,6 +149,7 @@ impl Config {
             false => first_boot::Settings::default(),
         };
         let settings = settings?;
+        let first_boot = first_boot::Settings { cloud: settings.notices(), ..first_boot };
         Some(Config {
             directory,
             coordinators,

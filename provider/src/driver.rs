@@ -3,8 +3,9 @@
 //! Every call is safe to repeat after any crash. A VM is identified by its name together with the
 //! cluster's tag, and a driver never touches a VM that lacks the tag.
 
+use crate::check::Report;
 use yard_common::id::ClusterId;
-use yard_core::provision::{Bootstrap, Capacity, Offering, ProviderError, Resources};
+use yard_core::provision::{Bootstrap, Capacity, Offering, PoolCheck, ProviderError, Resources};
 pub use yard_core::provision::{ListedVm, VmState};
 use zeroize::Zeroizing;
 
@@ -65,4 +66,10 @@ pub trait Driver: Send + Sync {
 
     /// The end of a VM's console output.
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError>;
+
+    /// Reports what would keep it from creating VMs like these, one for each offering of the pool
+    /// and at least one. It creates nothing.
+    async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut Report) {
+        report.warn("settings", "this driver cannot check images, networks or quotas in advance");
+    }
 }

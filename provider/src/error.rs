@@ -2,7 +2,8 @@
 
 use std::io;
 use std::path::Path;
-use yard_core::provision::{ErrorKind, ProviderError};
+use yard_core::provision::ErrorKind;
+pub use yard_core::provision::ProviderError;
 pub use yard_service::chain;
 
 /// An error that an operator must fix.

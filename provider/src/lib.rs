@@ -6,14 +6,22 @@
 //! - `first_boot`: the cloud-init data that turns a stock image into a node
 //! - `local`, `qemu`, `command`: the drivers for agent processes, VMs on this host, and the
 //!   operator's program
+//! - `azure`, `aws`, `gcp`: the drivers of the public clouds; `cloud`: what they share
+//! - `check`: `yard pool check`; `conformance`: `yard provider test`
 //! - `shape`, `host`: shapes and directories of machines that are processes of this host
 #![forbid(unsafe_code)]
 
+mod aws;
+mod azure;
+pub mod check;
+mod cloud;
 pub mod command;
 pub mod config;
+pub mod conformance;
 pub mod driver;
 pub mod error;
 pub mod first_boot;
+mod gcp;
 pub mod host;
 pub mod local;
 pub mod qemu;

@@ -94,6 +94,9 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
+    /// The job must not run without them.
+    #[error("cannot apply the pool's network restrictions: {0}")]
+    Egress(std::io::Error),
     /// Secrets cannot be handed over.
     #[error("cannot pass the secrets to the job: {0}")]
     Secret(std::io::Error),
@@ -193,7 +196,9 @@ impl PrepareError {
             PrepareError::Secret(_) => PrepareStep::Secret,
             PrepareError::Image(_) => PrepareStep::Image,
             PrepareError::Scratch { source, .. } if is_full(source) => PrepareStep::Disk,
-            PrepareError::Limits(_) | PrepareError::Scratch { .. } => PrepareStep::Limits,
+            PrepareError::Limits(_) | PrepareError::Egress(_) | PrepareError::Scratch { .. } => {
+                PrepareStep::Limits
+            }
             PrepareError::Details(_)
             | PrepareError::Spec(_)
             | PrepareError::Shape { .. }

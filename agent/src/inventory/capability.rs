@@ -68,6 +68,14 @@ pub(super) fn gang(port: &Result<u16, String>) -> Capability {
     }
 }
 
+/// Whether the agent can restrict the networks of jobs.
+pub(super) fn egress(has_cgroup_programs: bool) -> Capability {
+    static LOADS: LazyLock<bool> = LazyLock::new(|| yard_agent_sys::EgressFilter::new(&[]).is_ok());
+    let lacks = (!(has_cgroup_programs && *LOADS))
+        .then(|| "the agent needs root, cgroup v2 and BPF".into());
+    Capability { name: capability::EGRESS.into(), found: "".into(), lacks }
+}
+
 /// That of a directory which all nodes see. Whether it answers shows when a job wants it.
 pub(super) fn shared(directory: &Path) -> Capability {
     let found = directory.to_string_lossy();

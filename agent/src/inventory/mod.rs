@@ -132,6 +132,7 @@ pub fn take(
     };
     let mut others = network::detect(options.address.as_deref());
     others.push(capability::gang(&options.peer_port));
+    others.push(capability::egress(cgroups.programs));
     others.push(file_server::ability(&options.peer_port));
     others.extend(capability::mounts(&options.volume_programs));
     let program = options.program.iter();

@@ -92,6 +92,7 @@ fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
         gpu_parts: 0,
         level: FeatureLevel(0),
         launch: None,
+        egress: None,
     }
 }
 

@@ -5,6 +5,7 @@ use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_shim::launch::{Assignment, GangNode, ShownTasks, TaskParams};
 use yard_common::ExitCause;
+use yard_common::egress::Policy;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::limits::{
@@ -79,6 +80,7 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
         nodes,
         task_count: detail.task_count,
         time_limit_ms: detail.time_limit_ms,
+        egress: detail.egress.map(|it| (Policy { allow: it.allow, deny: it.deny }, it.gang)),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
         job_name: name("job_name", detail.job_name)?,
         workspace: name("workspace", detail.workspace)?,

@@ -64,11 +64,8 @@ fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
 /// Refuses these addresses, and no others, to a group of version 2 and all below it.
 pub fn refuse_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
     for (kind, code) in programs(addresses) {
-        if addresses.is_empty() {
-            bpf::detach(group, kind)?;
-        } else {
-            bpf::attach(group, &bpf::load(kind, &code)?, kind)?;
-        }
+        let program = (!addresses.is_empty()).then(|| bpf::load(kind, &code)).transpose()?;
+        bpf::replace(group, program.as_ref(), kind)?;
     }
     Ok(())
 }

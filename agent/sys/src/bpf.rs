@@ -4,6 +4,7 @@
 use nix::libc;
 use std::ffi::CStr;
 use std::io;
+use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 /// An instruction as its eight bytes.
@@ -15,7 +16,8 @@ const SKIP_UNLESS_EQUAL: u8 = 0x56;
 const SET: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
-fn instruction(code: u8, registers: u8, offset: i16, value: u32) -> Instruction {
+/// `registers`: the source in the high four bits, and the destination in the low ones.
+pub(crate) fn instruction(code: u8, registers: u8, offset: i16, value: u32) -> Instruction {
     let ([a, b], [w, x, y, z]) = (offset.to_ne_bytes(), value.to_ne_bytes());
     [code, registers, a, b, w, x, y, z]
 }
@@ -35,24 +37,27 @@ pub(crate) fn answer(yes: bool) -> [Instruction; 2] {
     [instruction(SET, 0, 0, u32::from(yes)), instruction(EXIT, 0, 0, 0)]
 }
 
-/// What a program is asked.
+/// What a program decides. All programs of a cgroup and its ancestors must allow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Whether a device may be opened. Several programs of a group must all say yes.
+    /// Whether a device may be opened.
     Device,
-    /// Whether an address may be connected to. A group has one program; a new one replaces it.
+    /// Whether an address may be connected to.
     Connect4,
     /// The same of version 6.
     Connect6,
-    /// Whether something may be sent to an address without a connection; one program.
+    /// Whether something may be sent to an address without a connection.
     Send4,
     /// The same of version 6.
     Send6,
+    /// Whether a packet may be sent.
+    Egress,
 }
 
 impl Kind {
     /// The type of the program, and where it is attached.
     fn numbers(self) -> (u32, u32) {
+        const CGROUP_SKB: u32 = 8;
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
         match self {
@@ -61,6 +66,7 @@ impl Kind {
             Kind::Connect6 => (CGROUP_SOCK_ADDR, 11),
             Kind::Send4 => (CGROUP_SOCK_ADDR, 14),
             Kind::Send6 => (CGROUP_SOCK_ADDR, 15),
+            Kind::Egress => (CGROUP_SKB, 1),
         }
     }
 }
@@ -92,7 +98,7 @@ struct Attach {
 /// # Safety
 /// What the argument points to is as the command wants it.
 // SAFETY: for callers, see above.
-unsafe fn bpf<T>(command: libc::c_int, argument: &T) -> io::Result<RawFd> {
+unsafe fn bpf<T>(command: libc::c_int, argument: &mut T) -> io::Result<RawFd> {
     // SAFETY: the pointer is to a structure of the size that is given.
     let answer = unsafe { libc::syscall(libc::SYS_bpf, command, argument, size_of::<T>()) };
     match answer {
@@ -106,7 +112,7 @@ pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
     let (number, place) = kind.numbers();
-    let argument = Load {
+    let mut argument = Load {
         kind: number,
         instructions: code.len() as u32,
         code: code.as_ptr() as u64,
@@ -119,7 +125,7 @@ pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
         place,
     };
     // SAFETY: code and licence outlive the call.
-    let fd = unsafe { bpf(PROG_LOAD, &argument)? };
+    let fd = unsafe { bpf(PROG_LOAD, &mut argument)? };
     // SAFETY: the kernel just made it, and nobody else knows it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
@@ -128,26 +134,95 @@ pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
 pub(crate) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
-    let argument = Attach {
+    let mut argument = Attach {
         target: group.as_raw_fd() as u32,
         program: program.as_raw_fd() as u32,
         kind: kind.numbers().1,
-        flags: if kind == Kind::Device { ALLOW_MULTI } else { 0 },
+        flags: ALLOW_MULTI,
     };
     // SAFETY: it holds numbers alone.
-    unsafe { bpf(PROG_ATTACH, &argument) }.map(drop)
+    unsafe { bpf(PROG_ATTACH, &mut argument) }.map(drop)
 }
 
-/// Takes the one program of a group away, if there is one.
-pub(crate) fn detach(group: BorrowedFd<'_>, kind: Kind) -> io::Result<()> {
+/// Replaces all programs of a kind that are attached to the cgroup itself.
+pub(crate) fn replace(group: BorrowedFd<'_>, new: Option<&OwnedFd>, kind: Kind) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
-    let (target, kind) = (group.as_raw_fd() as u32, kind.numbers().1);
-    let argument = Attach { target, program: 0, kind, flags: 0 };
-    // SAFETY: it holds numbers alone.
-    match unsafe { bpf(PROG_DETACH, &argument) } {
-        Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
-        _ => Ok(()),
+    let old = attached(group, kind)?;
+    // Agents before 0.8.0 attached exclusively, so their program must be detached first.
+    let retry = new.filter(|new| attach(group, new, kind).is_err());
+    for program in old {
+        let (target, program) = (group.as_raw_fd() as u32, program.as_raw_fd() as u32);
+        // SAFETY: the argument contains no pointers.
+        unsafe {
+            bpf(PROG_DETACH, &mut Attach { target, program, kind: kind.numbers().1, flags: 0 })?
+        };
     }
+    retry.map_or(Ok(()), |new| attach(group, new, kind))
+}
+
+fn attached(group: BorrowedFd<'_>, kind: Kind) -> io::Result<Vec<OwnedFd>> {
+    const PROG_GET_FD_BY_ID: libc::c_int = 13;
+    const PROG_QUERY: libc::c_int = 16;
+    /// The kernel's limit.
+    const PROGRAMS_MAX: usize = 64;
+    #[repr(C)]
+    #[derive(Default)]
+    struct Query {
+        target: u32,
+        kind: u32,
+        flags: [u32; 2],
+        ids: u64,
+        count: u32,
+        /// Newer kernels write further fields, whatever size they are given.
+        rest: [u32; 9],
+    }
+    let mut ids = [0_u32; PROGRAMS_MAX];
+    let mut query = Query {
+        target: group.as_raw_fd() as u32,
+        kind: kind.numbers().1,
+        ids: ids.as_mut_ptr() as u64,
+        count: PROGRAMS_MAX as u32,
+        ..Query::default()
+    };
+    // SAFETY: `ids` outlives the call, and has room for `count` entries.
+    unsafe { bpf(PROG_QUERY, &mut query)? };
+    let open = |mut id| {
+        // SAFETY: the argument contains no pointers, and the result is a new descriptor.
+        unsafe { bpf(PROG_GET_FD_BY_ID, &mut id).map(|fd| OwnedFd::from_raw_fd(fd)) }
+    };
+    ids.into_iter().take(query.count as usize).map(open).collect()
+}
+
+/// A longest-prefix map from IPv6 networks to 32-bit booleans.
+pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
+    const MAP_CREATE: libc::c_int = 0;
+    const MAP_UPDATE_ELEM: libc::c_int = 2;
+    const LPM_TRIE: u32 = 11;
+    const NO_PREALLOC: u32 = 1;
+    #[repr(C)]
+    struct Update {
+        map: u32,
+        padding: u32,
+        key: u64,
+        value: u64,
+    }
+    let (key_bytes, value_bytes) = (20, 4);
+    let mut create = [LPM_TRIE, key_bytes, value_bytes, entries.len() as u32 + 1, NO_PREALLOC];
+    // SAFETY: the argument contains no pointers, and the result is a new descriptor.
+    let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create)?) };
+    for &(address, prefix, value) in entries {
+        let (key, value) =
+            ([&u32::from(prefix).to_ne_bytes()[..], &address.octets()].concat(), u32::from(value));
+        let mut update = Update {
+            map: map.as_raw_fd() as u32,
+            padding: 0,
+            key: key.as_ptr() as u64,
+            value: &raw const value as u64,
+        };
+        // SAFETY: the key and the value have the map's sizes, and outlive the call.
+        unsafe { bpf(MAP_UPDATE_ELEM, &mut update)? };
+    }
+    Ok(map)
 }
 
 /// Runs a program as the kernel does, for the instructions that it has. `words` is the structure

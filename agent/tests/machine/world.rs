@@ -82,6 +82,7 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
         gpu_parts: 0,
         level: yard_core::command::FEATURE_LEVEL_MAX,
         launch: None,
+        egress: None,
     }
 }
 

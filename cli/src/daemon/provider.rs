@@ -3,10 +3,14 @@
 use super::{absolute, agent, log, settings};
 use std::path::{Path, PathBuf};
 use yard_agent::service::Options;
-use yard_cli::args::ProviderArgs;
+use yard_cli::args::{ProviderArgs, ProviderTestArgs};
 use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
 use yard_coordinator::Build;
 use yard_provider::config::{Config, Context};
+use yard_provider::conformance;
+use yard_provider::error::ProviderError;
+use yard_runtime::shutdown::Signals;
 use yard_sdk::error::chain;
 
 /// The configuration file, unless the command line names another.
@@ -30,6 +34,44 @@ pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure
     match yard_provider::run(config, &context, build.version).await {
         Ok(()) => Ok(0),
         Err(error) => Err(Failure::new(error.exit_code(), error.to_string(), "")),
+    }
+}
+
+/// Checks a configuration against the provider contract.
+pub(crate) async fn test(args: &ProviderTestArgs) -> Result<u8, Failure> {
+    let config = read(&args.config)?;
+    let options = conformance::Options {
+        pool: args.pool.clone(),
+        shape: args.shape.clone(),
+        zone: args.zone.clone(),
+        image: args.vm_image.clone(),
+        spot: args.spot,
+        timeout: std::time::Duration::from_millis(args.timeout.ms()),
+    };
+    let failed = |message: &str| Failure::new(1, message, "");
+    yard_runtime::files::private_folder(&config.directory).map_err(|it| failed(&chain(&it)))?;
+    let test = conformance::Test::new(&config, &context(&config.directory)?, options, say);
+    let test = test.map_err(|error| failed(&error.message))?;
+    test.prepare().await.map_err(|error| failed(&error.message))?;
+    let mut signals = Signals::install().map_err(|error| failed(&chain(&error)))?;
+    let result = interruptible(&mut signals, test.run()).await;
+    if let Err(error) = &result {
+        say(&format!("error: {}\ncleaning up", error.message));
+    }
+    if let Err(error) = interruptible(&mut signals, test.finish(result.is_err())).await {
+        let fix = format!("the VM {} may still exist; delete it by hand", test.name());
+        return Err(Failure::new(1, &*error.message, fix));
+    }
+    result.map(|()| 0).map_err(|_| failed("the test failed; no VM is left"))
+}
+
+async fn interruptible(
+    signals: &mut Signals,
+    steps: impl Future<Output = Result<(), ProviderError>>,
+) -> Result<(), ProviderError> {
+    tokio::select! {
+        result = steps => result,
+        _ = signals.next() => Err(yard_provider::error::invalid("interrupted")),
     }
 }
 

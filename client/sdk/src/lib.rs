@@ -12,10 +12,12 @@
 //!   [`submit`] sends it.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads. [`inspect`] reads its details, and [`retry`] submits it again.
+//! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod batchai;
 mod cluster;
 pub mod code;
 pub mod context;

@@ -21,9 +21,10 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{Instant, sleep};
-use yard_proto::internal::{InstanceMessage, instance_message};
+use yard_proto::instance::QUERIES_MAX;
+use yard_proto::internal::{InstanceMessage, InstanceQuery, instance_message};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, FileError, FolderLock};
 use yard_runtime::identity::{IDENTITY_FILE, Identity};
@@ -121,11 +122,31 @@ impl Active {
     }
 }
 
+/// A question from the leader.
+#[derive(Clone, Debug)]
+pub struct Query {
+    /// What it asks.
+    pub payload: Bytes,
+    id: u64,
+    stream: mpsc::Sender<InstanceMessage>,
+}
+
+impl Query {
+    /// Sends the answer, which may be lost.
+    pub fn answer(&self, payload: Bytes) {
+        session::send(
+            &self.stream,
+            instance_message::What::Answer(InstanceQuery { id: self.id, payload }),
+        );
+    }
+}
+
 /// A service that has exclusive use of its data directory.
 #[derive(Debug)]
 pub struct Service {
     options: Options,
     _lock: FolderLock,
+    queries: broadcast::Sender<Query>,
 }
 
 impl Service {
@@ -139,7 +160,17 @@ impl Service {
             checked.map_err(|error| ServiceError::Refused(chain(&error)))?;
         }
         files::private_folder(&options.directory)?;
-        Ok(Service { _lock: FolderLock::take(&options.directory)?, options })
+        Ok(Service {
+            _lock: FolderLock::take(&options.directory)?,
+            options,
+            queries: broadcast::Sender::new(QUERIES_MAX),
+        })
+    }
+
+    /// The leader's questions from now on.
+    #[must_use]
+    pub fn queries(&self) -> broadcast::Receiver<Query> {
+        self.queries.subscribe()
     }
 
     /// Publishes work in `active` until SIGTERM or SIGINT. `hello` describes this instance.
@@ -183,7 +214,13 @@ impl Service {
             let tls: Arc<ClientTls> = ClientTls::new(&identity).map_err(|error| {
                 ServiceError::Refused(format!("{}; {}", chain(&error), identity::NEW_TOKEN))
             })?;
-            let session = Session { tls, hello: hello.clone(), roster: &roster, active };
+            let session = Session {
+                tls,
+                hello: hello.clone(),
+                roster: &roster,
+                active,
+                queries: &self.queries,
+            };
             identity = tokio::select! {
                 error = follow_leader(&session) => return Err(error),
                 renewed = identity::renew_when_due(&identity, &directory, &roster) => renewed?,

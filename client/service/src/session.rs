@@ -1,13 +1,13 @@
 //! One stream between an instance of a service and a coordinator.
 
 use super::roster::Roster;
-use super::{Active, ServiceError};
+use super::{Active, Query, ServiceError};
 use crate::chain;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::sync::Arc;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -41,6 +41,7 @@ pub(super) struct Session<'a> {
     pub(super) hello: Bytes,
     pub(super) roster: &'a RefCell<Roster>,
     pub(super) active: &'a watch::Sender<Option<Active>>,
+    pub(super) queries: &'a broadcast::Sender<Query>,
 }
 
 impl Session<'_> {
@@ -105,6 +106,14 @@ impl Session<'_> {
                         tracing::info!("this instance is active");
                     }
                 }
+                Some(What::Query(it)) => {
+                    // Not every kind of service answers queries.
+                    let _ = self.queries.send(Query {
+                        id: it.id,
+                        payload: it.payload,
+                        stream: stream.clone(),
+                    });
+                }
                 Some(What::Standby(standby)) => {
                     tracing::info!(active = standby.active_host, "this instance is on standby");
                 }
@@ -132,7 +141,7 @@ async fn send_heartbeats(stream: &mpsc::Sender<InstanceMessage>) -> Infallible {
     }
 }
 
-fn send(stream: &mpsc::Sender<InstanceMessage>, what: instance_message::What) {
+pub(super) fn send(stream: &mpsc::Sender<InstanceMessage>, what: instance_message::What) {
     // If the queue is closed or stays full, the receiving side times out.
     let _ = stream.try_send(InstanceMessage { what: Some(what) });
 }

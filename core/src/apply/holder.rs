@@ -20,6 +20,7 @@ use crate::limits::{
     HOLDERS_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
 };
 use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
+use yard_common::egress::NETWORKS_MAX;
 use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
 
 impl State {
@@ -147,9 +148,12 @@ impl State {
         context.changed(Object::Pool(id));
     }
 
-    /// What machines of a pool must be able to do for its volumes.
+    /// What machines of a pool must be able to do for its volumes and network restrictions.
     fn able(&self, set: &PoolChange) -> Option<Vec<Box<str>>> {
-        let volumes = set.mounts.as_ref()?.iter().filter_map(|mount| self.volume_of(mount));
+        if set.mounts.is_none() && set.networks.is_none() {
+            return None;
+        }
+        let volumes = set.mounts.iter().flatten().filter_map(|mount| self.volume_of(mount));
         let able = volumes.flat_map(|volume| {
             let saves = volume.has_server() && !volume.read_only;
             let kind = capability::of_mount(&volume.kind);
@@ -157,7 +161,8 @@ impl State {
             let saves = saves.then(|| capability::SAVE.into());
             [volume.answers, saves, tuned, Some(kind)].into_iter().flatten()
         });
-        let mut able: Vec<Box<str>> = able.collect();
+        let mut able: Vec<Box<str>> =
+            able.chain(set.networks.as_ref().map(|_| capability::EGRESS.into())).collect();
         able.sort_unstable();
         able.dedup();
         Some(able)
@@ -211,6 +216,11 @@ impl State {
                 return Err(Rejection::invalid("mounts", problem));
             }
             self.legal_secret(mount.workspace, self.volume_of(mount))?;
+        }
+        if let Some(policy) = &set.networks {
+            between("networks", policy.allow.len().max(policy.deny.len()), 0, NETWORKS_MAX)?;
+            let invalid = |entry| detail::not_a_network(detail::quote(entry, 80));
+            policy.rules([]).map_err(|entry| Rejection::invalid("networks", invalid(entry)))?;
         }
         legal_images(set)?;
         if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
@@ -491,5 +501,6 @@ fn merged(set: &PoolChange, before: PoolChange) -> PoolChange {
     let isolation = set.isolation.or(before.isolation);
     let image = set.image.clone().or(before.image).filter(|image| !image.is_empty());
     let preload = set.preload.clone().or(before.preload).filter(|all| !all.is_empty());
-    PoolChange { needs, mounts, fence_ms, isolation, image, preload, ..set.clone() }
+    let networks = set.networks.clone().or(before.networks).filter(|policy| !policy.is_empty());
+    PoolChange { needs, mounts, fence_ms, isolation, image, preload, networks, ..set.clone() }
 }

@@ -97,6 +97,9 @@ pub struct PoolChange {
     /// Images that its machines fetch before a job wants them. None, and an empty list: as above.
     #[n(7)]
     pub preload: Option<Vec<String>>,
+    /// The networks that its jobs may reach. In a change, none keeps them.
+    #[n(8)]
+    pub networks: Option<Box<yard_common::egress::Policy>>,
 }
 
 /// A volume for all jobs of a pool.

@@ -107,6 +107,13 @@ pub fn rule(command: &Command) -> Rule {
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
             ADMIN.new_work().since(feature::PORTAL)
         }
+        Command::Provision(command @ ProvisionCommand::Configure { create, settings, .. })
+            if settings.fallback.is_some()
+                || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
+                || create.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
+        {
+            of_provision(command).since(feature::PORTAL)
+        }
         Command::Provision(command) => of_provision(command).since(feature::PROVISIONING),
     }
 }
@@ -220,6 +227,9 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
 }
 
 fn level_of_pool(set: &PoolChange) -> FeatureLevel {
+    if set.networks.is_some() {
+        return feature::PORTAL;
+    }
     if set.image.is_some() || set.preload.is_some() {
         return feature::IMAGES;
     }

@@ -518,6 +518,9 @@ catalog! {
     too_many_services()
         key "too_many_services"
         message "the cluster has the maximum number of services; remove one first";
+    not_a_network(entry)
+        key "not_a_network {entry}"
+        message "{entry} is neither an IP address nor a network such as 10.1.0.0/16";
     needs_portal()
         key "needs_portal"
         message "the certificate of the portal service";

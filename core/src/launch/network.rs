@@ -55,7 +55,9 @@ impl Interface {
         }
     }
 
-    pub(super) fn read(reported: &Capability) -> Option<Interface> {
+    /// The inverse of [`Interface::capability`].
+    #[must_use]
+    pub fn read(reported: &Capability) -> Option<Interface> {
         let (_, prefix) = reported.name.strip_prefix(PREFIX)?.rsplit_once('/')?;
         let mut words = reported.found.split(' ');
         Some(Interface {

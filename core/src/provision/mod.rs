@@ -32,7 +32,7 @@ pub use pool::{
     Backoff, Capacity, CapacityOrder, ErrorKind, MachineTime, ManagedPool, Offering, PoolError,
     ProviderError, Provisioning, Resources, ShapeChoice, ShapeFacts,
 };
-pub use protocol::{Intent, ProviderHello, ProviderWork, Wanted};
+pub use protocol::{Intent, PoolCheck, ProviderHello, ProviderWork, Wanted};
 pub use service::{Instance, Service, ServiceKind};
 pub use vm::{ListedVm, VmState};
 pub use work::work_for;

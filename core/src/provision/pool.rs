@@ -75,12 +75,21 @@ impl ManagedPool {
 
 impl Provisioning {
     /// Every shape in every zone, in order of preference: all zones of the first shape come first.
+    /// The fallback repeats them.
     pub fn offerings(&self) -> impl Iterator<Item = Offering> {
-        self.shapes.iter().flat_map(|choice| {
+        let kinds = std::iter::once(None).chain(self.fallback.map(Some));
+        let shapes = kinds.flat_map(|kind| self.shapes.iter().map(move |choice| (choice, kind)));
+        shapes.flat_map(|(choice, fallback)| {
             let default = self.zones.is_empty().then_some(None);
             let zones = self.zones.iter().cloned().map(Some).chain(default);
-            zones.map(|zone| Offering { shape: choice.name.clone(), zone })
+            zones.map(move |zone| Offering { shape: choice.name.clone(), zone, fallback })
         })
+    }
+
+    /// How the machines of an offering are bought.
+    #[must_use]
+    pub fn capacity_of(&self, offering: &Offering) -> Capacity {
+        offering.fallback.unwrap_or(self.capacity)
     }
 }
 
@@ -120,6 +129,9 @@ pub struct Provisioning {
     /// Whether nodes create the Unix accounts that their jobs need.
     #[n(10)]
     pub create_accounts: bool,
+    /// How machines are bought while every offering of `capacity` is in back-off.
+    #[n(11)]
+    pub fallback: Option<Capacity>,
 }
 
 /// A machine type that a pool may use.
@@ -134,6 +146,9 @@ pub struct ShapeChoice {
     /// The price of a machine-hour, in millionths of the operator's currency.
     #[n(2)]
     pub price_micros: Option<u64>,
+    /// The price with the pool's fallback capacity.
+    #[n(3)]
+    pub fallback_price_micros: Option<u64>,
 }
 
 /// What the provider and the first machine reported about a shape.
@@ -245,6 +260,9 @@ pub struct Offering {
     /// The zone; none: the provider's default.
     #[n(1)]
     pub zone: Option<Box<str>>,
+    /// The capacity type, if it is the pool's fallback.
+    #[n(2)]
+    pub fallback: Option<Capacity>,
 }
 
 /// An offering that is avoided after an error.

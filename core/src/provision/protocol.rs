@@ -3,7 +3,7 @@
 //! The service opens a stream with a [`ProviderHello`]. While it is the active instance, it
 //! receives a complete [`ProviderWork`] after each change, and answers with observations.
 
-use super::{Bootstrap, Capacity, Instance, Offering};
+use super::{Bootstrap, Capacity, Instance, Offering, Provisioning};
 use minicbor::{Decode, Encode};
 use yard_common::id::ClusterId;
 
@@ -33,6 +33,26 @@ pub struct ProviderWork {
     /// The unknown machines that the cluster has on record.
     #[n(4)]
     pub unknown: Vec<Box<str>>,
+}
+
+/// Asks whether the VMs of a pool could be created.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PoolCheck {
+    /// The cluster.
+    #[n(0)]
+    pub cluster: ClusterId,
+    /// The pool.
+    #[n(1)]
+    pub name: Box<str>,
+    /// Its settings.
+    #[n(2)]
+    pub settings: Provisioning,
+    /// The number of its machines that have joined.
+    #[n(3)]
+    pub machines: u32,
+    /// All pools of the provider.
+    #[n(4)]
+    pub pools: Vec<String>,
 }
 
 /// What the cluster wants of one machine.

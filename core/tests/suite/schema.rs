@@ -79,7 +79,10 @@ fn managed_pools(lab: &mut Lab) {
     let (host, version, driver, account) = ("h".into(), "1".into(), "qemu".into(), "a".into());
     let instance = Instance { host, version, driver, account };
     lab.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
-    let settings = Provisioning { capacity: Capacity::Spot, ..machines::provisioning(provider) };
+    let fallback =
+        (lab.state.feature_level >= yard_core::feature::PORTAL).then_some(Capacity::Dedicated);
+    let settings =
+        Provisioning { capacity: Capacity::Spot, fallback, ..machines::provisioning(provider) };
     let pool = lab.add_managed_pool("spot", settings);
     let capacity_order = Some(CapacityOrder::SpotFirst);
     let set = QueueChange { capacity_order, ..QueueChange::default() };

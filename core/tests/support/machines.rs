@@ -21,7 +21,13 @@ pub fn provisioning(provider: PrincipalId) -> Provisioning {
     let (resources, price_micros) = (Some(resources), Some(3_600_000));
     Provisioning {
         provider,
-        shapes: vec![ShapeChoice { name: "small".into(), resources, price_micros }],
+        shapes: vec![ShapeChoice {
+            name: "small".into(),
+            resources,
+            price_micros,
+            fallback_price_micros: None,
+        }],
+        fallback: None,
         zones: Vec::new(),
         capacity: Capacity::Dedicated,
         min: 0,

@@ -95,6 +95,7 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         task_count: job.tasks.range().len,
         tasks: tasks(job, text.spec.as_ref(), &allocation.chain),
         time_limit_ms: job.plan.time_limit_ms,
+        egress: crate::egress::of_assignment(state, node, &node_ids),
     })
 }
 

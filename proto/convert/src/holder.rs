@@ -3,6 +3,7 @@
 use crate::names::{pool_id, queue_id, user_id, workspace_id};
 use crate::{FromProto, FromProtoEnum, ToProto};
 use yard_common::Amounts;
+use yard_common::egress::Policy;
 use yard_common::id::{ExperimentId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_core::command::{HolderLimit, LimitScope, PoolChange, PoolMount, QueueChange};
 use yard_core::job::IsolationClass;
@@ -144,6 +145,10 @@ impl ToProto for PoolChange {
             fence_ms: self.fence_ms,
             isolation: self.isolation.map_or(0, |class| class.to_proto().into()),
             image: self.image.clone(),
+            networks: self
+                .networks
+                .clone()
+                .map(|it| v1::PoolNetworks { allow: it.allow, deny: it.deny }),
             preload: self.preload.clone().map(|references| v1::PoolImages { references }),
         }
     }
@@ -171,6 +176,10 @@ impl FromProto<&v1::PoolSettings> for PoolChange {
             isolation,
             image,
             preload,
+            networks: settings
+                .networks
+                .clone()
+                .map(|it| Box::new(Policy { allow: it.allow, deny: it.deny })),
         }
     }
 }

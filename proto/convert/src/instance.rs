@@ -2,7 +2,12 @@
 
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;
-use yard_core::provision::{Instance, Observation, ProviderHello, ProviderWork};
+use yard_core::provision::{Instance, Observation, PoolCheck, ProviderHello, ProviderWork};
+
+impl Payload for PoolCheck {
+    const NAME: &'static str = "pool check";
+    const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
+}
 
 impl Payload for ProviderHello {
     const NAME: &'static str = "provider hello";

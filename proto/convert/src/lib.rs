@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod checkpoint;
+mod egress;
 mod enums;
 mod event;
 mod file_server;

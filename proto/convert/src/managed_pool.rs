@@ -37,6 +37,7 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
         zone: backoff.offering.zone.as_deref().unwrap_or_default().into(),
         error: Some(backoff.error.to_proto()),
         failures: backoff.failures,
+        fallback: backoff.offering.fallback.is_some(),
         for_ms: backoff.until_ms - now_ms,
     };
     Some(v1::ManagedPool {
@@ -69,6 +70,7 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
         name: choice.name.to_string(),
         resources: choice.resources.as_ref().map(ToProto::to_proto),
         price_micros: choice.price_micros,
+        fallback_price_micros: choice.fallback_price_micros,
     };
     v1::Provisioning {
         provider: user_name(state, settings.provider),
@@ -82,6 +84,7 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: settings.vm_image.as_deref().unwrap_or_default().into(),
         create_accounts: settings.create_accounts,
+        on_demand_fallback: settings.fallback.is_some(),
     }
 }
 
@@ -98,13 +101,15 @@ pub fn provisioning(
             name: choice.name.as_str().into(),
             resources: choice.resources.as_ref().map(resources).transpose()?,
             price_micros: choice.price_micros,
+            fallback_price_micros: choice.fallback_price_micros,
         })
     };
+    let capacity = Capacity::from_number_or_default("capacity", settings.capacity)?;
     Ok(Provisioning {
         provider,
         shapes: settings.shapes.iter().map(shape).collect::<Result<_, ConvertError>>()?,
         zones: settings.zones.iter().map(|zone| zone.as_str().into()).collect(),
-        capacity: Capacity::from_number_or_default("capacity", settings.capacity)?,
+        capacity,
         min: settings.min,
         max: settings.max,
         running: RunningJobs::from_number_or_default("running", settings.running)?,
@@ -112,6 +117,8 @@ pub fn provisioning(
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: Some(settings.vm_image.as_str()).filter(|it| !it.is_empty()).map(Into::into),
         create_accounts: settings.create_accounts,
+        fallback: Some(Capacity::Dedicated)
+            .filter(|it| settings.on_demand_fallback && *it != capacity),
     })
 }
 

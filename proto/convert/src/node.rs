@@ -1,6 +1,7 @@
 //! Nodes as people see them.
 
 use crate::ToProto;
+use yard_common::capability::EGRESS;
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, JobId, NodeId};
@@ -139,6 +140,12 @@ fn lacks(state: &State, id: NodeId, node: &Node) -> Vec<Condition> {
     let pools = state.pools.get(node.pool).into_iter();
     let unable = pools.flat_map(|pool| pool.unable(&node.facts)).map(|(name, why)| {
         let why = match why {
+            Incapacity::Lacks(why) if name == EGRESS => {
+                format!("{why} for the pool's network restrictions")
+            }
+            Incapacity::Unknown(version) if name == EGRESS => {
+                format!("the agent ({version}) is too old for the pool's network restrictions")
+            }
             Incapacity::Lacks(why) => format!("{why}, and the pool has volumes that need it"),
             Incapacity::Unknown(version) => {
                 format!("the pool has volumes, and the agent ({version}) has no {name}: upgrade it")

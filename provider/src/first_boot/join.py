@@ -206,6 +206,8 @@ def configure(settings: Any, address: str) -> None:
         "create_accounts": settings["create_accounts"],
         "reboot_command": ["systemctl", "reboot"],
     }
+    if settings["cloud"]:
+        keys["cloud"] = settings["cloud"]
     unset = [key for key in keys if not re.search(rf"(?m)^\s*{key}\s*=", rest)]
     write(CONFIG, MARK + "".join(f"{key} = {json.dumps(keys[key])}\n" for key in unset) + rest)
 

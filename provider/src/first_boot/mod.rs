@@ -109,6 +109,7 @@ fn values(
         "programs": programs.collect::<serde_json::Map<_, _>>(),
         "create_accounts": bootstrap.create_accounts,
         "agent_toml": settings.agent_toml,
+        "cloud": settings.cloud,
     });
     let mut ascii = Zeroizing::new(String::new());
     for unit in Zeroizing::new(values.to_string()).encode_utf16() {

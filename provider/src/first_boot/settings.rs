@@ -18,6 +18,8 @@ pub struct Settings {
     pub programs: BTreeMap<String, Program>,
     /// Text for each node's `agent.toml`.
     pub agent_toml: String,
+    /// The agent's setting `cloud`, unless its `agent.toml` has one.
+    pub cloud: Option<&'static str>,
 }
 
 /// A build of `yard` outside the cluster.
@@ -46,6 +48,7 @@ impl Settings {
         Settings {
             programs: programs.into_iter().flatten().collect(),
             agent_toml: agent_toml.map(|text| text.0).unwrap_or_default(),
+            cloud: None,
         }
     }
 }

@@ -47,7 +47,8 @@ impl Guest {
         sha256.update(program);
         let program = Program { url, sha256: hex(&sha256.finish()) };
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
-        let settings = Settings { programs, agent_toml: "labels = [\"site=Köln\"]\n".into() };
+        let settings =
+            Settings { cloud: None, programs, agent_toml: "labels = [\"site=Köln\"]\n".into() };
         let guest = Guest(tempfile::tempdir().unwrap());
         let values = values("gpu-a", TOKEN, &bootstrap(), &settings);
         guest.write("run/yard-first-boot/settings.json", &values);

@@ -19,7 +19,7 @@ fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
     NewVm {
         key: VmKey { cluster: ClusterId::from_u128(1), name: name.into(), zone: None },
         pool: "gpu".into(),
-        offering: Offering { shape: shape.into(), zone: None },
+        offering: Offering { shape: shape.into(), zone: None, fallback: None },
         capacity: Capacity::Dedicated,
         bootstrap: Bootstrap { servers, vm_image, ..Bootstrap::default() },
         token: String::new().into(),

@@ -1,9 +1,11 @@
 //! Runs the calls that the reconciler plans, and sends its observations to the leader.
 
+use crate::check::{self, Report};
 use crate::config::{Config, Context};
 use crate::driver::{Driver, NewVm, VmKey, VmState};
 use crate::error::transient;
 use crate::{first_boot, text};
+use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -13,8 +15,10 @@ use yard_autoscaler::reconcile::{Action, Call, Reconciler, Reply, VmRef};
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_BYTES_MAX};
 use yard_core::provision::{
-    ErrorKind, Instance, Observation, ProviderError, ProviderHello, ProviderWork,
+    ErrorKind, Instance, Observation, PoolCheck, ProviderError, ProviderHello, ProviderWork,
 };
+use yard_proto::instance::QUERY_TIMEOUT;
+use yard_proto::v1::CheckPoolResponse;
 use yard_service::{self as service, Active, Service, ServiceError};
 use zeroize::Zeroizing;
 
@@ -40,7 +44,29 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
     let (active, work) = watch::channel(None);
     tokio::select! {
         result = service.run(hello, &active) => result,
-        result = reconcile(Reconciler::new(settings.polling()), caller, work) => result,
+        result = reconcile(Reconciler::new(settings.polling()), caller.clone(), work) => result,
+        () = answer_checks(&service, &caller.driver) => Ok(()),
+    }
+}
+
+async fn answer_checks(service: &Service, driver: &Arc<dyn Driver>) {
+    let mut queries = service.queries();
+    loop {
+        // The leader reports a query that is not answered.
+        let Ok(query) = queries.recv().await else { continue };
+        let (Ok(pool), driver) = (PoolCheck::from_payload(&query.payload), driver.clone()) else {
+            continue;
+        };
+        tokio::spawn(async move {
+            let mut report = Report::default();
+            if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool, &mut report)).await.is_err() {
+                report.fail(
+                    "timeout",
+                    "the cloud responds too slowly, so the remaining checks did not run",
+                );
+            }
+            query.answer(CheckPoolResponse { findings: report.0 }.encode_to_vec().into());
+        });
     }
 }
 

@@ -49,9 +49,13 @@ impl Scenario {
 }
 
 fn pool(rng: &mut Rng) -> Provisioning {
-    let shape =
-        |name: &&str| ShapeChoice { name: (*name).into(), resources: None, price_micros: None };
-    Provisioning {
+    let shape = |name: &&str| ShapeChoice {
+        name: (*name).into(),
+        resources: None,
+        price_micros: None,
+        fallback_price_micros: None,
+    };
+    let pool = Provisioning {
         // Replaced when the service exists.
         provider: PrincipalId(0),
         shapes: ["first", "second"].iter().take(rng.pick(&[1, 2])).map(shape).collect(),
@@ -64,7 +68,10 @@ fn pool(rng: &mut Rng) -> Provisioning {
         boot_timeout_ms: rng.pick(&[5 * MINUTE, 10 * MINUTE]),
         vm_image: None,
         create_accounts: false,
-    }
+        fallback: None,
+    };
+    let falls_back = pool.capacity == Capacity::Spot && pool.max.is_multiple_of(2);
+    Provisioning { fallback: falls_back.then_some(Capacity::Dedicated), ..pool }
 }
 
 /// A single task, an array or a gang. No number of faults uses up its retries.

@@ -76,6 +76,7 @@ impl Cluster {
         let settings = Provisioning {
             provider: cluster.provider,
             shapes: vec![ShapeChoice {
+                fallback_price_micros: None,
                 name: "gpu8".into(),
                 resources: Some(resources()),
                 price_micros: None,
@@ -89,6 +90,7 @@ impl Cluster {
             boot_timeout_ms: (2 * boot_ms).max(60_000),
             vm_image: None,
             create_accounts: false,
+            fallback: None,
         };
         cluster.pool = cluster.state.pools.next_id();
         let (create, settings) = (Some(Box::default()), Box::new(settings));

@@ -4,6 +4,7 @@ use crate::gang_tree::parent;
 use minicbor::{Decode, Encode};
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_common::egress::Policy;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::{Amounts, ExitCause};
 use yard_core::launch::{LaunchSpec, Starts};
@@ -88,6 +89,9 @@ pub struct Assignment {
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
+    /// The pool's network restrictions, and the gang's IP addresses, which are exempt.
+    #[n(24)]
+    pub egress: Option<(Policy, Vec<String>)>,
 }
 
 /// One node of a gang.

@@ -151,6 +151,10 @@ impl Sandbox {
         if nodes.len() > 1 {
             set(all, "AZ_BATCH_HOST_LIST", addresses.join(","));
         }
+        for name in ["AZ_BATCHAI_JOB_MASTER_NODE_IP", "AZ_BATCHAI_MPI_MASTER_NODE"] {
+            set(all, name, addresses.first().copied().unwrap_or_default());
+        }
+        set(all, "AZ_BATCHAI_MOUNT_ROOT", yard_common::environment::BATCH_AI_MOUNT_ROOT);
     }
 
     fn set_gpus(&self, local_rank: Option<u32>, all: &mut Variables) {

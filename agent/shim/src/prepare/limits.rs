@@ -27,7 +27,7 @@ impl Step for Limits {
         sandbox.group = make_group(sandbox)?;
         sandbox.entrance = sandbox.group.open_v2()?;
         (sandbox.limits, sandbox.notes) = of(&sandbox.launch.limits);
-        Ok(())
+        super::egress::restrict(sandbox).map_err(PrepareError::Egress)
     }
 }
 

@@ -14,6 +14,7 @@ mod batch;
 mod checkpoints;
 mod code;
 mod command;
+mod egress;
 mod gang;
 mod image;
 mod inputs;

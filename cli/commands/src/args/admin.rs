@@ -123,6 +123,11 @@ pub enum PoolCommand {
     Create(Box<PoolArgs>),
     /// Change a pool; settings that you omit are kept
     Set(Box<PoolArgs>),
+    /// Check a managed pool's credentials, permissions, image, subnet and quota; creates nothing
+    Check {
+        /// Pool name
+        pool: String,
+    },
     /// Resize a managed pool to a fixed number of machines
     Scale(ScaleArgs),
     /// Delete a pool that has no nodes or machines
@@ -163,6 +168,13 @@ pub struct PoolArgs {
     /// Images that nodes pull in advance; replaces the list, and '' clears it
     #[arg(long, value_name = "REF,...", value_delimiter = ',')]
     pub preload: Option<Vec<String>>,
+    /// The only networks that jobs may reach besides their own nodes, e.g. 10.1.0.0/16; replaces
+    /// the list, and '' clears it
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',')]
+    pub allow_networks: Option<Vec<String>>,
+    /// Networks that jobs may not reach; replaces the list, and '' clears it
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',')]
+    pub deny_networks: Option<Vec<String>>,
     #[command(flatten)]
     pub setup: SetupArgs,
     #[command(flatten)]

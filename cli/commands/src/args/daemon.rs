@@ -302,11 +302,13 @@ pub enum ProviderCommand {
     Install(ProviderInstallArgs),
     /// Remove the provider's systemd service
     Uninstall(UninstallArgs),
+    /// Test a configuration by creating, rebooting and deleting one VM, which a cloud will bill
+    Test(ProviderTestArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct ProviderInstallArgs {
-    /// Driver of a new configuration file: local, command or qemu
+    /// Driver of a new configuration file: azure, aws, gcp, qemu, command or local
     #[arg(long, value_name = "NAME")]
     pub driver: Option<String>,
     #[command(flatten)]
@@ -376,4 +378,29 @@ pub enum DevCommand {
         #[arg(long, short)]
         yes: bool,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct ProviderTestArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE", default_value = "/etc/yard/provider.toml")]
+    pub config: PathBuf,
+    /// Machine type of the VM
+    #[arg(long)]
+    pub shape: String,
+    /// Zone of the VM [default: the provider's default]
+    #[arg(long)]
+    pub zone: Option<String>,
+    /// VM disk image [default: from the configuration]
+    #[arg(long, value_name = "IMAGE")]
+    pub vm_image: Option<String>,
+    /// Use a spot VM
+    #[arg(long)]
+    pub spot: bool,
+    /// Pool whose settings in the configuration apply
+    #[arg(long, default_value = "yard-test")]
+    pub pool: String,
+    /// Time limit of each step
+    #[arg(long, value_name = "DURATION", default_value = "10m")]
+    pub timeout: yard_common::spec::time::DurationMs,
 }

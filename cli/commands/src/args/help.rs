@@ -16,7 +16,7 @@ pub(super) const GROUPS: [(&str, &str); 6] = [
         "node pool machine queue workspace user service cluster usage audit",
     ),
     ("Run daemons", "dev coordinator agent provider portal"),
-    ("Set up and get help", "login config init schema completion doctor explain help"),
+    ("Set up and get help", "login config init import schema completion doctor explain help"),
 ];
 
 /// One section per command: a `[command path]` line, comments and command lines, a blank line.

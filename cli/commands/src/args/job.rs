@@ -539,3 +539,17 @@ pub struct EventsArgs {
     #[arg(long, short)]
     pub follow: bool,
 }
+
+#[derive(Debug, clap::Subcommand)]
+pub enum ImportCommand {
+    /// Print the job file for an Azure Batch AI job, with the commands for its pool and volumes
+    Batchai {
+        /// The job's JSON file
+        job: PathBuf,
+        /// The JSON file of its cluster
+        cluster: Option<PathBuf>,
+        /// Provider service for the pool, from `yard service ls`
+        #[arg(long, value_name = "NAME", default_value = "azure")]
+        provider: String,
+    },
+}

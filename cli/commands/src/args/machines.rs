@@ -45,6 +45,15 @@ pub struct ProvisioningArgs {
     /// Use on-demand VMs, as a new pool does by default
     #[arg(long)]
     pub dedicated: bool,
+    /// Order on-demand VMs while no spot or reserved ones are available
+    #[arg(long, conflicts_with = "no_on_demand_fallback")]
+    pub on_demand_fallback: bool,
+    /// Wait for spot or reserved VMs instead, as a new pool does by default
+    #[arg(long)]
+    pub no_on_demand_fallback: bool,
+    /// Like --price, for the VMs of --on-demand-fallback
+    #[arg(long, value_name = "[SHAPE=]PRICE")]
+    pub fallback_price: Vec<String>,
     /// Price per machine-hour in your currency, e.g. 3.06, or SHAPE=3.06 for one shape; repeatable,
     /// and `none` removes it
     #[arg(long, value_name = "[SHAPE=]PRICE")]

@@ -217,6 +217,9 @@ pub enum Command {
     Doctor,
     /// Write a template job file
     Init(InitArgs),
+    /// Translate the job files of another system
+    #[command(subcommand)]
+    Import(ImportCommand),
     /// Print every job file field with its default
     Schema,
     /// Explain an error code and how to fix the error

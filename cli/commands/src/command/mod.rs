@@ -17,6 +17,7 @@ mod files;
 mod follow;
 mod history;
 mod images;
+mod import;
 mod inspect;
 mod job_warnings;
 mod limits;
@@ -29,6 +30,7 @@ mod nodes;
 mod notebook;
 mod output_report;
 mod owned_jobs;
+mod pool_networks;
 mod pools;
 mod portal;
 mod printer;
@@ -75,6 +77,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         Command::Login(login) => return local::login(login).await,
         Command::Doctor => return local::doctor(&global).await,
         Command::Init(init) => return local::init(&init.file),
+        Command::Import(command) => return import::import(&global, command),
         Command::Dev(_)
         | Command::Coordinator(_)
         | Command::Agent(_)
@@ -186,6 +189,7 @@ async fn run_on_cluster(
         | Command::Provider(_)
         | Command::Doctor
         | Command::Init(_)
+        | Command::Import(_)
         | Command::Schema
         | Command::Report(_)
         | Command::Explain { .. }

@@ -1,6 +1,6 @@
 //! `yard pool`.
 
-use super::{provisioning, scale, setup};
+use super::{pool_networks, provisioning, scale, setup};
 use crate::args::{PoolArgs, PoolCommand};
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -40,12 +40,17 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Create(args) => {
             create(session, args).await?;
             note_shared_volumes(args);
+            check_fallback(session, args).await?;
+            pool_networks::report(session, args).await?;
         }
         PoolCommand::Set(args) => {
             set(session, args).await?;
             note_shared_volumes(args);
+            check_fallback(session, args).await?;
+            pool_networks::report(session, args).await?;
             check_image(session, args).await?;
         }
+        PoolCommand::Check { pool } => return check(session, pool).await,
         PoolCommand::Scale(args) => scale::scale(session, args).await?,
         PoolCommand::Rm { pool } => {
             if let Err(failure) = remove(session, pool).await {
@@ -87,6 +92,41 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
         + &view::setup::describe(&found);
     session.one(listing.kind, &row, &text)?;
     warn_of_images(&found);
+    Ok(())
+}
+
+async fn check(session: &Session, pool: &str) -> Result<u8, Failure> {
+    session.client.prefer_leader().await?;
+    let findings =
+        session.client.check_pool(v1::CheckPoolRequest { pool: pool.into() }).await?.findings;
+    session.list(&view::pool_check::listing(&findings))?;
+    Ok(findings.iter().any(|it| it.outcome() == v1::FindingOutcome::Failed).into())
+}
+
+/// The error for a setting that an older coordinator has dropped.
+pub(super) fn ignored(what: &str) -> Failure {
+    Failure::new(
+        1,
+        format!("the cluster ignored {what}"),
+        "upgrade all coordinators to 0.8.0 or later",
+    )
+}
+
+async fn check_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+    if !args.provisioning.on_demand_fallback {
+        return Ok(());
+    }
+    let settings = get_pool(session, &args.pool).await?.managed.and_then(|it| it.settings);
+    let settings = settings
+        .filter(|it| it.on_demand_fallback)
+        .ok_or_else(|| ignored("--on-demand-fallback"))?;
+    if settings
+        .shapes
+        .iter()
+        .any(|it| it.price_micros.is_some() && it.fallback_price_micros.is_none())
+    {
+        say("warning: the cost will omit on-demand machines; add --fallback-price");
+    }
     Ok(())
 }
 
@@ -302,6 +342,7 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
         fence_ms: args.fence.map(|fence| fence.ms()).or(present.fence_ms),
         isolation: class.map_or(present.isolation, Into::into),
         image: args.image.clone().or(present.image),
+        networks: pool_networks::changed(present.networks, args)?,
         preload: args.preload.as_ref().map_or(present.preload, |all| {
             let references = all.iter().filter(|one| !one.is_empty()).cloned().collect();
             Some(v1::PoolImages { references })

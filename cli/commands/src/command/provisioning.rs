@@ -54,7 +54,13 @@ pub(super) fn changed(
         vm_image: args.vm_image.clone().unwrap_or(present.vm_image),
         create_accounts: args.create_accounts
             || (present.create_accounts && !args.no_create_accounts),
+        on_demand_fallback: args.on_demand_fallback
+            || (present.on_demand_fallback && !args.no_on_demand_fallback),
     };
+    if args.on_demand_fallback && settings.capacity() == v1::Capacity::Dedicated {
+        let message = format!("--on-demand-fallback has no effect: pool {pool} uses on-demand VMs");
+        return Err(Failure::usage(message, "add --spot or --reserved"));
+    }
     check_sizes(&settings, args)?;
     if let Some(time) = args.boot_timeout.filter(|time| !BOOT_TIMEOUTS_MS.contains(&time.ms())) {
         let message = format!("--boot-timeout {time} is out of range");
@@ -121,6 +127,9 @@ fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
         (args.spot, "--spot"),
         (args.reserved, "--reserved"),
         (args.dedicated, "--dedicated"),
+        (args.on_demand_fallback, "--on-demand-fallback"),
+        (args.no_on_demand_fallback, "--no-on-demand-fallback"),
+        (!args.fallback_price.is_empty(), "--fallback-price"),
         (!args.price.is_empty(), "--price"),
         (!args.resources.is_empty(), "--resources"),
         (args.vm_image.is_some(), "--vm-image"),
@@ -205,6 +214,11 @@ fn shapes(
             let price = (amount != "none").then(|| price(amount)).transpose()?;
             select(&mut shapes, "--price", shape)?.for_each(|shape| shape.price_micros = price);
         }
+    }
+    for (shape, amount) in args.fallback_price.iter().flat_map(|text| prices(text)) {
+        let price = (amount != "none").then(|| price(amount)).transpose()?;
+        select(&mut shapes, "--fallback-price", shape)?
+            .for_each(|it| it.fallback_price_micros = price);
     }
     for text in &args.resources {
         // A shape's name may contain a colon, and a key cannot.

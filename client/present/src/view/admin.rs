@@ -179,6 +179,8 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
                 "needs": settings.needs.unwrap_or_default().paths,
                 "mounts": settings.mounts.unwrap_or_default().mounts.iter().map(pool_mount)
                     .collect::<Vec<_>>(),
+                "allow_networks": settings.networks.clone().unwrap_or_default().allow,
+                "deny_networks": settings.networks.unwrap_or_default().deny,
                 "image": settings.image,
                 "preload": settings.preload.unwrap_or_default().references,
                 "image_status": super::images::pool_status_value(&pool.image_status),

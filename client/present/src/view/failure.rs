@@ -24,6 +24,8 @@ pub struct Failure {
     pub old_image_agent: Option<String>,
     /// The default image of a pool, if the job runs in it and the node refused it.
     pub pool_image: Option<PoolImage>,
+    /// The network restrictions of the node's pool.
+    pub networks: Option<Box<yard_common::egress::Policy>>,
     /// The program that could not be started, if known.
     pub program: Option<Program>,
     /// The job's time limit.
@@ -126,6 +128,11 @@ impl Failure {
             ExitCause::PrepareFailed(PrepareStep::ImageRefused) => {
                 let PoolImage { pool, reference } = self.pool_image.as_ref()?;
                 format!("the job's image, {reference}, is the default image of pool {pool}")
+            }
+            ExitCause::Exited(1..) | ExitCause::PrepareFailed(PrepareStep::Setup)
+                if self.networks.is_some() =>
+            {
+                format!("if a connection failed: jobs in this pool {}", self.networks.as_ref()?)
             }
             ExitCause::Signaled(signal) => {
                 format!("the process crashed: {}", crash_description(signal)?)
@@ -311,6 +318,7 @@ mod tests {
             has_image: false,
             old_image_agent: None,
             pool_image: None,
+            networks: None,
             program: Some(Program::Launcher("mpirun")),
             time_limit_ms: None,
             limits: None,

@@ -2,6 +2,7 @@
 
 use crate::text;
 use serde_json::{Value, json};
+use yard_common::egress::Policy;
 use yard_proto::v1;
 
 /// A class with its bound; none: the cluster does not tell it.
@@ -20,7 +21,8 @@ pub fn of_pool(pool: &v1::Pool) -> String {
     let fence = settings.fence_ms.map(text::duration);
     let fence =
         fence.map(|span| format!("fenced ranks on a partitioned node are killed within {span}\n"));
-    class.into_iter().chain(fence).collect()
+    let networks = settings.networks.clone().map(|it| Policy { allow: it.allow, deny: it.deny });
+    class.into_iter().chain(fence).chain(networks.map(|it| format!("jobs {it}\n"))).collect()
 }
 
 /// Machines of an attempt that are not heard, as lines of `why`.

@@ -71,6 +71,9 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
         let price = choice.price_micros.map(|price| format!("; {}/h", text::price(price)));
         let error = status.error.as_ref().map(|error| format!("; {}", vm::provider_error(error)));
         let (price, error) = (price.unwrap_or_default(), error.unwrap_or_default());
+        let fallback =
+            choice.fallback_price_micros.map(|it| format!("; {}/h on demand", text::price(it)));
+        let price = price + &fallback.unwrap_or_default();
         one_line(&format!("{}: {known}{price}{error}", choice.name))
     };
     choices.zip(&pool.shapes).map(line).collect()
@@ -113,6 +116,7 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     list.extend([
         ("zones", settings.zones.join(", ")),
         ("capacity", text::capacity(settings.capacity).to_lowercase()),
+        ("fallback", if settings.on_demand_fallback { "on-demand VMs" } else { "" }.into()),
         ("VM image", settings.vm_image.clone()),
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
@@ -193,7 +197,7 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
         let error = it.error.as_ref().map(vm::provider_error).unwrap_or_default();
         let problem = format!(
             "backing off from {} for {} after {}: {error}",
-            vm::offering(&it.shape, &it.zone),
+            vm::offering(&it.shape, &it.zone) + if it.fallback { " (on demand)" } else { "" },
             text::duration(it.for_ms),
             text::count(it.failures.into(), "failed order")
         );
@@ -268,6 +272,7 @@ pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
         json!({
             "name": choice.name,
             "price_micros": choice.price_micros,
+            "fallback_price_micros": choice.fallback_price_micros,
             "resources": resources_value(choice.resources.as_ref()),
             "described": resources_value(status.described.as_ref()),
             "measured": resources_value(status.measured.as_ref()),
@@ -278,6 +283,7 @@ pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
         json!({
             "shape": it.shape,
             "zone": it.zone,
+            "fallback": it.fallback,
             "error": vm::provider_error_value(it.error.as_ref()),
             "failures": it.failures,
             "for_ms": it.for_ms,
@@ -295,6 +301,7 @@ pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
         "provider": settings.provider,
         "shapes": shapes.collect::<Value>(),
         "zones": settings.zones,
+        "on_demand_fallback": settings.on_demand_fallback,
         "capacity": text::capacity(settings.capacity),
         "min": settings.min,
         "max": settings.max,

@@ -28,6 +28,7 @@ pub mod node;
 pub mod old_agents;
 pub mod output_warnings;
 pub mod outputs;
+pub mod pool_check;
 pub mod pool_wait;
 pub mod progress;
 pub mod quota;

@@ -155,6 +155,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.JobService/Suspend", Somewhere(Role::User)),
     ("/yard.v1.JobService/Watch", Somewhere(Viewer)),
     ("/yard.v1.JobService/WriteFiles", Somewhere(Role::User)),
+    ("/yard.v1.MachineService/CheckPool", Cluster(Operator)),
     ("/yard.v1.MachineService/Get", Somewhere(Viewer)),
     ("/yard.v1.MachineService/List", Somewhere(Viewer)),
     ("/yard.v1.MachineService/Remove", Cluster(Operator)),

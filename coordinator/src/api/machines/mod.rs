@@ -1,5 +1,7 @@
 //! The calls about the machines of managed pools.
 
+mod check;
+
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::read::{View, page_of};
@@ -19,6 +21,7 @@ serve!(MachineService [] {
     list: v1::ListMachinesRequest => v1::ListMachinesResponse = list_machines;
     get: v1::GetMachineRequest => v1::GetMachineResponse = get_machine;
     remove: v1::RemoveMachineRequest => v1::Changed = remove_machine;
+    check_pool: v1::CheckPoolRequest => v1::CheckPoolResponse = check_pool;
 });
 
 impl View {

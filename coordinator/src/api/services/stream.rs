@@ -9,24 +9,25 @@ use super::portal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::instances::{Attachment, Close};
+use crate::instances::{Attachment, Close, Query};
 use crate::provisioning::provider;
 use crate::sessions::Answers;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
-use yard_proto::instance::TIMEOUT;
+use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
 use yard_proto::internal::instance_message::What as Received;
 use yard_proto::internal::instance_reply::What as Reply;
 use yard_proto::internal::{
-    Heartbeat, InstanceMessage, InstanceRedirect, InstanceRefusal, InstanceReply, InstanceStandby,
-    InstanceWelcome,
+    Heartbeat, InstanceMessage, InstanceQuery, InstanceRedirect, InstanceRefusal, InstanceReply,
+    InstanceStandby, InstanceWelcome,
 };
 
 /// The pause after computing the work is this many times as long as that took.
@@ -50,6 +51,10 @@ struct Session {
     rest_until: Instant,
     /// The log index of the last list of coordinators that was sent.
     members_index: u64,
+    queries: mpsc::Receiver<Query>,
+    /// The queries that await an answer, by id.
+    asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    last_query: u64,
 }
 
 /// A session with its first replies, and the signal to close it.
@@ -121,7 +126,8 @@ impl Session {
             ServiceKind::Portal => portal::instance(&hello.payload)?,
         };
         provider::check_account(&state, service, &instance)?;
-        let Attachment { serial, activated, closed } = api.instances.attach(service, instance)?;
+        let Attachment { serial, activated, closed, queries } =
+            api.instances.attach(service, instance)?;
         let members = api.members();
         let members_index = members.index;
         let mut first = vec![Reply::Welcome(InstanceWelcome {
@@ -146,6 +152,9 @@ impl Session {
             work: None,
             rest_until: Instant::now(),
             members_index,
+            queries,
+            asked: BTreeMap::new(),
+            last_query: 0,
         };
         Ok((session, first, closed))
     }
@@ -187,6 +196,7 @@ impl Session {
                 // Work first, or an instance that reports without a pause would get none.
                 biased;
                 Ok(()) = work_is_due => self.new_work().await?,
+                Some(query) = self.queries.recv() => self.on_query(query)?,
                 message = self.inbound.message() => match message {
                     Ok(Some(message)) => self.on_message(message).await?,
                     Ok(None) | Err(_) => {
@@ -198,6 +208,16 @@ impl Session {
                 return Ok(reply);
             }
         }
+    }
+
+    fn on_query(&mut self, (payload, answer): Query) -> Result<Option<Reply>, Close> {
+        self.check_caller()?;
+        self.asked.retain(|_, answer| !answer.is_closed());
+        Ok((self.asked.len() < QUERIES_MAX).then(|| {
+            self.last_query += 1;
+            self.asked.insert(self.last_query, answer);
+            Reply::Query(InstanceQuery { id: self.last_query, payload })
+        }))
     }
 
     async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, Close> {
@@ -212,6 +232,10 @@ impl Session {
                 ServiceKind::Provider => provider::record(&self.api, self.service, &report).await?,
                 ServiceKind::Portal => portal::record(&self.api, self.service, &report).await?,
             },
+            Some(Received::Answer(answer)) => {
+                // The caller may have given up.
+                let _ = self.asked.remove(&answer.id).map(|caller| caller.send(answer.payload));
+            }
             // `None` is a message of a later version.
             Some(Received::Report(_) | Received::Hello(_)) | None => {}
         }

@@ -258,6 +258,32 @@ fn errors_move_on_to_the_next_zone_shape_and_pool() {
 }
 
 #[test]
+fn on_demand_machines_are_ordered_only_while_no_spot_shape_is_available() {
+    let mut rig = Rig::with(|settings| {
+        (settings.capacity, settings.fallback) = (Capacity::Spot, Some(Capacity::Dedicated));
+        settings.shapes[0].fallback_price_micros = Some(9);
+        settings.shapes.push(ShapeChoice { name: "other".into(), ..settings.shapes[0].clone() });
+    });
+    let mut spot_only = single();
+    spot_only.shape.place.spot = Some(true);
+    rig.lab.submit(spot_only);
+    rig.lab.submit(single());
+    for kind in [ErrorKind::Quota, ErrorKind::Capacity] {
+        let machines = rig.order();
+        assert_eq!(rig.lab.state.machines[machines[0]].capacity, Capacity::Spot);
+        rig.lab.wait(120_000);
+        rig.fail(&machines, kind);
+    }
+    assert_eq!(rig.requests(), ["1 gpu/small"]);
+    let id = rig.order()[0];
+    let machine = &rig.lab.state.machines[id];
+    assert_eq!((machine.capacity, machine.price_micros), (Capacity::Dedicated, Some(9)));
+    rig.boot(&[id]);
+    rig.lab.wait(600_000);
+    assert_eq!(rig.demand().requests[0].offering.fallback, None);
+}
+
+#[test]
 fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
     let mut rig = Rig::with(|settings| {
         settings.shapes[0].resources.as_mut().unwrap().amounts.memory_bytes = 18 * GIB;

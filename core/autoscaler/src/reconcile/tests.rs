@@ -52,7 +52,7 @@ impl Rig {
 }
 
 fn intent(name: &str, wanted: Wanted) -> Intent {
-    let offering = Offering { shape: "small".into(), zone: None };
+    let offering = Offering { shape: "small".into(), zone: None, fallback: None };
     Intent { name: name.into(), pool: "pool".into(), offering, capacity: Capacity::Spot, wanted }
 }
 

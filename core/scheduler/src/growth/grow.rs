@@ -151,6 +151,11 @@ impl Forecaster<'_> {
         let Some(managed) = view.managed_pools.get(&pool) else { return Ok(Outcome::Nothing) };
         let outage = supply::outage(view, now_ms, task.request, pool);
         for assessed in supply::assess(view, pool, managed, task.request.shape) {
+            if let Ok(shape @ Suitable { fallback: Some(_), .. }) = assessed
+                && self.zones(pool, managed, Suitable { fallback: None, ..shape }).is_ok()
+            {
+                continue;
+            }
             let cause = match (assessed, outage.clone()) {
                 // The provider would describe it.
                 (Err(WaitCause::Undescribed(_, None)) | Ok(_), Some(cause)) | (Err(cause), _) => {
@@ -185,7 +190,12 @@ impl Forecaster<'_> {
         shape: Suitable<'_>,
     ) -> Result<Vec<Offering>, WaitCause> {
         let (view, now_ms) = (self.round.view, self.round.now_ms);
-        let all = || managed.settings.offerings().filter(|one| *one.shape == *shape.name);
+        let all = || {
+            managed
+                .settings
+                .offerings()
+                .filter(|one| *one.shape == *shape.name && one.fallback == shape.fallback)
+        };
         let mut open = all().filter(|one| managed.backoff(one, now_ms).is_none());
         let Some(first) = open.next() else {
             let backoffs = all().filter_map(|one| managed.backoff(&one, now_ms));

@@ -12,7 +12,7 @@ use yard_core::command::{Capability, Inventory, capability};
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Group, RequestedAmount, Shape};
 use yard_core::limits::ORDER_MACHINES_MAX;
-use yard_core::provision::{ManagedPool, Offering, Resources};
+use yard_core::provision::{Capacity, ManagedPool, Offering, Resources};
 use yard_core::state::{Node, State};
 use yard_core::table::{Ordered, Shared};
 
@@ -46,12 +46,15 @@ pub(crate) struct Suitable<'a> {
     pub(crate) resources: &'a Resources,
     /// Whether only a real machine can show that the job fits.
     pub(crate) is_doubtful: bool,
+    /// The capacity type, if this entry stands for the pool's fallback.
+    pub(crate) fallback: Option<Capacity>,
 }
 
 impl Suitable<'_> {
     /// Whether its machines in a zone can be part of a gang that is placed by `option`.
     pub(crate) fn serves(&self, offering: &Offering, option: &PoolOption<'_>) -> bool {
         *offering.shape == *self.name
+            && offering.fallback == self.fallback
             && option.model.as_deref().is_none_or(|model| *model == *self.resources.gpu_model)
             && option.zone.as_ref().is_none_or(|zone| *zone == offering.zone)
     }
@@ -119,11 +122,19 @@ pub(crate) fn assess<'a>(
             None => {
                 let is_known = is_measured || newest.is_some();
                 let is_doubtful = !is_known && is_doubtful(shape, resources);
-                Ok(Suitable { name, resources, is_doubtful })
+                Ok(Suitable { name, resources, is_doubtful, fallback: None })
             }
         }
     });
-    judge.collect()
+    let mut all: Vec<_> = judge.collect();
+    if let fallback @ Some(_) =
+        managed.settings.fallback.filter(|it| fit::capacity(shape, *it).is_ok())
+    {
+        let again: Vec<_> =
+            all.iter().flatten().map(|it| Ok(Suitable { fallback, ..*it })).collect();
+        all.extend(again);
+    }
+    all
 }
 
 /// Why a pool orders nothing for a job at present, whatever the shape.

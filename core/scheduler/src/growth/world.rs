@@ -187,7 +187,7 @@ fn placeholder(pool: PoolId, managed: &ManagedPool, offering: &Offering, id: Mac
         order: OrderId(id),
         gang: None,
         offering: offering.clone(),
-        capacity: managed.settings.capacity,
+        capacity: managed.settings.capacity_of(offering),
         price_micros: None,
         bootstrap: Bootstrap::default(),
         token: TokenId::from_u128(0),

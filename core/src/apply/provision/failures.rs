@@ -49,7 +49,9 @@ impl State {
         let pool = self.pool_of(id);
         pool.initial = (pool.initial + u32::from(is_initial)).min(pool.settings.max);
         let is_affected = |other: &Offering| match error.kind {
-            ErrorKind::Quota => other.shape == offering.shape,
+            ErrorKind::Quota => {
+                other.shape == offering.shape && other.fallback == offering.fallback
+            }
             ErrorKind::Capacity
             | ErrorKind::Invalid
             | ErrorKind::Throttled
@@ -111,7 +113,14 @@ impl ManagedPool {
         // A shortage long ago says nothing about this one.
         let recent = old.filter(|old| now_ms < old.until_ms + OFFERING_BACKOFF_MS_MAX);
         let before = recent.map_or(0, |old| old.failures);
-        let until_ms = now_ms + doubled(OFFERING_BACKOFF_MS, before, OFFERING_BACKOFF_MS_MAX);
+        // The fallback is reached only if all back-offs overlap, and a cloud takes minutes to fail.
+        let head_start = if self.settings.fallback == offering.fallback { 0 } else { 4 };
+        let until_ms = now_ms
+            + doubled(
+                OFFERING_BACKOFF_MS,
+                before.saturating_add(head_start),
+                OFFERING_BACKOFF_MS_MAX,
+            );
         let at = self.backoffs.partition_point(|one| one.offering < offering);
         let (error, failures) = (error.clone(), before.saturating_add(1));
         self.backoffs.insert(at, Backoff { offering, error, failures, until_ms, order });

@@ -164,8 +164,11 @@ fn requested(
         order: id,
         gang: order.gang,
         offering: order.offering.clone(),
-        capacity: settings.capacity,
-        price_micros: shape.and_then(|at| settings.shapes[at].price_micros),
+        capacity: settings.capacity_of(&order.offering),
+        price_micros: shape.and_then(|at| match order.offering.fallback {
+            None => settings.shapes[at].price_micros,
+            Some(_) => settings.shapes[at].fallback_price_micros,
+        }),
         // The settings may have changed since the leader read them.
         bootstrap: Bootstrap {
             vm_image: settings.vm_image.clone(),

@@ -151,7 +151,11 @@ fn nodes_tell_how_fast_they_add_up_numbers() {
 
 /// Runs a job of `examples/digits` on two hosts, and downloads its model. Returns its output.
 fn train_digits(file: &str, flags: &[&str]) -> String {
-    let (hosts, job) = (Hosts::start(2), format!("{}/digits/{file}", examples()));
+    train_digits_on(&Hosts::start(2), file, flags)
+}
+
+pub(super) fn train_digits_on(hosts: &Hosts, file: &str, flags: &[&str]) -> String {
+    let job = format!("{}/digits/{file}", examples());
     let words = [&["run", &job, "--cpus", "0.5", "--fetch=result"], flags].concat();
     let ran = hosts.yard(&words).timeout(JOB_TIMEOUT).ok();
     assert!(ran.out.contains("test accuracy 98."), "{ran}");

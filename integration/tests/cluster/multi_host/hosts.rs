@@ -27,6 +27,8 @@ pub(crate) const COORDINATOR: u8 = 1;
 pub(crate) const USER: u8 = 2;
 /// That of the first host.
 const FIRST: u8 = 3;
+/// Applies unless the settings begin with a `cgroup`, in which `NODE` stands for the host's name.
+const NO_CGROUP: &str = "cgroup = \"none\"";
 /// Where coordinators listen.
 const PORT: u16 = 7100;
 
@@ -195,8 +197,12 @@ impl Hosts {
     /// Makes a machine a node, and starts it.
     fn join(&mut self, number: u8, settings: &str) {
         let (name, at) = (format!("n{number}"), self.machine(number));
+        let settings = match settings.starts_with("cgroup") {
+            true => settings.replacen("NODE", &name, 1),
+            false => format!("{NO_CGROUP}\n{settings}"),
+        };
         let text = format!(
-            "directory = {:?}\naddress = {:?}\ncgroup = \"none\"\njobs_as_agent = true\n{settings}",
+            "directory = {:?}\naddress = {:?}\njobs_as_agent = true\n{settings}",
             self.home.path(&format!("{name}/agent")),
             Network::address(at)
         );
@@ -219,7 +225,11 @@ impl Hosts {
         let apart = ["--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child"];
         let address = Network::address(at);
         let init = ["--mount-proc", "sh", "-c", INIT, &name, &address];
-        let within = [&within[..], &["unshare"], &apart, &init].concat();
+        // `ip netns exec` mounts a new /sys, which has no cgroups.
+        let network = format!("--net=/run/netns/{}", self.network.namespace(at));
+        let has_cgroup = fs::read_to_string(&file).is_ok_and(|text| !text.contains(NO_CGROUP));
+        let within = if has_cgroup { &["nsenter", &network] } else { &within[..] };
+        let within = [within, &["unshare"], &apart, &init].concat();
         let run = self.yard(&["agent", "run", "--config", &file]).within(&within);
         self.running[usize::from(number) - 1] = self.spawn(run, &name);
     }

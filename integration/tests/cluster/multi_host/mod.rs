@@ -1,7 +1,9 @@
 //! Jobs over several machines: each has its own address, host name, processes and shared memory,
 //! and there is no `ssh` between them. [`hosts`] makes them.
 
+mod backup;
 mod code;
+mod egress;
 mod file_server;
 mod frameworks;
 pub(crate) mod hosts;

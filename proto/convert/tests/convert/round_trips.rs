@@ -162,7 +162,7 @@ proptest! {
         };
         let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None,
             fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict),
-            image: Some("a:1".into()), preload: Some(vec!["b:2".into()]) };
+            image: Some("a:1".into()), preload: Some(vec!["b:2".into()]), networks: None };
         prop_assert_eq!(PoolChange::from_proto(&set.to_proto()), set);
     }
 

@@ -11,7 +11,7 @@ fn healthy() -> v1::ManagedPool {
         gpu_memory_bytes: 80 << 30,
     };
     let shape =
-        v1::ShapeChoice { name: "big".into(), resources: None, price_micros: Some(3_060_000) };
+        v1::ShapeChoice { name: "big".into(), price_micros: Some(3_060_000), ..Default::default() };
     let settings = v1::Provisioning {
         provider: "cloud".into(),
         shapes: vec![shape],
@@ -77,7 +77,14 @@ fn every_problem_is_shown_with_its_fix() {
         instance: None,
         failures: 3,
         paused_for_ms: Some(300_000),
-        backoffs: vec![v1::OfferingBackoff { shape, zone, error, failures: 1, for_ms: 30_000 }],
+        backoffs: vec![v1::OfferingBackoff {
+            fallback: false,
+            shape,
+            zone,
+            error,
+            failures: 1,
+            for_ms: 30_000,
+        }],
         errors: vec![v1::MachineError { machine: "gpu-1".into(), reason, ..Default::default() }],
         stuck: vec![v1::Machine {
             name: "gpu-2".into(),

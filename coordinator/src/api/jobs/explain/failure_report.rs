@@ -44,6 +44,8 @@ impl FailedAttempt<'_> {
         let index = TaskIndices::of(plan).shown_one(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
         let is_earlier = self.attempt > 0 && self.attempt < self.status.attempt.0;
+        let node = self.blame.and_then(|blame| self.view.state.nodes.get(blame.node));
+        let pool = node.and_then(|node| self.view.state.pools.get(node.pool));
         Failure {
             cause: self.cause,
             task: match plan.array {
@@ -60,6 +62,7 @@ impl FailedAttempt<'_> {
             has_image: plan.has_image(),
             old_image_agent: self.old_image_agent(),
             pool_image: self.refused_pool_image(),
+            networks: pool.and_then(|pool| pool.set.networks.clone()),
             program: self.program(),
             time_limit_ms: plan.time_limit_ms,
             limits: self.limits(),

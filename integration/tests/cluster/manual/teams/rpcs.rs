@@ -51,13 +51,16 @@ const DENIED: &[(&str, &str)] = &[
          SetSetting",
     ),
     ("ImageService", "List ListLogins Pull Remove SetLogin"),
-    ("MachineService", "Remove"),
+    ("MachineService", "CheckPool Remove"),
     (
         "NodeService",
         "Check ConfirmDead CreateJoinToken Drain Maintenance Remove SetNotice SetupLog Undrain",
     ),
     ("ServiceService", "Add CreateToken List Remove"),
-    ("UserService", "Add CreateCredential CreateLoginToken Disable DropToken List Revoke Set"),
+    (
+        "UserService",
+        "Add CreateCredential CreateLoginToken Disable DropToken List Revoke Set SetSso SignIn",
+    ),
     ("VolumeService", "Create Remove Set"),
 ];
 
@@ -216,6 +219,7 @@ fn lists() -> Vec<Case> {
         case!(Filtered "VolumeService/ListFileServers" ListFileServersRequest {}),
         case!(Unrelated "CodeService/Upload" UploadRequest { what: list_end }),
         case!(Unrelated "MachineService/Get" GetMachineRequest { machine: "n1".into() }),
+        case!(Unrelated "UserService/CreateSessionToken" CreateSessionTokenRequest {}),
         case!(Unrelated "UserService/Login" LoginRequest {}),
         // The caller has a credential, which cannot be renewed.
         case!(Denied "UserService/RenewCertificate" RenewCertificateRequest {}),

@@ -1,0 +1,31 @@
+//! The findings of `yard pool check`.
+
+use crate::output::{Listing, Row, Tone, column};
+use serde_json::json;
+use yard_proto::v1::{FindingOutcome, PoolFinding};
+
+/// The table of findings, grouped by their subject.
+pub fn listing(findings: &[PoolFinding]) -> Listing {
+    let mut rows: Vec<Row> = findings.iter().map(row).collect();
+    rows.sort_by_key(|row| findings.iter().position(|it| it.subject == row.name));
+    Listing {
+        kind: "PoolFinding",
+        columns: vec![column("CHECK"), column("RESULT"), column("DETAILS")],
+        rows,
+    }
+}
+
+fn row(finding: &PoolFinding) -> Row {
+    let (outcome, tone) = match finding.outcome() {
+        FindingOutcome::Ok => ("Ok", Tone::Good),
+        FindingOutcome::Warning | FindingOutcome::Unspecified => ("Warning", Tone::Busy),
+        FindingOutcome::Failed => ("Failed", Tone::Bad),
+    };
+    let PoolFinding { subject, message, .. } = finding;
+    Row {
+        cells: vec![subject.clone(), outcome.into(), message.clone()],
+        value: json!({"subject": subject, "outcome": outcome, "message": message}),
+        name: subject.clone(),
+        tones: vec![(1, tone)],
+    }
+}

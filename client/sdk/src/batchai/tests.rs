@@ -1,0 +1,108 @@
+use super::*;
+
+fn script(toolkit: &str, mut settings: Value) -> Value {
+    settings["pythonScriptFilePath"] = "$AZ_BATCHAI_INPUT_CODE/my train.py".into();
+    let container = json!({"imageSourceRegistry": {"image": "a/b:C"}});
+    json!({"nodeCount": 2, toolkit: settings, "containerSettings": container})
+}
+
+fn translated(job: Value, size: &str) -> Value {
+    import(job, Some(json!({"vmSize": size})), "azure").unwrap().item().to_json()["job"].take()
+}
+
+#[test]
+fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
+    for toolkit in ["cntk", "chainer", "horovod", "caffe", "pyTorch"] {
+        let job = script(
+            &format!("{toolkit}Settings"),
+            json!({"processCount": 8, "commandLineArgs": "-g"}),
+        );
+        let job = translated(job, "STANDARD_NC24rs_v3");
+        assert_eq!([&job["nodes"], &job["ranks_per_node"], &job["resources"]["gpus"]], [2, 4, 4]);
+        assert_eq!(job["command"], "python \"$AZ_BATCHAI_INPUT_CODE/my train.py\" -g");
+    }
+    let odd = import(script("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
+    assert!(odd.notes.iter().any(|it| it.contains("uses 1 of 2 nodes")));
+}
+
+#[test]
+fn the_master_of_tensorflow_is_one_of_its_workers() {
+    let settings = json!({"masterCommandLineArgs": "m", "parameterServerCommandLineArgs": "p"});
+    let job = translated(script("tensorFlowSettings", settings), "Standard_NC6");
+    let roles = job["roles"].as_array().unwrap().iter().map(|it| {
+        json!([
+            it["name"],
+            it["nodes"],
+            it["resources"]["gpus"],
+            it["command"].as_str().unwrap().rsplit(' ').next()
+        ])
+    });
+    assert_eq!(
+        Value::from_iter(roles),
+        json!([["master", 1, 1, "m"], ["worker", 1, 1, "m"], ["ps", 1, 0, "p"]])
+    );
+}
+
+#[test]
+fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
+    let share = json!({
+        "azureFileUrl": "https://lab.file.core.windows.net/code?sig=HIDDEN",
+        "credentials": {"accountKey": "HIDDEN"},
+        "relativeMountPath": "code",
+        "fileMode": "0700",
+    });
+    let cifs =
+        json!({"mountCommand": "mount -t cifs //a/b -o password=HIDDEN", "relativeMountPath": "b"});
+    let login = json!({"password": "HIDDEN"});
+    let registry = json!({"image": "x", "serverUrl": "https://r.example", "credentials": login});
+    let job = json!({"properties": {
+        "CustomToolkitSettings": {"commandLine": "true"},
+        "containerSettings": {"imageSourceRegistry": registry, "shmSize": "16gb"},
+        "mountVolumes": {"azureFileShares": [share], "unmanagedFileSystems": [cifs]},
+        "secrets": [{"name": "API_KEY", "value": "HIDDEN"}],
+        "priority": 10,
+        "typo\nhold: true": "HIDDEN",
+    }});
+    let cluster =
+        json!({"vmSize": "Standard_D2", "userAccountSettings": {"adminUserPassword": "HIDDEN"}});
+    let file = import(job, Some(cluster), "azure").unwrap().job_file();
+    assert!(!file.contains("HIDDEN") && !JobSpec::from_yaml(&file).unwrap().hold, "{file}");
+    for part in [
+        "mount create lab-files-code azure-files lab/code --secret lab-key",
+        "secret set api-key",
+        "azureFileShares[0].fileMode: not imported",
+        "mountCommand: define",
+        "userAccountSettings: ",
+        "typo",
+        "r.example/x",
+        "16GiB",
+    ] {
+        assert!(file.contains(part), "{part}: {file}");
+    }
+}
+
+#[test]
+fn durations_have_three_formats() {
+    for text in ["P1DT2H3M", "PT1563M", "1.02:03:00", "26:03:00", "1 day, 2:03:00"] {
+        assert_eq!(job::seconds(text), Some(93_780), "{text}");
+    }
+    for text in ["P1M", "2h", "10", "01:00:00.5", "PT5"] {
+        assert_eq!(job::seconds(text), None, "{text}");
+    }
+}
+
+#[test]
+fn variables_keep_their_meaning_and_read_only_mounts_stay_so() {
+    let variables = [("A", "$B/y"), ("B", "${HOME}"), ("P", "pa$$w"), ("STORAGE_KEY", "HIDDEN")];
+    let blob = json!({"container_name": "c", "relative_mount_path": "c", "mount_options": "-o ro"});
+    let job = json!({
+        "custom_toolkit_settings": {"command_line": "true"},
+        "environment_variables": variables.map(|it| json!({"name": it.0, "value": it.1})),
+        "mount_volumes": {"azure_blob_file_systems": [blob]},
+    });
+    let found = import(job, None, "azure").unwrap().item().to_json();
+    assert_eq!(found["job"]["env"], json!({"P": "pa$$w"}));
+    let command = found["job"]["command"].as_str().unwrap();
+    assert!(command.ends_with(r#"export B="${HOME}"; export A="$B/y"; true"#), "{command}");
+    assert!(found["commands"][1].as_str().unwrap().contains("--read-only"));
+}

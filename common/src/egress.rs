@@ -1,0 +1,138 @@
+//! The networks that the jobs of a pool may reach.
+
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+/// Entries of each list of a policy; a longer list is refused.
+pub const NETWORKS_MAX: usize = 256;
+
+/// A network. IPv4 networks are stored as IPv4-mapped IPv6 networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cidr {
+    /// Its first address.
+    pub address: Ipv6Addr,
+    /// The length of its prefix, out of 128 bits.
+    pub prefix: u8,
+}
+
+impl Cidr {
+    fn new(address: impl Into<IpAddr>, host_bits: u8) -> Cidr {
+        let address = match address.into() {
+            IpAddr::V4(address) => address.to_ipv6_mapped(),
+            IpAddr::V6(address) => address,
+        };
+        let mask = u128::MAX.checked_shl(host_bits.into()).unwrap_or(0);
+        Cidr { address: (address.to_bits() & mask).into(), prefix: 128 - host_bits }
+    }
+}
+
+impl FromStr for Cidr {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Cidr, String> {
+        let (address, prefix) = text.split_once('/').map_or((text, None), |it| (it.0, Some(it.1)));
+        let expected = "write an IP address or a network such as 10.1.0.0/16";
+        let address: IpAddr = address.parse().map_err(|_| expected)?;
+        let bits: u8 = if address.is_ipv4() { 32 } else { 128 };
+        let host_bits = prefix.map_or(Some(0), |it| bits.checked_sub(it.parse().ok()?));
+        let network = Cidr::new(address, host_bits.ok_or(expected)?);
+        match network.address == Cidr::new(address, 0).address {
+            true => Ok(network),
+            false => Err(format!("write {network} for the network, or {address} for the host")),
+        }
+    }
+}
+
+impl fmt::Display for Cidr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address.to_ipv4_mapped() {
+            Some(address) => write!(f, "{address}/{}", self.prefix - 96),
+            None => write!(f, "{}/{}", self.address, self.prefix),
+        }
+    }
+}
+
+/// Lists of networks. The most specific entry decides. An address that matches none is allowed only
+/// if `allow` is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Policy {
+    /// Networks that jobs may reach.
+    #[n(0)]
+    pub allow: Vec<String>,
+    /// Networks that they may not reach.
+    #[n(1)]
+    pub deny: Vec<String>,
+}
+
+impl Policy {
+    /// Whether it restricts nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.allow.is_empty() && self.deny.is_empty()
+    }
+
+    /// Whether each network is allowed, for a longest-prefix match that covers every address.
+    /// Loopback and `hosts` are always allowed.
+    ///
+    /// # Errors
+    /// The first entry that is no network.
+    pub fn rules(
+        &self,
+        hosts: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<BTreeMap<Cidr, bool>, &str> {
+        let (any_v4, any_v6) = (Ipv4Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED);
+        let defaults = [Cidr::new(any_v4, 32), Cidr::new(any_v6, 128)];
+        let mut rules = BTreeMap::from(defaults.map(|all| (all, self.allow.is_empty())));
+        for (list, is_allowed) in [(&self.allow, true), (&self.deny, false)] {
+            for text in list {
+                rules.insert(text.parse().map_err(|_| text.as_str())?, is_allowed);
+            }
+        }
+        rules.retain(|network, _| !network.address.to_canonical().is_loopback());
+        rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, 24), true);
+        // A connection to the unspecified address goes to this host.
+        let local: [IpAddr; 3] = [any_v4.into(), any_v6.into(), Ipv6Addr::LOCALHOST.into()];
+        rules.extend(hosts.into_iter().chain(local).map(|host| (Cidr::new(host, 0), true)));
+        Ok(rules)
+    }
+}
+
+impl fmt::Display for Policy {
+    /// Completes the sentence "jobs ...".
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&*self.allow.join(", "), &*self.deny.join(", ")) {
+            ("", "") => write!(f, "can reach every network"),
+            ("", deny) => write!(f, "cannot reach {deny}, except for their own nodes"),
+            (allow, "") => write!(f, "can reach only their own nodes and {allow}"),
+            (allow, deny) => write!(
+                f,
+                "can reach only their own nodes and {allow}, and not {deny} (the most specific \
+                 entry decides)"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn networks_are_normalized_or_refused() {
+        let parse = |text: &str| text.parse::<Cidr>().map(|it| it.to_string());
+        for (text, expected) in [
+            ("10.0.0.1", "10.0.0.1/32"),
+            ("0.0.0.0/0", "0.0.0.0/0"),
+            ("::/0", "::/0"),
+            ("FD00:0::/8", "fd00::/8"),
+            ("::ffff:10.0.0.0/104", "10.0.0.0/8"),
+        ] {
+            assert_eq!(parse(text).unwrap(), expected);
+        }
+        assert!(parse("10.1.2.3/16").unwrap_err().contains("write 10.1.0.0/16"));
+        assert!(["10.0.0.0/33", "pypi.org", "10.0.0.0/", ""].iter().all(|it| parse(it).is_err()));
+    }
+}

@@ -1,0 +1,63 @@
+//! Asks a pool's provider whether it could create the pool's VMs. Only the provider has the cloud's
+//! credentials, and only the leader is connected to it.
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Code;
+use yard_common::capability::version_numbers;
+use yard_convert::wire::Payload;
+use yard_core::provision::PoolCheck;
+use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
+use yard_proto::v1;
+
+impl Api {
+    pub(super) async fn check_pool(
+        &self,
+        who: &ApiCaller,
+        request: v1::CheckPoolRequest,
+    ) -> Result<v1::CheckPoolResponse, Refusal> {
+        let (state, name) = (self.view(who, None).await?.state, request.pool);
+        let refused = |message: String| Refusal::plain(Code::FailedPrecondition, message);
+        let id = state.pools.find(&name).ok_or_else(|| Refusal::no_such("pool", &name))?;
+        let (Some(pool), Some(cluster)) = (state.managed_pools.get(&id), state.cluster) else {
+            return Err(refused(format!(
+                "pool {name} has no provider; `yard node ls` shows its nodes' health"
+            )));
+        };
+        if !self.leads() {
+            return Err(Refusal::unavailable(
+                "only the leader can check a pool; ask another coordinator",
+            ));
+        }
+        let (service, provider) =
+            (pool.settings.provider, &state.principals[pool.settings.provider].name);
+        let absent =
+            || refused(format!("provider {provider} is not connected; see `yard service ls`"));
+        let version = self.instances.first(service).ok_or_else(absent)?.instance.version;
+        if version_numbers(&version) < Some([0, 8, 0]) {
+            return Err(refused(format!(
+                "provider {provider} has version {version}; upgrade it to 0.8.0 or later"
+            )));
+        }
+        let check = PoolCheck {
+            cluster,
+            name: name.into(),
+            settings: pool.settings.clone(),
+            machines: state.machines_of(id).filter(|(_, it)| it.node.is_some()).count() as u32,
+            pools: state
+                .pools_of_provider(service)
+                .map(|id| state.pools[id].name.to_string())
+                .collect(),
+        };
+        let answer =
+            timeout(QUERY_TIMEOUT + HEARTBEAT, self.instances.ask(service, check.to_payload()?))
+                .await;
+        let answer = answer.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
+        answer.ok_or_else(|| {
+            refused(format!("provider {provider} did not answer; try again, or see its log"))
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! `yard pool check` on AWS. It reads, and makes dry runs.
+
+use super::request::{self, Form};
+use super::response::{Subnet, code};
+use super::{Aws, Post};
+use crate::check::{Quota, Report};
+use crate::cloud::Json;
+use crate::driver::NewVm;
+use crate::error::invalid;
+use serde_json::{Value, json};
+use yard_core::provision::{Capacity, PoolCheck, ProviderError};
+
+impl Aws {
+    pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+        let settings = self.settings.vms.of(&pool.name);
+        self.settings.vms.check(&pool.pools, report);
+        settings.common.check(&vms[0], report);
+        let image = report.require("image", self.image(&vms[0]).await);
+        image.iter().for_each(|image| report.pass("image", &image.name));
+        for vm in vms {
+            let shape = &vm.offering.shape;
+            let Some(kind) = report.require("shape", self.instance_type(shape).await) else {
+                continue;
+            };
+            if kind.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.efa {
+                report.warn(
+                    "placement",
+                    format!("{shape} has EFA, which gangs use only with efa = true"),
+                );
+            }
+            if settings.common.reservation(vm).is_none() {
+                match self.quota(vm).await {
+                    Ok(quota) => {
+                        let (name, limit) = (quota["QuotaName"].text(), quota["Value"].number());
+                        report.quota(
+                            pool,
+                            vm,
+                            Quota {
+                                name,
+                                limit,
+                                used: None,
+                                per_vm: kind.v_cpu_info.default_v_cpus as f64,
+                            },
+                        );
+                    }
+                    Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
+                }
+            }
+            let Some(subnet) = report.require("subnet", self.subnet(vm).await) else { continue };
+            self.check_subnet(pool, shape, &subnet, report).await;
+            let Some(image) = &image else { continue };
+            let form = request::run_instances(vm, settings, image, &subnet, &kind);
+            if let Some(form) = report.require("settings", form) {
+                report.record("permissions", self.dry_run(form).await);
+            }
+        }
+    }
+
+    async fn dry_run(&self, mut form: Form) -> Result<String, ProviderError> {
+        form.set("DryRun", true);
+        form.0.remove("ClientToken");
+        match self.call("RunInstances", form).await {
+            Err(error) if code(&error) != "DryRunOperation" => Err(error),
+            _ => {
+                Ok("may launch instances; only `yard provider test` can verify termination".into())
+            }
+        }
+    }
+
+    async fn check_subnet(
+        &self,
+        pool: &PoolCheck,
+        shape: &str,
+        subnet: &Subnet,
+        report: &mut Report,
+    ) {
+        let (zone, free) = (&subnet.availability_zone, subnet.available_ip_address_count);
+        let found =
+            format!("{}: {} in {zone}, {free} free addresses", subnet.subnet_id, subnet.cidr_block);
+        match free.saturating_add(pool.machines) < pool.settings.max {
+            true => report
+                .warn("subnet", format!("{found}; the pool's maximum is {}", pool.settings.max)),
+            false => report.pass("subnet", found),
+        }
+        let form = Form::of(&[
+            ("LocationType", "availability-zone"),
+            ("Filter.1.Name", "instance-type"),
+            ("Filter.1.Value.1", shape),
+        ]);
+        let answer =
+            report.require("shape", self.call("DescribeInstanceTypeOfferings", form).await);
+        if answer.is_some_and(|it| {
+            it.instance_type_offering_set.item.iter().all(|it| it.location != *zone)
+        }) {
+            report.fail("shape", format!("{shape} is not offered in {zone}"));
+        }
+    }
+
+    async fn quota(&self, vm: &NewVm) -> Result<Value, ProviderError> {
+        let endpoint =
+            self.settings.quotas.as_ref().ok_or_else(|| invalid("set aws.quotas_endpoint"))?;
+        let shape = &vm.offering.shape;
+        let (on_demand, spot) = match shape.split(|c: char| !c.is_alphabetic()).next() {
+            Some("p") => ("L-417A185B", "L-7212CCBC"),
+            Some("g" | "gr" | "vt") => ("L-DB2E81BA", "L-3819A6DF"),
+            Some("a" | "c" | "d" | "h" | "i" | "m" | "r" | "t" | "z") => {
+                ("L-1216C47A", "L-34B43A08")
+            }
+            _ => return Err(invalid(format!("see Service Quotas for the family of {shape}"))),
+        };
+        let quota = if vm.capacity == Capacity::Spot { spot } else { on_demand };
+        let post = Post {
+            endpoint,
+            service: "servicequotas",
+            action: "GetServiceQuota",
+            headers: &[
+                ("content-type", "application/x-amz-json-1.1"),
+                ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota"),
+            ],
+            body: json!({"ServiceCode": "ec2", "QuotaCode": quota}).to_string(),
+        };
+        let response = self.post(&self.credential().await?, post).await?;
+        let answer = response.json();
+        match (answer.get("Quota"), answer["__type"].as_str()) {
+            (Some(quota), _) => Ok(quota.clone()),
+            (None, Some(code)) => Err(invalid(format!("{code}: {}", answer["Message"].text()))),
+            (None, None) => Err(response.unexpected("GetServiceQuota")),
+        }
+    }
+}

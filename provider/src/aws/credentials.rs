@@ -1,0 +1,154 @@
+//! AWS credentials, and Signature Version 4.
+
+use crate::cloud::http::Http;
+use crate::cloud::settings::{self, Endpoint};
+use crate::cloud::{Json, read_secret, sha256};
+use crate::error::invalid;
+use reqsign_aws_v4::{Credential, RequestSigner};
+use reqsign_core::{Context, SignRequest};
+use reqwest::header::HeaderMap;
+use reqwest::{Method, RequestBuilder, Url};
+use ring::{digest, hmac};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use yard_core::provision::ProviderError;
+use yard_runtime::config::Section;
+
+/// The credentials of a role are replaced at least five minutes before they expire.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug)]
+pub(super) enum Credentials {
+    InstanceRole(Endpoint<true>),
+    Keys { file: PathBuf, profile: String },
+}
+
+impl Credentials {
+    pub(super) fn read(section: &mut Section<'_>) -> Option<Credentials> {
+        settings::credentials(
+            section,
+            [
+                ("instance-role", |it| {
+                    settings::metadata_endpoint(it).map(Credentials::InstanceRole)
+                }),
+                ("keys", |it| {
+                    let profile = it.value("profile", "default".into(), "the name of a profile");
+                    let file = it.required(
+                        "credentials_file",
+                        "the path of a file like ~/.aws/credentials",
+                    )?;
+                    Some(Credentials::Keys { file, profile })
+                }),
+            ],
+        )
+    }
+
+    pub(super) async fn fetch(&self, http: &Http) -> Result<(Credential, Duration), ProviderError> {
+        let credential = match self {
+            Credentials::InstanceRole(metadata) => instance_role(http, metadata).await?,
+            Credentials::Keys { file, profile } => keys(file, profile)?,
+        };
+        Ok((credential, LIFETIME))
+    }
+}
+
+pub(super) fn keys(file: &Path, profile: &str) -> Result<Credential, ProviderError> {
+    let parsed = ini::Ini::load_from_str_noescape(&read_secret(file)?).unwrap_or_default();
+    let get = |key: &str| {
+        let value = parsed.get_from(Some(profile), key).map(String::from);
+        value.ok_or_else(|| {
+            invalid(format!("{} has no line `{key} = ...` below [{profile}]", file.display()))
+        })
+    };
+    Ok(Credential {
+        access_key_id: get("aws_access_key_id")?,
+        secret_access_key: get("aws_secret_access_key")?,
+        session_token: get("aws_session_token").ok(),
+        expires_in: None,
+    })
+}
+
+/// Asks version 2 of the instance metadata service.
+async fn instance_role(
+    http: &Http,
+    metadata: &Endpoint<true>,
+) -> Result<Credential, ProviderError> {
+    const OPERATION: &str = "getting the credentials of the instance role";
+    let send = async |request: RequestBuilder| {
+        let response = http.send(OPERATION, request).await?;
+        if response.status.is_success() {
+            Ok(response)
+        } else {
+            Err(response.unexpected(OPERATION))
+        }
+    };
+    let request = http.request(Method::PUT, metadata.url("latest/api/token", &[]));
+    let token = send(request.header("x-aws-ec2-metadata-token-ttl-seconds", 60)).await?.body;
+    let get = |role: &str| {
+        let mut url = metadata.url("latest/meta-data/iam/security-credentials", &[]);
+        url.set_path(&format!("{}/{role}", url.path()));
+        http.request(Method::GET, url).header("x-aws-ec2-metadata-token", &token)
+    };
+    let role = send(get("")).await?.body;
+    let found = send(get(role.trim())).await?.json();
+    if found["Code"] != "Success" {
+        return Err(invalid(format!(
+            "{OPERATION}: {}: {}",
+            found["Code"].text(),
+            found["Message"].text()
+        )));
+    }
+    Ok(Credential {
+        access_key_id: found["AccessKeyId"].text().into(),
+        secret_access_key: found["SecretAccessKey"].text().into(),
+        session_token: Some(found["Token"].text().into()),
+        expires_in: None,
+    })
+}
+
+/// The headers of a signed `POST`.
+pub(super) async fn sign(
+    signer: &RequestSigner,
+    credential: &Credential,
+    url: &Url,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Result<HeaderMap, ProviderError> {
+    let failed = |error: &dyn std::error::Error| invalid(format!("cannot sign a request: {error}"));
+    // Without this header, the signer leaves the body unsigned, which only S3 accepts.
+    let request = http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256(body));
+    let request =
+        headers.iter().fold(request, |request, (key, value)| request.header(*key, *value));
+    let (mut parts, ()) = request.body(()).map_err(|error| failed(&error))?.into_parts();
+    let context = Context::new().with_crypto(Ring);
+    signer
+        .sign_request(&context, &mut parts, Some(credential), None)
+        .await
+        .map_err(|error| failed(&error))?;
+    Ok(parts.headers)
+}
+
+#[derive(Debug)]
+struct Ring;
+
+impl reqsign_core::crypto::CryptoProvider for Ring {
+    fn sha1(&self, input: &[u8]) -> reqsign_core::Result<[u8; 20]> {
+        Ok(array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input)))
+    }
+
+    fn sha256(&self, input: &[u8]) -> reqsign_core::Result<[u8; 32]> {
+        Ok(array(digest::digest(&digest::SHA256, input)))
+    }
+
+    fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> reqsign_core::Result<[u8; 20]> {
+        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), input)))
+    }
+
+    fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> reqsign_core::Result<[u8; 32]> {
+        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input)))
+    }
+}
+
+fn array<const N: usize>(hash: impl AsRef<[u8]>) -> [u8; N] {
+    hash.as_ref().try_into().expect("the algorithm determines the length")
+}

@@ -1,0 +1,160 @@
+//! The table `[azure]`.
+
+use crate::cloud::http::Http;
+use crate::cloud::patch::Patch;
+use crate::cloud::read_secret;
+use crate::cloud::rest::TokenSource;
+use crate::cloud::settings::{self, Common, Endpoint, PerPool, update};
+use reqwest::{Method, RequestBuilder};
+use std::path::PathBuf;
+use std::str::FromStr;
+use yard_autoscaler::reconcile;
+use yard_core::provision::ProviderError;
+use yard_runtime::config::Section;
+
+#[derive(Clone, Debug)]
+pub(super) struct Settings {
+    pub(super) endpoint: Endpoint,
+    pub(super) subscription: String,
+    pub(super) resource_group: String,
+    pub(super) location: String,
+    credentials: Credentials,
+    pub(super) boot_log_domains: Vec<String>,
+    pub(super) polling: reconcile::Settings,
+    pub(super) vms: PerPool<VmSettings>,
+}
+
+#[derive(Clone, Debug)]
+enum Credentials {
+    ManagedIdentity { metadata: Endpoint<true>, client_id: Option<String> },
+    ServicePrincipal { authority: Endpoint, tenant: String, client_id: String, secret: PathBuf },
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct VmSettings {
+    pub(super) common: Common,
+    pub(super) subnet: Option<ResourceId>,
+    pub(super) ssh_public_key: Option<String>,
+    pub(super) availability_set: Option<ResourceId>,
+    pub(super) scale_set: Option<ResourceId>,
+    pub(super) proximity_placement_group: Option<ResourceId>,
+    pub(super) patch: Option<Patch>,
+}
+
+#[derive(Clone, Debug, serde::Serialize)]
+pub(super) struct ResourceId {
+    pub(super) id: String,
+}
+
+impl FromStr for ResourceId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ResourceId, &'static str> {
+        let is_id = text.to_lowercase().starts_with("/subscriptions/");
+        is_id.then(|| ResourceId { id: text.into() }).ok_or("this is not a resource ID")
+    }
+}
+
+impl Settings {
+    pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
+        section.about("Azure Resource Manager");
+        let endpoint = section.required("endpoint", "\"https://management.azure.com\"");
+        section.about("Subscription of the VMs");
+        let subscription =
+            section.required("subscription", "the output of `az account show --query id`");
+        section.about("Resource group of the VMs");
+        let resource_group = section.required("resource_group", "\"yard-vms\"");
+        section.about("Region of the VMs");
+        let location = section.required::<String>("location", "\"eastus\"");
+        let credentials = settings::credentials(
+            section,
+            [("managed-identity", managed_identity), ("service-principal", service_principal)],
+        );
+        section.about("Domains from which boot logs may be downloaded");
+        let boot_log_domains = section.list("boot_log_domains", 8, "\"blob.storage.azure.net\"");
+        Some(Settings {
+            polling: settings::polling(section, 60_000),
+            vms: PerPool::read(section, VmSettings::update),
+            endpoint: endpoint?,
+            subscription: subscription?,
+            resource_group: resource_group?,
+            // Azure's portal writes `East US`.
+            location: location?.to_lowercase().replace(' ', ""),
+            credentials: credentials?,
+            boot_log_domains,
+        })
+    }
+}
+
+fn managed_identity(section: &mut Section<'_>) -> Option<Credentials> {
+    let metadata = settings::metadata_endpoint(section);
+    section.about("User-assigned identity of the provider; default: the system-assigned one");
+    Some(Credentials::ManagedIdentity {
+        client_id: section.optional("client_id", "a client ID"),
+        metadata: metadata?,
+    })
+}
+
+fn service_principal(section: &mut Section<'_>) -> Option<Credentials> {
+    let authority = section.required("authority", "\"https://login.microsoftonline.com\"");
+    let tenant = section.required("tenant", "the ID of the tenant");
+    let client_id = section.required("client_id", "the appId of the service principal");
+    let secret = section.required("client_secret_file", "the path of a file with its password")?;
+    Some(Credentials::ServicePrincipal {
+        authority: authority?,
+        tenant: tenant?,
+        client_id: client_id?,
+        secret,
+    })
+}
+
+impl VmSettings {
+    fn update(&mut self, section: &mut Section<'_>) {
+        const ID: &str = "a resource ID, which begins with /subscriptions/";
+        self.common.update(section);
+        update(section.about("Subnet of the VMs"), "subnet", &mut self.subnet, ID);
+        section.about("Public key of the account azureuser, which Azure requires");
+        update(section, "ssh_public_key", &mut self.ssh_public_key, "\"ssh-rsa AAAA...\"");
+        if self.ssh_public_key.take_if(|key| !key.starts_with("ssh-")).is_some() {
+            // The value may be a private key.
+            section.refuse(
+                "ssh_public_key",
+                "",
+                "this is not a public key",
+                "paste the content of the .pub file",
+            );
+        }
+        section.about("Availability set, whose VMs share an InfiniBand fabric");
+        update(section, "availability_set", &mut self.availability_set, ID);
+        section.about("Flexible scale set, for InfiniBand between spot or zonal VMs");
+        update(section, "scale_set", &mut self.scale_set, ID);
+        section.about("Proximity placement group");
+        update(section, "proximity_placement_group", &mut self.proximity_placement_group, ID);
+        section.about("Changes to the request that creates a VM");
+        update(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
+    }
+}
+
+impl TokenSource for Settings {
+    fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
+        Ok(match &self.credentials {
+            Credentials::ManagedIdentity { metadata, client_id } => {
+                let resource = self.endpoint.url("", &[]);
+                let mut query =
+                    vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
+                query.extend(client_id.as_deref().map(|id| ("client_id", id)));
+                let url = metadata.url("metadata/identity/oauth2/token", &query);
+                http.request(Method::GET, url).header("metadata", "true")
+            }
+            Credentials::ServicePrincipal { authority, tenant, client_id, secret } => {
+                let url = authority.url(&format!("{tenant}/oauth2/v2.0/token"), &[]);
+                http.request(Method::POST, url).form(&[
+                    ("grant_type", "client_credentials"),
+                    ("client_id", client_id),
+                    ("client_secret", &read_secret(secret)?),
+                    ("scope", self.endpoint.url(".default", &[]).as_str()),
+                ])
+            }
+        })
+    }
+}

@@ -1,0 +1,140 @@
+//! `yard pool check`: whether a provider could create a pool's VMs. It creates nothing.
+
+use crate::driver::{Driver, NewVm, VmKey};
+use crate::text;
+use yard_core::provision::{Bootstrap, PoolCheck, ProviderError, machine_name};
+use yard_proto::v1::{FindingOutcome, PoolFinding};
+use zeroize::Zeroizing;
+
+/// Length of one finding; a longer one is cut.
+const MESSAGE_BYTES_MAX: usize = 1_024;
+
+/// The findings of a check, without repetitions.
+#[derive(Debug, Default)]
+pub struct Report(pub(crate) Vec<PoolFinding>);
+
+impl Report {
+    fn add(&mut self, subject: &str, outcome: FindingOutcome, message: &str) {
+        let message = text::head(message, MESSAGE_BYTES_MAX).into();
+        let finding = PoolFinding { subject: subject.into(), outcome: outcome.into(), message };
+        if !self.0.contains(&finding) {
+            self.0.push(finding);
+        }
+    }
+
+    pub(crate) fn pass(&mut self, subject: &str, message: impl AsRef<str>) {
+        self.add(subject, FindingOutcome::Ok, message.as_ref());
+    }
+
+    pub(crate) fn warn(&mut self, subject: &str, message: impl AsRef<str>) {
+        self.add(subject, FindingOutcome::Warning, message.as_ref());
+    }
+
+    pub(crate) fn fail(&mut self, subject: &str, message: impl AsRef<str>) {
+        self.add(subject, FindingOutcome::Failed, message.as_ref());
+    }
+
+    /// Reports an error, or returns the value.
+    pub(crate) fn require<T>(
+        &mut self,
+        subject: &str,
+        result: Result<T, ProviderError>,
+    ) -> Option<T> {
+        result.map_err(|error| self.fail(subject, error.message)).ok()
+    }
+
+    /// Reports an error, or what was found.
+    pub(crate) fn record(&mut self, subject: &str, result: Result<String, ProviderError>) {
+        if let Some(message) = self.require(subject, result) {
+            self.pass(subject, message);
+        }
+    }
+
+    /// Reports the permissions that are missing at a scope.
+    pub(crate) fn permissions(&mut self, scope: &str, needed: &[&str], has: impl Fn(&str) -> bool) {
+        let missing: Vec<&str> = needed.iter().copied().filter(|one| !has(one)).collect();
+        match missing.is_empty() {
+            true => self.pass("permissions", format!("sufficient on {scope}")),
+            false => self.fail("permissions", format!("grant {} on {scope}", missing.join(", "))),
+        }
+    }
+
+    /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
+    pub(crate) fn quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
+        let Quota { name, limit, used, per_vm } = quota;
+        let fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
+        let (shape, max) = (&vm.offering.shape, pool.settings.max);
+        let (message, total) = match used {
+            Some(used) => (
+                format!("{name}: {used} of {limit} used, enough for {fit} more {shape}"),
+                fit.saturating_add(pool.machines),
+            ),
+            None => {
+                (format!("{name}: {limit}, enough for {fit} {shape} if nothing else uses it"), fit)
+            }
+        };
+        match total {
+            0 => self.fail("quota", format!("{message}; request an increase")),
+            _ if total < max => {
+                self.warn("quota", format!("{message}; the pool's maximum is {max}"))
+            }
+            _ => self.pass("quota", message),
+        }
+    }
+}
+
+/// A limit of the cloud account.
+#[derive(Clone, Copy)]
+pub(crate) struct Quota<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) limit: f64,
+    /// None: the cloud does not say.
+    pub(crate) used: Option<f64>,
+    pub(crate) per_vm: f64,
+}
+
+pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Report) {
+    if report.require("credentials", driver.list(pool.cluster).await).is_none() {
+        return;
+    }
+    report.pass("credentials", format!("can list the VMs of {}", driver.account()));
+    let mut vms = samples(pool);
+    for choice in &pool.settings.shapes {
+        let shape = &choice.name;
+        match driver.describe(shape).await {
+            Ok(found) => {
+                let (cpus, gib) =
+                    (found.amounts.cpu_milli / 1_000, found.amounts.memory_bytes >> 30);
+                let gpus = match found.gpus {
+                    0 => "no GPU".into(),
+                    count => format!("{count} × {}", found.gpu_model),
+                };
+                report.pass("shape", format!("{shape}: {cpus} CPUs, {gib} GiB, {gpus}"));
+            }
+            // A provider need not describe a shape that the operator has described.
+            Err(error) if choice.resources.is_some() => report.warn("shape", error.message),
+            Err(error) => {
+                report.fail("shape", error.message);
+                vms.retain(|vm| vm.offering.shape != *shape);
+            }
+        }
+    }
+    if !vms.is_empty() {
+        driver.check(pool, &vms, report).await;
+    }
+}
+
+/// The arguments of a create call for each offering, without first-boot data.
+fn samples(pool: &PoolCheck) -> Vec<NewVm> {
+    let (settings, name) = (&pool.settings, machine_name(&pool.name, 0));
+    let vms = settings.offerings().map(|offering| NewVm {
+        key: VmKey { cluster: pool.cluster, name: name.clone(), zone: offering.zone.clone() },
+        pool: pool.name.clone(),
+        capacity: settings.capacity_of(&offering),
+        offering,
+        bootstrap: Bootstrap { vm_image: settings.vm_image.clone(), ..Bootstrap::default() },
+        token: Zeroizing::default(),
+        user_data: Zeroizing::new("#cloud-config\n".into()),
+    });
+    vms.collect()
+}

@@ -1,0 +1,70 @@
+//! The operator's changes to the request that creates a VM.
+
+use crate::error::invalid;
+use serde_json::Value;
+use std::str::FromStr;
+use yard_core::provision::ProviderError;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Patch {
+    /// JSON Patch (RFC 6902).
+    Operations(json_patch::Patch),
+    /// JSON Merge Patch (RFC 7396).
+    Merge(Value),
+}
+
+impl FromStr for Patch {
+    type Err = serde_json::Error;
+
+    fn from_str(text: &str) -> Result<Patch, serde_json::Error> {
+        match serde_json::from_str(text)? {
+            object @ Value::Object(_) => Ok(Patch::Merge(object)),
+            other => serde_json::from_value(other).map(Patch::Operations),
+        }
+    }
+}
+
+impl Patch {
+    /// Changes a request, except at the JSON pointers in `protected`.
+    pub(crate) fn apply(&self, body: &mut Value, protected: &[&str]) -> Result<(), ProviderError> {
+        let before = body.clone();
+        match self {
+            Patch::Merge(patch) => json_patch::merge(body, patch),
+            Patch::Operations(patch) => json_patch::patch(body, patch)
+                .map_err(|error| invalid(format!("the setting `patch` does not apply: {error}")))?,
+        }
+        match protected.iter().find(|at| before.pointer(at) != body.pointer(at)) {
+            None => Ok(()),
+            Some(at) => Err(invalid(format!(
+                "the setting `patch` changes {at}, which the cluster needs to manage the VM; \
+                 remove that change (an object replaces whole lists: to extend one, write a JSON \
+                 Patch)"
+            ))),
+        }
+    }
+}
+
+/// The objects in the list at a JSON pointer.
+pub(crate) fn objects<'a>(
+    body: &'a mut Value,
+    at: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    let list = body.pointer_mut(at).and_then(Value::as_array_mut);
+    list.into_iter().flatten().filter(|entry| entry.is_object())
+}
+
+/// Sets a field of the object at a JSON pointer, unless the operator has set it.
+pub(crate) fn set_default(body: &mut Value, at: &str, key: &str, value: impl Into<Value>) {
+    if let Some(Value::Object(object)) = body.pointer_mut(at) {
+        object.entry(key).or_insert(value.into());
+    }
+}
+
+/// Removes the fields of settings that are not set.
+pub(crate) fn remove_nulls(body: &mut Value) {
+    if let Some(object) = body.as_object_mut() {
+        object.retain(|_, value| !value.is_null());
+        object.values_mut().for_each(remove_nulls);
+    }
+    body.as_array_mut().into_iter().flatten().for_each(remove_nulls);
+}

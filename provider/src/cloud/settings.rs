@@ -1,0 +1,256 @@
+//! Settings that every cloud has.
+
+use super::{CLUSTER_TAG, MACHINE_TAG};
+use crate::check::Report;
+use crate::driver::NewVm;
+use crate::error::invalid;
+use reqwest::Url;
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::net::IpAddr;
+use std::str::FromStr;
+use yard_autoscaler::reconcile;
+use yard_common::Bytes;
+use yard_core::provision::{Capacity, ProviderError};
+use yard_runtime::config::Section;
+
+/// Azure and EC2 allow 50 tags, and the cluster needs some.
+const TAGS_MAX: usize = 40;
+/// Pools with settings of their own.
+const POOLS_MAX: usize = 256;
+
+/// The URL of a service. With `METADATA`, plain HTTP is allowed to hosts other than this one.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint<const METADATA: bool = false>(Url);
+
+impl<const METADATA: bool> FromStr for Endpoint<METADATA> {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let url = Url::parse(text).map_err(|error| error.to_string())?;
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        match url.scheme() {
+            "https" => Ok(Endpoint(url)),
+            "http" if METADATA || is_local => Ok(Endpoint(url)),
+            _ => Err("credentials are sent only over HTTPS, or to a loopback address".into()),
+        }
+    }
+}
+
+impl<const METADATA: bool> Endpoint<METADATA> {
+    /// The URL of a path below the endpoint. No argument can change the host.
+    pub(crate) fn url(&self, path: &str, query: &[(&str, &str)]) -> Url {
+        let mut url = self.0.clone();
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path.split('/').filter(|segment| !segment.is_empty()));
+        }
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
+        }
+        url
+    }
+
+    pub(crate) fn contains(&self, url: &Url) -> bool {
+        url.origin() == self.0.origin()
+    }
+}
+
+/// `KEY=VALUE`.
+#[derive(Clone, Debug)]
+pub(crate) struct Pair(pub(crate) String, pub(crate) String);
+
+impl FromStr for Pair {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Pair, &'static str> {
+        let pair = text.split_once('=').filter(|(key, _)| !key.trim().is_empty());
+        pair.map(|(key, value)| Pair(key.trim().into(), value.trim().into()))
+            .ok_or("expected KEY=VALUE")
+    }
+}
+
+impl Display for Pair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.0, self.1)
+    }
+}
+
+/// Replaces a value if the table has the key. An empty string removes the value.
+pub(crate) fn update<T: FromStr<Err: Display>>(
+    section: &mut Section<'_>,
+    key: &'static str,
+    value: &mut Option<T>,
+    what: &str,
+) {
+    let Some(text) = section.optional::<String>(key, what) else { return };
+    match (!text.is_empty()).then(|| text.trim().parse::<T>()).transpose() {
+        Ok(new) => *value = new,
+        Err(error) => section.refuse(key, &text, &error.to_string(), &format!("write {what}")),
+    }
+}
+
+/// The error for a setting that a pool needs.
+pub(crate) fn missing(key: &str, pool: &str) -> ProviderError {
+    invalid(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
+}
+
+/// The settings of a pool's VMs that all clouds have.
+#[derive(Clone, Debug)]
+pub(crate) struct Common {
+    image: Option<String>,
+    disk: Bytes,
+    pub(crate) disk_type: Option<String>,
+    pub(crate) identity: Option<String>,
+    pub(crate) tags: Vec<Pair>,
+    pub(crate) public_address: bool,
+    reservation: Option<String>,
+}
+
+impl Default for Common {
+    fn default() -> Common {
+        Common {
+            image: None,
+            disk: Bytes(256 << 30),
+            disk_type: None,
+            identity: None,
+            tags: Vec::new(),
+            public_address: false,
+            reservation: None,
+        }
+    }
+}
+
+impl Common {
+    pub(crate) fn update(&mut self, section: &mut Section<'_>) {
+        section.about("Image with cloud-init and a GPU driver, for pools without --vm-image");
+        update(section, "image", &mut self.image, "the cloud's name for an image");
+        section.about("Size of the boot disk, which also holds images, code and outputs");
+        self.disk = section.value("disk", self.disk, "an amount such as \"512GiB\"");
+        if self.disk.0 < 1 << 30 {
+            section.refuse("disk", &self.disk.to_string(), "too small", "write at least \"10GiB\"");
+        }
+        section.about("Type of the boot disk");
+        update(section, "disk_type", &mut self.disk_type, "the cloud's name for a disk type");
+        section.about("Managed identity, instance profile or service account of the VMs");
+        update(section, "identity", &mut self.identity, "the cloud's name for an identity");
+        section.about("Tags or labels of the VMs");
+        for tag in section.list::<Pair>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
+            if tag.0.to_lowercase().starts_with("yard-") {
+                section.refuse("tags", &tag.0, "the prefix yard- is reserved", "rename the tag");
+            }
+            self.tags.push(tag);
+        }
+        section.about("Whether each VM gets a public IP address");
+        self.public_address = section.flag("public_address", self.public_address);
+        section.about("Capacity reservation, for pools with --reserved");
+        update(section, "reservation", &mut self.reservation, "the cloud's name for a reservation");
+    }
+
+    pub(crate) fn image<'a>(&'a self, vm: &'a NewVm) -> Result<&'a str, ProviderError> {
+        let image = vm.bootstrap.vm_image.as_deref().or(self.image.as_deref());
+        image.ok_or_else(|| missing("image", &vm.pool))
+    }
+
+    pub(crate) fn disk_gib(&self) -> u64 {
+        self.disk.0.div_ceil(1 << 30)
+    }
+
+    pub(crate) fn reservation(&self, vm: &NewVm) -> Option<&str> {
+        self.reservation.as_deref().filter(|_| vm.capacity == Capacity::Reserved)
+    }
+
+    /// The operator's tags, and those of the cluster.
+    pub(crate) fn tags(&self, vm: &NewVm) -> BTreeMap<&str, String> {
+        let own = [
+            (CLUSTER_TAG, vm.key.cluster.to_string()),
+            (MACHINE_TAG, vm.key.name.to_string()),
+            ("yard-pool", vm.pool.to_lowercase().replace('.', "-")),
+        ];
+        self.tags.iter().map(|Pair(key, value)| (&**key, value.clone())).chain(own).collect()
+    }
+
+    /// Reports a reservation that the pool will not use, or the lack of one.
+    pub(crate) fn check(&self, vm: &NewVm, report: &mut Report) {
+        let problem = match (&self.reservation, vm.capacity == Capacity::Reserved) {
+            (Some(name), false) => {
+                format!("{name} is not used, because the pool is not --reserved")
+            }
+            (None, true) => "none is set, so the VMs are requested on demand".into(),
+            _ => return,
+        };
+        report.warn("reservation", problem);
+    }
+}
+
+/// Settings from a driver's table, which the tables `[DRIVER.pools.NAME]` override.
+#[derive(Clone, Debug)]
+pub(crate) struct PerPool<T> {
+    default: T,
+    pools: BTreeMap<String, T>,
+}
+
+impl<T: Clone + Default> PerPool<T> {
+    pub(crate) fn read(section: &mut Section<'_>, update: fn(&mut T, &mut Section<'_>)) -> Self {
+        let mut default = T::default();
+        update(&mut default, section);
+        let pools = section.named("pools", POOLS_MAX, |name, table| {
+            let mut own = default.clone();
+            update(&mut own, table);
+            (name.to_string(), own)
+        });
+        PerPool { default, pools: pools.into_iter().collect() }
+    }
+
+    pub(crate) fn of(&self, pool: &str) -> &T {
+        self.pools.get(pool).unwrap_or(&self.default)
+    }
+
+    /// Reports the tables that match none of the provider's pools.
+    pub(crate) fn check(&self, pools: &[String], report: &mut Report) {
+        for name in self.pools.keys().filter(|name| !pools.contains(name)) {
+            let problem =
+                format!("the table pools.{name} has no effect: the provider has no such pool");
+            report.warn("settings", problem);
+        }
+    }
+}
+
+pub(crate) fn polling(section: &mut Section<'_>, visibility_ms: u64) -> reconcile::Settings {
+    section.about("How long the cloud may take to show a new VM, in milliseconds");
+    let visibility_ms = section.number("visibility_ms", visibility_ms, 0..=3_600_000);
+    section.about("Time between two lists of the cluster's VMs, in milliseconds");
+    let list_interval_ms = section.number("list_interval_ms", 60_000, 100..=3_600_000);
+    reconcile::Settings { visibility_ms, list_interval_ms }
+}
+
+/// Reads the settings of one kind of credentials.
+pub(crate) type ReadCredentials<T> = fn(&mut Section<'_>) -> Option<T>;
+
+/// Reads `credentials`, and the settings of the kind that it names. There is no default.
+pub(crate) fn credentials<T>(
+    section: &mut Section<'_>,
+    kinds: [(&str, ReadCredentials<T>); 2],
+) -> Option<T> {
+    let what = format!("\"{}\" or \"{}\"", kinds[0].0, kinds[1].0);
+    section.about("How the provider authenticates; the second kind has other settings");
+    let Some(name) = section.required::<String>("credentials", &what) else {
+        // A template lists the settings of the first kind.
+        return kinds[0].1(section).and(None);
+    };
+    let found = kinds.iter().find(|(known, _)| *known == name);
+    if found.is_none() {
+        section.refuse(
+            "credentials",
+            &name,
+            "unknown kind of credentials",
+            &format!("write {what}"),
+        );
+    }
+    found?.1(section)
+}
+
+pub(crate) fn metadata_endpoint(section: &mut Section<'_>) -> Option<Endpoint<true>> {
+    section.about("Metadata service of the VM on which the provider runs");
+    section.required("metadata_endpoint", "\"http://169.254.169.254\"")
+}

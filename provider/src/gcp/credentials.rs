@@ -1,0 +1,91 @@
+//! Access tokens for Google Cloud.
+
+use crate::cloud::http::Http;
+use crate::cloud::rest::TokenSource;
+use crate::cloud::settings::{self, Endpoint};
+use crate::cloud::{Json, read_secret};
+use crate::error::invalid;
+use data_encoding::BASE64URL_NOPAD;
+use reqwest::{Method, RequestBuilder};
+use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
+use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+use yard_core::provision::ProviderError;
+use yard_runtime::config::Section;
+
+pub(super) const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
+
+#[derive(Clone, Debug)]
+pub(super) enum Credentials {
+    /// The service account of the VM on which the provider runs.
+    Attached(Endpoint<true>),
+    KeyFile(PathBuf),
+}
+
+impl Credentials {
+    pub(super) fn read(section: &mut Section<'_>) -> Option<Credentials> {
+        settings::credentials(
+            section,
+            [
+                ("attached-service-account", |it| {
+                    settings::metadata_endpoint(it).map(Credentials::Attached)
+                }),
+                ("service-account-key", |it| {
+                    it.required("key_file", "the path of a JSON key").map(Credentials::KeyFile)
+                }),
+            ],
+        )
+    }
+}
+
+impl TokenSource for Credentials {
+    fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
+        match self {
+            Credentials::Attached(metadata) => {
+                let url =
+                    metadata.url("computeMetadata/v1/instance/service-accounts/default/token", &[]);
+                Ok(http.request(Method::GET, url).header("metadata-flavor", "Google"))
+            }
+            Credentials::KeyFile(path) => exchange(http, &read_secret(path)?).ok_or_else(|| {
+                invalid(format!(
+                    "{} is not the JSON key of a service account; create one with: gcloud iam \
+                     service-accounts keys create",
+                    path.display()
+                ))
+            }),
+        }
+    }
+}
+
+/// The request that exchanges a signed JWT for a token (RFC 7523).
+fn exchange(http: &Http, file: &str) -> Option<RequestBuilder> {
+    let file: Value = serde_json::from_str(file).ok()?;
+    let endpoint: Endpoint = file["token_uri"].text().parse().ok()?;
+    let key = PrivatePkcs8KeyDer::from_pem_slice(file["private_key"].text().as_bytes()).ok()?;
+    let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
+    let now = UNIX_EPOCH.elapsed().ok()?.as_secs();
+    let header = json!({"alg": "RS256", "typ": "JWT", "kid": file["private_key_id"]});
+    let claims = json!({
+        "iss": file["client_email"],
+        "aud": file["token_uri"],
+        "scope": SCOPE,
+        "iat": now,
+        "exp": now + 3_600,
+    });
+    let signed =
+        [header, claims].map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes())).join(".");
+    let mut signature = vec![0; key.public().modulus_len()];
+    key.sign(
+        &RSA_PKCS1_SHA256,
+        &ring::rand::SystemRandom::new(),
+        signed.as_bytes(),
+        &mut signature,
+    )
+    .ok()?;
+    Some(http.request(Method::POST, endpoint.url("", &[])).form(&[
+        ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
+        ("assertion", &format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature))),
+    ]))
+}

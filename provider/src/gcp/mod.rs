@@ -1,0 +1,216 @@
+//! The `gcp` driver: Compute Engine instances in one project.
+//!
+//! - `settings`, `credentials`: the configuration, and access tokens
+//! - `request`, `response`: what is sent, and what the answers mean
+//! - `check`: `yard pool check`
+//!
+//! A VM's name and a request ID make its creation idempotent. It is gone when Google answers 404
+//! for it, and the operation that creates it is not still running.
+
+mod check;
+mod credentials;
+mod request;
+mod response;
+mod settings;
+
+use crate::check::Report;
+use crate::cloud::rest::Rest;
+use crate::cloud::{self, CLUSTER_TAG, Json, PAGES_MAX, base_name};
+use crate::config::{Context, DriverSettings};
+use crate::driver::{Driver, ListedVm, NewVm, VmKey, VmState};
+use crate::error::{capacity, invalid, transient};
+use reqwest::{Method, Url};
+use serde_json::Value;
+use settings::Settings;
+use std::sync::Arc;
+use yard_autoscaler::reconcile;
+use yard_common::id::ClusterId;
+use yard_core::limits::BOOT_LOG_BYTES_MAX;
+use yard_core::provision::{PoolCheck, ProviderError, Resources};
+use yard_runtime::config::Section;
+
+pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+    Some(Box::new(Settings::read(section)?))
+}
+
+impl DriverSettings for Settings {
+    fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
+        let api = Rest::new(Box::new(self.credentials.clone()), response::error)?;
+        Ok(Arc::new(Gcp { settings: self.clone(), api }))
+    }
+
+    fn runs_machines_here(&self) -> bool {
+        false
+    }
+
+    fn notices(&self) -> Option<&'static str> {
+        Some("gcp")
+    }
+
+    fn polling(&self) -> reconcile::Settings {
+        self.polling
+    }
+}
+
+struct Gcp {
+    settings: Settings,
+    api: Rest,
+}
+
+impl Gcp {
+    fn url(&self, path: &str, query: &[(&str, &str)]) -> Url {
+        self.settings.endpoint.url(&format!("compute/v1/{path}"), query)
+    }
+
+    fn vm_url(&self, key: &VmKey, action: &str, query: &[(&str, &str)]) -> Url {
+        self.url(&format!("{}/instances/{}/{action}", self.settings.zone_of(key), key.name), query)
+    }
+
+    /// The entries of a list, or of an aggregated list, which groups them by zone.
+    async fn pages(
+        &self,
+        operation: &'static str,
+        path: &str,
+        filter: &str,
+    ) -> Result<Vec<Value>, ProviderError> {
+        let (mut all, mut url) = (Vec::new(), self.url(path, &[("filter", filter)]));
+        for _ in 0..PAGES_MAX {
+            let page = self.api.get(operation, url).await?;
+            let zones = page["items"].as_object().into_iter().flatten();
+            let grouped = zones.flat_map(|(_, zone)| zone[base_name(path)].items());
+            all.extend(grouped.chain(page["items"].items()).cloned());
+            match page["nextPageToken"].text() {
+                "" => return Ok(all),
+                token => url = self.url(path, &[("filter", filter), ("pageToken", token)]),
+            }
+        }
+        Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
+    }
+
+    async fn machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
+        let (zone, shape) = (self.settings.zone_of(&vm.key), &vm.offering.shape);
+        let url = self.url(&format!("{zone}/machineTypes/{shape}"), &[]);
+        let found = self.api.find("getting a machine type", url).await?;
+        found.ok_or_else(|| capacity(format!("{shape} is not offered in {}", base_name(&zone))))
+    }
+
+    /// The instance with this name, whoever it belongs to.
+    async fn find(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        match self.api.find("getting an instance", self.vm_url(key, "", &[])).await {
+            Err(error) if is_unknown_zone(&error) => Ok(None),
+            result => result,
+        }
+    }
+
+    async fn own(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        Ok(self.find(key).await?.filter(|vm| belongs(vm, key.cluster)))
+    }
+}
+
+/// A machine that was ordered in a misspelled zone must not be deleting forever.
+fn is_unknown_zone(error: &ProviderError) -> bool {
+    error.message.contains("Invalid value for field 'zone'")
+}
+
+fn belongs(vm: &Value, cluster: ClusterId) -> bool {
+    vm["labels"][CLUSTER_TAG].text() == cluster.to_string()
+}
+
+#[tonic::async_trait]
+impl Driver for Gcp {
+    fn account(&self) -> String {
+        // With another default zone, an instance of the service would not find the same VMs.
+        format!("gcp:{}/{}", self.settings.project, self.settings.zone)
+    }
+
+    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
+        let Settings { project, zone, .. } = &self.settings;
+        // Custom machine types are in no list.
+        let url = self.url(&format!("projects/{project}/zones/{zone}/machineTypes/{shape}"), &[]);
+        let mut found = self.api.find("getting a machine type", url).await?;
+        if found.is_none() {
+            let path = format!("projects/{project}/aggregated/machineTypes");
+            found = self
+                .pages("listing machine types", &path, &format!("name = {shape:?}"))
+                .await?
+                .pop();
+        }
+        found.as_ref().map(response::resources).ok_or_else(|| {
+            invalid(format!(
+                "no machine type {shape}; list them with: gcloud compute machine-types list"
+            ))
+        })
+    }
+
+    async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
+        if let Some(found) = self.find(&vm.key).await? {
+            return belongs(&found, vm.key.cluster)
+                .then_some(())
+                .ok_or_else(|| cloud::name_in_use(&vm.key));
+        }
+        let body = request::body(vm, &self.settings, &self.machine_type(vm).await?)?;
+        let path = format!("{}/instances", self.settings.zone_of(&vm.key));
+        let url = self.url(&path, &[("requestId", &request::id(&vm.key))]);
+        self.api.call("creating an instance", Method::POST, url, Some(&body)).await.map(drop)
+    }
+
+    async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
+        let current = async || {
+            self.own(key).await.map(|vm| vm.as_ref().map_or(VmState::NotFound, response::state))
+        };
+        let state = current().await?;
+        if state == VmState::Running {
+            return Ok(state);
+        }
+        // Only the operation says why an instance was not created.
+        let path = format!("{}/operations", self.settings.zone_of(key));
+        let filter = format!("clientOperationId = {:?}", request::id(key));
+        match self.pages("listing operations", &path, &filter).await.as_deref() {
+            // It may have completed since the first request.
+            Ok([operation, ..]) => Ok(response::with_operation(current().await?, operation)),
+            Err(error) if !is_unknown_zone(error) => Err(error.clone()),
+            Ok([]) | Err(_) => Ok(state),
+        }
+    }
+
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
+        let path = format!("projects/{}/aggregated/instances", self.settings.project);
+        let all = self
+            .pages("listing instances", &path, &format!("labels.{CLUSTER_TAG} = \"{cluster}\""))
+            .await?;
+        let listed = all.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
+            name: vm["name"].text().into(),
+            zone: Some(base_name(vm["zone"].text()).into()),
+            state: response::state(vm),
+        });
+        Ok(listed.collect())
+    }
+
+    async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
+        // Without a request ID, so that a deletion which failed can be repeated.
+        if self.own(key).await?.is_some() {
+            self.api.delete("deleting an instance", self.vm_url(key, "", &[])).await?;
+        }
+        Ok(())
+    }
+
+    async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
+        self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        self.api
+            .call("resetting an instance", Method::POST, self.vm_url(key, "reset", &[]), None)
+            .await
+            .map(drop)
+    }
+
+    async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
+        self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        // More than is kept, so that a token at the cut is still recognized.
+        let url =
+            self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
+        Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())
+    }
+
+    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+        self.check_pool(pool, vms, report).await;
+    }
+}
