@@ -65,7 +65,7 @@ pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, 
     }
     let mut command = Command::new("useradd");
     if !here {
-        command.arg("--root").arg(root);
+        command.arg("--root").arg(std::path::absolute(root).as_deref().unwrap_or(root));
     }
     command.args(["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"]);
     command.arg("--home-dir").arg(home).arg(name).stdin(Stdio::null());
