@@ -130,7 +130,10 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
     let checkpoint = format!("checkpoint={{dir: {}, notice: 1m}}", gate.folder().display());
     let no_retries = "retry={infra: 0, preempted: 0}";
     let job = submit(&cluster, &["--set", &checkpoint, "--set", no_retries], &script);
+    // The leader requests a checkpoint only from a job that it knows to be running.
+    let runs = || await_true("the job runs", || cluster.job(job)["state"] == "Running");
     gate.starts(0, 1);
+    runs();
 
     let requeued = yard(&cluster, "pool scale vms 0 --wait").ok();
     let fate = format!("job {job} will get a checkpoint request, and be stopped and requeued");
@@ -139,6 +142,7 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
 
     yard(&cluster, "pool scale vms 1 --wait").ok().says(&["has 1 machine"]);
     gate.starts(0, 2);
+    runs();
     yard(&cluster, "pool scale vms 0 --running terminate --wait").ok().says(&["be cancelled"]);
     assert_eq!((saved(), &cluster.job(job)["state"]), (2, &"Cancelled".into()));
 
