@@ -48,7 +48,11 @@ pub(crate) async fn uncopied_outputs(
     let mut calls = Vec::new();
     for (node, mut items) in find(member, survey, Search::default()).await? {
         items.retain(|item| !item.is_damaged);
-        calls.push(confirm(member, node, items, Uncopied::is_likely));
+        // A node that is only unreachable may have its own part of an output, such as a shard.
+        let is_present =
+            survey.state.nodes.get(node).is_some_and(|it| it.state != NodeState::Removed);
+        let guess = if is_present { Uncopied::is_possible } else { Uncopied::is_likely };
+        calls.push(confirm(member, node, items, guess));
     }
     Ok(stream::iter(calls).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
 }
