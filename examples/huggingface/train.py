@@ -1,5 +1,6 @@
 """Trains a tiny GPT-2 to count, with the Hugging Face Trainer. Nothing is downloaded."""
 
+import gc
 import os
 
 import torch
@@ -39,9 +40,12 @@ def main() -> None:
     print(f"resuming from {checkpoint}")
     trainer.train(resume_from_checkpoint=checkpoint)
     trainer.save_model("model")
-    # Without this, a thread of the process group can abort the exiting interpreter.
-    trainer.accelerator.end_training()
 
 
 if __name__ == "__main__":
     main()
+    # Gloo's threads can abort the exiting interpreter unless the process group is destroyed. The
+    # model must be freed first, or its destructor can deadlock with those threads.
+    gc.collect()
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
