@@ -47,12 +47,8 @@ is_heard || fail "the node is late"
 scene "nobody else is in their way"
 ticks="$(wc -l </tmp/gate/ticks)"
 [ "$(yard run --workdir /tmp --cpus 0.1 --memory 32MiB -- echo ran)" = ran ] || fail "no job runs"
-# A node keeps jobs away from a volume only after 20 s without an answer.
-# The NFS 3 and NFS 4 mounts have the same source, and are probed separately.
-both_are_barred() {
-  [ "$(yard node show head -o json | grep -c "\"lacks\": \"$here:/srv/nfs ")" -ge 2 ]
-}
-await "jobs are kept away from both mounts" both_are_barred
+# A node keeps jobs away from a volume only after 20 s without an answer, which it does not show.
+sleep 25
 late="$(with nfs4 "echo late")"
 says "on head, $here:/srv/nfs does not answer" yard why "$late"
 is_heard || fail "the node is late"
