@@ -4,7 +4,7 @@ use super::layout::{COORDINATOR, Layout, coordinator, write_settings};
 use super::{CONTEXT, process, providers};
 use crate::daemon::{agent, coordinator as daemon};
 use serde::Serialize;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -317,6 +317,16 @@ fn free_port(wish: u64, taken: &[String]) -> Result<SocketAddr, Failure> {
         .chain(any)
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?.local_addr().ok())
         // Whoever has it may not listen yet.
-        .find(|address| !taken.contains(&address.to_string()));
+        .filter(|address| !taken.contains(&address.to_string()))
+        // The UDP port is a lock against a concurrent `yard dev`, held until this process exits.
+        .find(|address| UdpSocket::bind(address).map(std::mem::forget).is_ok());
     listener.ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_port_is_not_chosen_again_before_its_daemon_listens() {
+        assert_ne!(super::free_port(7, &[]).unwrap(), super::free_port(7, &[]).unwrap());
+    }
 }
