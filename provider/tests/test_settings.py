@@ -97,6 +97,11 @@ def test_gcp_patches_cannot_remove_the_cluster_tag(provider, cloud):
     assert "changes /labels/yard-cluster" in provider.test(f"--shape {cloud.shape}", 1)
 
 
+def test_a_fallback_price_needs_the_fallback():
+    create = "pool create priced --provider local --shape 1cpu-1gb --spot --fallback-price 3"
+    assert "add --on-demand-fallback" in yard(create, 64)
+
+
 def test_no_endpoint_is_assumed(provider, cloud):
     for key in "endpoint", "credentials", "metadata_endpoint":
         provider.configure(re.sub(f"(?m)^{key} = .*", "", cloud.config(metadata=True)))

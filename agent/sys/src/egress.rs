@@ -1,7 +1,7 @@
 //! Restricts the destinations of all sockets that the processes of a cgroup create.
 //!
 //! One BPF program drops packets of any protocol. TCP would retransmit them for minutes, so two
-//! more make `connect` fail at once. All look the address up in one longest-prefix map.
+//! more make `connect` fail immediately. All look the address up in one longest-prefix map.
 
 use crate::bpf::{self, Instruction, Kind, answer, instruction, load_word, skip_unless};
 use nix::libc;

@@ -16,9 +16,9 @@ const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
 const SUGGESTIONS_MAX: usize = 8;
 
 /// An address of an interface that is up.
-struct Address {
+pub(crate) struct Address {
     interface: String,
-    ip: IpAddr,
+    pub(crate) ip: IpAddr,
 }
 
 /// The interface that a job names, and what the job needs of it.
@@ -60,7 +60,7 @@ impl Sandbox {
 }
 
 /// None if they cannot be listed.
-fn addresses() -> Option<Vec<Address>> {
+pub(crate) fn addresses() -> Option<Vec<Address>> {
     let up = getifaddrs().ok()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP));
     let found = up.filter_map(|one| {
         let address = one.address?;

@@ -14,7 +14,7 @@ mod command;
 mod container;
 mod cpus;
 mod environment;
-mod interface;
+pub(crate) mod interface;
 mod job_text;
 mod metrics;
 mod mpi;

@@ -61,6 +61,11 @@ pub(super) fn changed(
         let message = format!("--on-demand-fallback has no effect: pool {pool} uses on-demand VMs");
         return Err(Failure::usage(message, "add --spot or --reserved"));
     }
+    let is_priced = args.fallback_price.iter().flat_map(|it| prices(it)).any(|it| it.1 != "none");
+    if is_priced && !settings.on_demand_fallback {
+        let message = format!("--fallback-price has no effect: pool {pool} has no fallback");
+        return Err(Failure::usage(message, "add --on-demand-fallback"));
+    }
     check_sizes(&settings, args)?;
     if let Some(time) = args.boot_timeout.filter(|time| !BOOT_TIMEOUTS_MS.contains(&time.ms())) {
         let message = format!("--boot-timeout {time} is out of range");
