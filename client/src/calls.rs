@@ -177,6 +177,18 @@ calls! {
         /// Sets whether a queue uses dedicated or spot pools first.
         change set_queue_capacity_order =
             set_queue_capacity_order(SetQueueCapacityOrderRequest) -> Changed;
+        /// Changes a queue's scheduling settings.
+        change set_queue_policy = set_queue_policy(SetQueuePolicyRequest) -> Changed;
+        /// Returns the scheduler settings, fair shares and reservations.
+        read scheduling = get_scheduling(GetSchedulingRequest) -> GetSchedulingResponse;
+        /// Changes the cluster-wide scheduler settings.
+        change set_scheduler = set_scheduler(SetSchedulerRequest) -> Changed;
+        /// Changes a workspace's weight and guaranteed quota.
+        change set_share = set_share(SetShareRequest) -> Changed;
+        /// Reserves nodes for a workspace.
+        change create_reservation = create_reservation(CreateReservationRequest) -> Changed;
+        /// Removes a reservation.
+        change remove_reservation = remove_reservation(RemoveReservationRequest) -> Changed;
         /// Removes a queue.
         change remove_queue = remove_queue(RemoveQueueRequest) -> Changed;
         /// A page of pools.

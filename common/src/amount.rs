@@ -210,6 +210,16 @@ impl Amounts {
         }
     }
 
+    /// The sum, saturating.
+    #[must_use]
+    pub fn saturating_add(&self, other: &Amounts) -> Amounts {
+        Amounts {
+            cpu_milli: self.cpu_milli.saturating_add(other.cpu_milli),
+            memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
+            disk_bytes: self.disk_bytes.saturating_add(other.disk_bytes),
+        }
+    }
+
     /// The smaller of each part.
     #[must_use]
     pub fn min(&self, other: &Amounts) -> Amounts {

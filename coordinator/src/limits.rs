@@ -101,6 +101,8 @@ pub const FAILURE_TAIL_BYTES_MAX: usize = 16 * 1024;
 pub const LOG_RANKS_MAX: usize = 4_096;
 /// Work of one round of the scheduler: jobs and nodes looked at. The next round goes on from there.
 pub const PLAN_WORK_MAX: u64 = 4_000_000;
+/// Users in one listing of fair shares. The response says that there are more.
+pub const SHARE_USERS_MAX: usize = 10_000;
 
 // --- Backups and restores --------------------------------------------------------------------
 

@@ -38,9 +38,8 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use yard_common::ErrorCode;
 use yard_common::id::LeaderId;
-use yard_common::spec::{Feature, Features};
+use yard_common::spec::Features;
 use yard_core::command::{Actor, Cluster, Command};
-use yard_core::launch::LAUNCHERS;
 use yard_core::lease::LeaseTimes;
 use yard_proto::PUBLIC_DESCRIPTORS;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
@@ -133,41 +132,7 @@ impl Options {
 /// What jobs may ask for in this version.
 #[must_use]
 pub fn features() -> Features {
-    let there = [
-        Feature::Arrays,
-        Feature::Sweeps,
-        Feature::Dependencies,
-        Feature::StartTimes,
-        Feature::GpuShares,
-        Feature::LogLimits,
-        Feature::LogDirs,
-        Feature::Prepare,
-        Feature::Stalls,
-        Feature::InheritEnv,
-        Feature::Preflight,
-        Feature::MpiKinds,
-        Feature::Roles,
-        Feature::Mounts,
-        Feature::Secrets,
-        Feature::Code,
-        Feature::Packages,
-        Feature::Inputs,
-        Feature::Outputs,
-        Feature::StrictIsolation,
-        Feature::TolerantIsolation,
-        Feature::Checkpoints,
-        Feature::Elastic,
-        Feature::Spares,
-        Feature::Images,
-        Feature::Mig,
-        Feature::GpuViews,
-        Feature::Metrics,
-        Feature::Searches,
-        Feature::Batches,
-        Feature::Notifications,
-    ];
-    let launchers = LAUNCHERS.iter().filter_map(|launcher| Feature::of_launch(launcher.launch));
-    there.into_iter().chain(launchers).fold(Features::NONE, Features::with)
+    Features::all()
 }
 
 /// Why a member cannot start.
@@ -680,7 +645,7 @@ mod tests {
     use super::*;
     use std::cell::Cell;
     use std::io::ErrorKind;
-    use yard_common::spec::JobSpec;
+    use yard_common::spec::{Feature, JobSpec};
     use yard_common::spec::run::Launch;
     use yard_core::job::{self, Context};
     use yard_core::launch::launcher;
@@ -721,6 +686,9 @@ mod tests {
             Feature::Preflight => Some("command: a\npreflight: true".into()),
             // The client writes the variables into env.
             Feature::InheritEnv => None,
+            // Only the scheduler reads these fields.
+            Feature::Preemption | Feature::Topology => None,
+            Feature::Alternatives => Some("command: a\nnodes: 2\nany_of: [{}]".into()),
             // The portal sends them.
             Feature::Notifications => None,
             // Agents of every version keep the deadline of each class.

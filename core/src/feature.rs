@@ -48,6 +48,7 @@ levels! {
     13 METRICS "0.6.0" "Jobs with metric sources or an external tracker.",
     14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
     15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",
+    16 SHARING "0.9.0" "Queue policies, preemption, fair share, reservations and `any_of`.",
 }
 
 /// The highest feature level that this version supports.

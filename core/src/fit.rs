@@ -275,6 +275,24 @@ impl FreeResources {
         }
     }
 
+    /// What a node has when nothing runs on it.
+    #[must_use]
+    pub fn when_empty(node: &Node) -> FreeResources {
+        let parts = |device| if node.may_grant(device) { GPU_PARTS } else { 0 };
+        let parts = node.facts.devices.iter().map(parts).collect();
+        FreeResources { amounts: node.facts.amounts, parts, idle: true }
+    }
+
+    /// Takes as much of a share as there is.
+    pub fn subtract(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
+        (self.amounts, self.idle) = (self.amounts.saturating_sub(amounts), false);
+        for position in gpus.devices.positions() {
+            if let Some(parts) = self.parts.get_mut(position) {
+                *parts = parts.saturating_sub(gpus.parts);
+            }
+        }
+    }
+
     /// Takes a share, or nothing of it.
     ///
     /// # Errors

@@ -34,6 +34,7 @@
 //! - `stall`: whether ranks make progress, and which of them is the odd one out (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
 //! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
+//! - `sharing`: queue policies, fair share, preemption rules and reservations (docs/adr/0079)
 //! - `voters`: who gets the log and who votes: the next step towards the members that are wanted
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //! - `limits`: the limits that this crate enforces.
@@ -66,6 +67,7 @@ pub mod portal;
 pub mod provision;
 pub mod retry;
 pub mod search;
+pub mod sharing;
 pub mod stall;
 pub mod state;
 pub mod voters;

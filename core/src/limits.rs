@@ -2,6 +2,27 @@
 
 pub use yard_common::limits::*;
 
+// --- Scheduling policies ---------------------------------------------------------------------
+
+/// The largest backfill depth of a queue. A larger one is rejected.
+pub const BACKFILL_DEPTH_MAX: u32 = 1_024;
+/// The largest fair-share weight of a workspace. A larger one is rejected.
+pub const WEIGHT_MAX: u32 = 10_000;
+/// Topology levels. More are rejected.
+pub const TOPOLOGY_LEVELS_MAX: usize = 4;
+/// Reservations that have not expired. More are rejected.
+pub const RESERVATIONS_MAX: usize = 256;
+/// Tasks that wait for their victims to stop. Others preempt once one of these has started.
+pub const PREEMPTIONS_MAX: usize = 256;
+/// How long freed resources stay held for a job that does not start on them.
+pub const PREEMPTION_HOLD_MS: u64 = 30_000;
+/// How long before a reservation jobs without a time limit no longer start on its nodes.
+pub const UNLIMITED_JOB_MS: u64 = 24 * 3_600_000;
+/// The time that backfill allows for staging a job's data, and again for saving its outputs.
+pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
+/// How long after an elastic gang has grown a failure on a new node costs no retry.
+pub const GROWTH_TRIAL_MS: u64 = 300_000;
+
 // --- Names and text --------------------------------------------------------------------------
 
 /// A reason that a user gives for a cancel, hold or drain.

@@ -11,8 +11,8 @@ use nvml_wrapper_sys::bindings::field_id::{
     NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, NVML_FI_DEV_REMAPPED_FAILURE, NVML_FI_DEV_REMAPPED_PENDING,
 };
 use nvml_wrapper_sys::bindings::{
-    nvmlDevice_t, nvmlEventData_t, nvmlEventSet_t, nvmlFieldValue_t, nvmlMemory_t, nvmlMemory_v2_t,
-    nvmlPciInfo_t, nvmlProcessInfo_t, nvmlUtilization_t,
+    nvmlDevice_t, nvmlEventData_t, nvmlEventSet_t, nvmlFieldValue_t, nvmlGpuFabricInfo_t,
+    nvmlMemory_t, nvmlMemory_v2_t, nvmlPciInfo_t, nvmlProcessInfo_t, nvmlUtilization_t,
 };
 use std::collections::BTreeSet;
 use std::ffi::{CStr, c_char, c_int, c_uint, c_ulonglong};
@@ -306,6 +306,11 @@ exports! {
             Ok(_) => NOT_SUPPORTED,
             Err(answer) => answer,
         }
+    }
+    fn nvmlDeviceGetGpuFabricInfo(device: nvmlDevice_t, to: *mut nvmlGpuFabricInfo_t) {
+        of(device, to, |_| {
+            nvmlGpuFabricInfo_t { clusterUuid: [0xab; 16], status: 0, cliqueId: 7, state: 3 }
+        })
     }
     fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, to: *mut nvmlUtilization_t) {
         of(device, to, |gpu| {

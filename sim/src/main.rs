@@ -12,6 +12,7 @@ use yard_sim::mutants::{self, MUTANTS, Verdict};
 use yard_sim::pools;
 use yard_sim::replay::{self, Outcome, Settings};
 use yard_sim::runner::{Totals, catch_panics, run_seed, run_seeds};
+use yard_sim::{shared, traces};
 
 /// Whole clusters in virtual time, from one seed each.
 #[derive(Debug, Parser)]
@@ -35,16 +36,24 @@ enum What {
         mutant: Option<String>,
     },
     /// Runs managed pools against a fake cloud.
-    Pools(Pools),
-    /// Replays a job trace on an autoscaling pool, and on a fixed pool of its peak size. Reads CSV
-    /// with the columns `submit_s`, `duration_s`, `nodes_or_tasks` and `gpus_total` from stdin.
+    Pools(Schedules),
+    /// Runs a shared cluster under random scheduling policies.
+    Shared(Schedules),
+    /// Replays a job trace through the scheduler, and prints metrics as `name value unit`.
+    ///
+    /// Without --trace, it compares an autoscaling pool with a fixed pool of its peak size, for CSV
+    /// with `submit_s`, `duration_s`, `nodes_or_tasks` and `gpus_total` on stdin.
     Replay {
+        #[command(flatten)]
+        options: traces::Options,
         /// The time from the order of a machine until it accepts jobs, in seconds.
         #[arg(long, default_value_t = 180, value_parser = clap::value_parser!(u64).range(..=3_600))]
+        #[arg(conflicts_with = "trace")]
         boot_s: u64,
         /// The idle time after which a machine is removed, in seconds.
         #[arg(long, default_value_t = 600)]
         #[arg(value_parser = clap::value_parser!(u64).range(..=86_400))]
+        #[arg(conflicts_with = "trace")]
         idle_s: u64,
     },
     /// Times one decision of the autoscaler on large states.
@@ -97,7 +106,7 @@ struct Run {
 }
 
 #[derive(Debug, Args)]
-struct Pools {
+struct Schedules {
     /// Number of schedules.
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
@@ -126,8 +135,10 @@ fn main() -> ExitCode {
     let good = match Cli::parse().what {
         What::Run(run) => is_awake(run.mutant.as_deref()) && run_command(&run),
         What::Cuts { count, mutant } => is_awake(mutant.as_deref()) && run_cuts(count),
-        What::Pools(run) => is_awake(run.mutant.as_deref()) && run_pools(&run),
-        What::Replay { boot_s, idle_s } => run_replay(boot_s * 1_000, idle_s * 1_000),
+        What::Pools(run) => run_schedules("pools", pools::run_seed, pools::COVERAGE, &run),
+        What::Shared(run) => run_schedules("shared", shared::run_seed, shared::COVERAGE, &run),
+        What::Replay { options, .. } if options.trace.is_some() => replay_trace(&options),
+        What::Replay { boot_s, idle_s, .. } => run_replay(boot_s * 1_000, idle_s * 1_000),
         What::TimeAutoscaler => {
             for (name, time) in replay::time_decisions() {
                 println!("decide_{name} {} us", time.as_micros());
@@ -167,11 +178,28 @@ fn run_cuts(count: u64) -> bool {
     true
 }
 
-fn run_pools(run: &Pools) -> bool {
+fn replay_trace(options: &traces::Options) -> bool {
+    drop(std::panic::take_hook());
+    let metrics = traces::replay(options).map_err(|problem| eprintln!("error: {problem}"));
+    for (name, value, unit) in metrics.iter().flatten() {
+        println!("{name} {} {unit}", (value * 1e4).round() / 1e4);
+    }
+    metrics.is_ok()
+}
+
+fn run_schedules(
+    command: &str,
+    run_seed: fn(u64, bool) -> pools::Outcome,
+    coverage: &[&'static str],
+    run: &Schedules,
+) -> bool {
+    if !is_awake(run.mutant.as_deref()) {
+        return false;
+    }
     let begin = Instant::now();
     let outcome = match run.seed {
-        Some(seed) => pools::run_seed(seed, run.trace),
-        None => pools::run_seeds(run.from, run.seeds, run.threads, run.violations),
+        Some(seed) => run_seed(seed, run.trace),
+        None => pools::run_seeds(run_seed, run.from, run.seeds, run.threads, run.violations),
     };
     print!("{}", outcome.trace);
     println!("seeds {} runs", outcome.seeds);
@@ -182,9 +210,9 @@ fn run_pools(run: &Pools) -> bool {
     println!("violations {} violations", outcome.violations.len());
     for (seed, violation) in &outcome.violations {
         println!("broken {} seed {seed}: {}", violation.rule, violation.what);
-        println!("replay: cargo run --profile sim -p yard-sim -- pools --seed {seed} --trace");
+        println!("replay: cargo run --profile sim -p yard-sim -- {command} --seed {seed} --trace");
     }
-    let missing = outcome.missing_coverage();
+    let missing = outcome.missing_coverage(coverage);
     for point in &missing {
         println!("coverage gate failed: \"{point}\" occurred in none of the schedules");
     }

@@ -2,7 +2,7 @@
 //! behind `mutant!("name")`. The simulator must find every one of them.
 
 use crate::progress::FIRST_SEED;
-use crate::{cuts, pools};
+use crate::{cuts, pools, shared};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -133,6 +133,27 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("resize_ignored", "a pool stays above a lowered maximum", "max_respected"),
     mutant("unsaved_deleted", "a node that could not save results is deleted", "results_kept"),
     mutant("unlisted_is_gone", "a VM that a list lacks counts as deleted", "dead_is_off"),
+    // Scheduling policies.
+    mutant("always_promoted", "aging promotes all jobs of a user", "priority_respected"),
+    mutant("anything_preemptible", "any job is a victim", "preemption_allowed"),
+    mutant("backfill_overruns", "backfilled jobs outlast the start of a hold", "start_not_delayed"),
+    mutant("freed_not_held", "any job gets what preemption has freed", "freed_resources_held"),
+    mutant("guarantee_not_reclaimed", "borrowed GPUs are never reclaimed", "guarantee_kept"),
+    mutant("guarantee_preempted", "a guarantee protects no job", "guarantee_kept"),
+    mutant("hold_never_extends", "a hold stays behind a job without a limit", "no_starvation"),
+    mutant("min_run_ignored", "jobs are preempted right after their start", "preemption_allowed"),
+    mutant("never_promoted", "aging promotes no job", "no_starvation"),
+    mutant("no_holds", "whatever fits is started", "start_not_delayed"),
+    mutant("preempts_any_priority", "jobs preempt their superiors", "priority_respected"),
+    mutant("priority_ignored", "priority only orders one user's jobs", "priority_respected"),
+    mutant(
+        "reservation_ignored",
+        "other workspaces start on reserved nodes",
+        "reservation_exclusive",
+    ),
+    mutant("reservation_not_cleared", "jobs run on into a reservation", "reservation_exclusive"),
+    mutant("usage_ignored", "fair share orders by submission", "fair_share_respected"),
+    mutant("victims_not_spared", "every chosen victim is stopped", "victims_needed"),
 ];
 
 /// Seeds that each mutant gets at most.
@@ -192,6 +213,7 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     let threads = threads.to_string();
     let (command, seeds) = match pools::RULES.contains(&mutant.caught_by) {
         true => ("pools", POOL_SEEDS),
+        false if shared::RULES.contains(&mutant.caught_by) => ("shared", POOL_SEEDS),
         false => ("run", SEEDS),
     };
     let recorded = recorded_seed(mutant.name).map(|seed| vec![command, "--seed", seed]);

@@ -170,6 +170,7 @@ impl Workload {
             decides: Decides::EveryRank,
             array: None,
             any_of: Vec::new(),
+            chosen: None,
             stall_kill_ms: None,
             needs: None,
             code: None,

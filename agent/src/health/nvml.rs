@@ -43,6 +43,8 @@ pub(crate) struct GpuScan {
     /// Why CUDA cannot use any of the GPUs, although NVML lists them.
     pub(crate) unusable: Option<String>,
     pub(crate) versions: Versions,
+    /// The multi-node NVLink domain of the GPUs.
+    pub(crate) nvlink_domain: Option<String>,
 }
 
 impl GpuScan {
@@ -153,6 +155,7 @@ pub(super) fn look(
         }
     }
     progress.at(None);
+    found.nvlink_domain = gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
     if !gpus.iter().all(|(uuid, _)| known.peers.contains_key(uuid)) {
         known.peers = topology(nvml, &gpus);
     }

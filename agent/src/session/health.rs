@@ -455,7 +455,14 @@ pub(crate) fn judged(
     round: &ProbeResult,
     findings: &Findings,
 ) -> Inventory {
-    let found = Inventory { devices: round.found.devices.clone(), ..base };
+    let mut found = Inventory { devices: round.found.devices.clone(), ..base };
+    // A label from the configuration takes precedence.
+    if let Some(domain) = &round.found.nvlink_domain
+        && let Err(at) = found.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
+        && found.labels.len() < yard_common::limits::LABELS_MAX
+    {
+        found.labels.insert(at, ("nvlink".into(), domain.clone()));
+    }
     let mut new = settled(Some(before), found, &round.finding);
     let driver = match &round.finding {
         GpuFinding::Nvml | GpuFinding::Fake => None,

@@ -29,7 +29,7 @@ pub use disguise::{Disguise, open_given};
 pub use egress::EgressFilter;
 pub use job_mounts::JobMounts;
 pub use mounts::{make_read_only, map_ids};
-pub use nvml::gpu_memory_before_510;
+pub use nvml::{gpu_memory_before_510, nvlink_domain};
 pub use pmix::{Answer, Event, PmixError, Server, Space, is_known_pmix};
 pub use start::{
     Entrance, Identity, KEPT_FD, ProcessLimit, Program, SessionKind, StartError, StartStep, start,

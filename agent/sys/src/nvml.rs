@@ -1,10 +1,10 @@
-//! NVML of drivers before 510, which lack a function that `nvml-wrapper` calls.
+//! NVML calls that `nvml-wrapper` does not offer.
 
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use std::mem::MaybeUninit;
 
-/// Memory of a GPU in bytes: all of it, and what is in use.
+/// Memory of a GPU in bytes: total and used. For drivers before 510.
 pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetMemoryInfo.as_ref())?;
     let mut memory = MaybeUninit::zeroed();
@@ -15,4 +15,22 @@ pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlErro
     // SAFETY: three numbers, for which zeros are a value, written or not.
     let memory = unsafe { memory.assume_init() };
     Ok((memory.total, memory.used))
+}
+
+/// The multi-node NVLink domain of a GPU, as `CLUSTER.CLIQUE`; none if it is in none.
+#[must_use]
+pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
+    /// `NVML_GPU_FABRIC_STATE_COMPLETED`
+    const REGISTERED: u8 = 3;
+    let call = device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref().ok()?;
+    let mut fabric = MaybeUninit::zeroed();
+    // SAFETY: the handle is that of a device of this library, which is loaded for as long as the
+    // device lives, and the pointer is to a place of the type that the function writes.
+    nvml_try(unsafe { call(device.handle(), fabric.as_mut_ptr()) }).ok()?;
+    // SAFETY: only numbers, for which zeros are a value, written or not.
+    let fabric = unsafe { fabric.assume_init() };
+    // A fabric within one machine has no cluster id.
+    let cluster = u128::from_be_bytes(fabric.clusterUuid);
+    let is_member = fabric.state == REGISTERED && fabric.status == 0 && cluster != 0;
+    is_member.then(|| format!("{cluster:032x}.{}", fabric.cliqueId))
 }

@@ -180,6 +180,8 @@ words! {
     capacity(Capacity, "CAPACITY_");
     /// Which pools a queue uses first.
     capacity_order(CapacityOrder, "CAPACITY_ORDER_");
+    /// What an estimated start rests on.
+    start_basis(StartBasis, "START_BASIS_");
     /// What happens to the jobs of a machine that is removed.
     running_jobs(RunningJobs, "RUNNING_JOBS_");
     /// The class of a provider's error.

@@ -46,7 +46,21 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
     let task =
         metrics::latest_or_warn(cluster, has_metrics.then_some(job_id).as_slice()).await.pop();
     warnings.extend(view::metrics::warnings(&task));
-    Ok(view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings))
+    let mut item = view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings);
+    if let Some(attempt) = latest.attempts.iter().max_by_key(|attempt| attempt.allocation_id) {
+        let request = v1::ReadMetricsRequest {
+            job_id,
+            tasks: attempt.tasks,
+            attempt: attempt.attempt,
+            names: vec!["system/*".into()],
+            points_max: 200,
+            ..Default::default()
+        };
+        // Coordinators before 0.6.0 record no metrics.
+        let series = cluster.client.metrics(request).await.unwrap_or_default().series;
+        view::utilization::add(&mut item, attempt, &series);
+    }
+    Ok(item)
 }
 
 /// The state of a word, in any case.
@@ -69,6 +83,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     if spec.notify.is_empty()
         && !is_gang
         && !has_progress
+        && spec.resources.gpu_request().parts() == 0
         && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none())
     {
         return Vec::new();

@@ -176,8 +176,17 @@ impl JobSpec {
     /// the job for a field or a name there that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
-        const SCHEDULING: [&str; 8] =
-            ["name", "workspace", "experiment", "labels", "queue", "pool", "after", "place"];
+        const SCHEDULING: [&str; 9] = [
+            "name",
+            "workspace",
+            "experiment",
+            "labels",
+            "queue",
+            "pool",
+            "after",
+            "place",
+            "preemptible",
+        ];
         let mut fields = self.fields.clone();
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
             *each = Each::left_out();
@@ -193,6 +202,16 @@ impl JobSpec {
             });
         }
         json.to_string()
+    }
+
+    /// The same job with the nodes and resources of an entry of `any_of`, counted from 1.
+    #[must_use]
+    pub fn with_alternative(mut self, position: u8) -> JobSpec {
+        let chosen = usize::from(position).checked_sub(1).and_then(|at| self.any_of.get(at));
+        if let Some(chosen) = chosen.cloned() {
+            (self.fields.nodes, self.fields.resources) = (chosen.nodes, chosen.resources);
+        }
+        self
     }
 
     /// Whether tasks have parameters of their own.

@@ -149,6 +149,10 @@ impl<'n> Rules<'_, '_, 'n> {
         }
         let elastic =
             job.nodes.is_elastic() || job.any_of.iter().any(|shape| shape.nodes.is_elastic());
+        if !job.any_of.is_empty() && (elastic || job.spares.get() > 0) {
+            let fix = "write a fixed number of nodes in each alternative, and no spares";
+            self.conflict("any_of", "any_of cannot be combined with node ranges or spares", fix);
+        }
         if job.regrow_after != REGROW_AFTER && !elastic {
             let fix = "write nodes as a range such as 4..16, or leave regrow_after out";
             self.conflict("regrow_after", "regrow_after applies only to elastic jobs", fix);

@@ -17,7 +17,7 @@ mod jobs;
 mod machines;
 mod members;
 mod nodes;
-mod samples;
+pub(crate) mod samples;
 mod secrets;
 mod services;
 mod shared;

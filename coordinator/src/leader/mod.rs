@@ -7,6 +7,7 @@
 mod autoscaling;
 mod clock;
 mod failure_detection;
+mod idle_gpus;
 mod membership;
 mod planner;
 mod search;
@@ -60,6 +61,7 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
         tasks.spawn("silence", failure_detection::run(Arc::clone(member), id, own.clone()));
         tasks.spawn("services", services::run(Arc::clone(member), own.clone()));
         tasks.spawn("autoscaler", autoscaling::run(Arc::clone(member), own.clone()));
+        tasks.spawn("idle GPUs", idle_gpus::run(Arc::clone(member), own.clone()));
         tasks.spawn("searches", search::run(Arc::clone(member), own.clone()));
         let broken = tokio::select! {
             // A stop ends the parts as well, and is not their fault.

@@ -172,6 +172,7 @@ impl News {
                 | Command::Job(_)
                 | Command::Plan(_)
                 | Command::Portal(_)
+                | Command::Sharing(_)
                 | Command::Report(_) => {}
             }
         }

@@ -2,77 +2,98 @@
 
 use crate::free_nodes::NodeSlots;
 use crate::job_classes::JobClasses;
-use crate::release_order::Releases;
-use std::collections::BTreeSet;
-use yard_common::id::{JobId, NodeId};
-use yard_core::state::{Job, Node, State};
-use yard_core::table::Table;
+use crate::preemption::VictimIndex;
+use crate::timeline::{Timelines, expected_end_ms};
+use crate::topology::Topology;
+use yard_common::id::{AllocationId, NodeId};
+use yard_core::state::State;
 
 /// Indexes of the view of the last round. May be dropped at any time, and used with any view:
-/// only what differs from the last one is looked at again.
+/// only what differs from the last one is indexed again.
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
-    /// The tables that the indexes are of; none before the first round.
-    indexed: Option<IndexedTables>,
+    /// The view that the indexes describe; none before the first round.
+    indexed: Option<Box<State>>,
     pub(crate) slots: NodeSlots,
     pub(crate) job_classes: JobClasses,
-    pub(crate) releases: Releases,
+    pub(crate) timelines: Timelines,
+    pub(crate) topology: Topology,
+    /// Empty unless a queue preempts.
+    pub(crate) victims: VictimIndex,
     /// Nodes whose standing changes as time goes by, without a change of their record.
     time_dependent_nodes: Vec<NodeId>,
-}
-
-#[derive(Clone, Debug)]
-struct IndexedTables {
-    nodes: Table<NodeId, Node>,
-    jobs: Table<JobId, Job>,
 }
 
 impl Cache {
     /// Brings the indexes in line with a view.
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
-        let (nodes, none) = (view.nodes.records(), Table::default());
         let mut changed = std::mem::take(&mut self.time_dependent_nodes);
-        nodes.changed_since(self.indexed.as_ref().map_or(&none, |indexed| &indexed.nodes), |id| {
-            changed.push(id);
-        });
-        if let Some(indexed) = &self.indexed {
-            changed.extend(nodes_with_changed_time_limit(&indexed.jobs, view));
+        match self.indexed.take().filter(|old| has_same_settings(old, view)) {
+            Some(old) => self.update(&old, view, &mut changed),
+            None => {
+                *self = Cache { job_classes: JobClasses::of(view), ..Cache::default() };
+                if preempts(view) {
+                    view.allocations.iter().for_each(|(id, _)| self.victims.insert(view, id));
+                }
+                changed = view.nodes.iter().map(|(id, _)| id).collect();
+            }
         }
         changed.sort_unstable();
         changed.dedup();
         for id in changed {
-            let node = nodes.get(id);
+            let before = self.slots.get(id).copied();
             self.slots.update(view, id, now_ms);
-            let kind = self.slots.get(id).map(|slot| slot.kind);
-            self.releases.replace(view, now_ms, id, kind);
+            let after = self.slots.get(id).copied();
+            self.timelines.update(view, id, after);
+            self.topology.update(view, id, before, after);
+            let node = view.nodes.get(id);
             if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
                 self.time_dependent_nodes.push(id);
             }
         }
-        match &self.indexed {
-            Some(indexed) => self.job_classes.update(&indexed.jobs, &view.jobs),
-            None => self.job_classes = JobClasses::of(view),
+        self.indexed = Some(Box::new(view.clone()));
+    }
+
+    /// Updates the indexes of jobs and attempts, and collects the nodes to update.
+    fn update(&mut self, old: &State, view: &State, nodes: &mut Vec<NodeId>) {
+        view.nodes.records().changed_since(old.nodes.records(), |id| nodes.push(id));
+        let mut attempts: Vec<AllocationId> = Vec::new();
+        view.allocations.changed_since(&old.allocations, |id| attempts.push(id));
+        view.jobs.changed_since(&old.jobs, |id| {
+            let (before, after) = (old.jobs.get(id), view.jobs.get(id));
+            self.job_classes.update(id, before, after);
+            if let Some((before, after)) = before.zip(after)
+                && before.revision != after.revision
+            {
+                attempts.extend(after.tasks.iter().filter_map(|(_, it)| it.phase.allocation()));
+            }
+        });
+        let preempts = preempts(view);
+        for id in attempts {
+            let end = |state: &State| {
+                let held = state.allocations.get(id)?;
+                Some((expected_end_ms(&state.jobs[held.job], held), held.cause.is_some()))
+            };
+            if let Some(held) = view.allocations.get(id).filter(|_| end(old) != end(view)) {
+                nodes.extend(held.nodes());
+            }
+            if preempts {
+                self.victims.remove(old, id);
+                self.victims.insert(view, id);
+            }
         }
-        self.indexed = Some(IndexedTables { nodes: nodes.clone(), jobs: view.jobs.clone() });
     }
 }
 
-/// The nodes of jobs whose time limit was changed: they will be empty at another time.
-fn nodes_with_changed_time_limit(before: &Table<JobId, Job>, view: &State) -> Vec<NodeId> {
-    let mut jobs = BTreeSet::new();
-    view.jobs.changed_since(before, |id| {
-        let limit_in = |jobs: &Table<JobId, Job>| jobs.get(id).map(|job| job.plan.time_limit_ms);
-        if limit_in(before).is_some_and(|old| limit_in(&view.jobs).is_some_and(|new| new != old)) {
-            jobs.insert(id);
-        }
-    });
-    if jobs.is_empty() {
-        return Vec::new();
-    }
-    let held = view.allocations.iter().filter(|(_, held)| jobs.contains(&held.job));
-    let nodes = held.flat_map(|(_, held)| {
-        let spares = held.spares().iter().map(|spare| spare.node);
-        held.shares.iter().map(|share| share.node).chain(spares)
-    });
-    nodes.collect()
+fn preempts(view: &State) -> bool {
+    view.queues.iter().any(|(_, queue)| queue.set.policy().preempts)
+}
+
+/// Whether nothing has changed that all indexes depend on.
+fn has_same_settings(old: &State, new: &State) -> bool {
+    let mut queues = old.queues.iter().filter_map(|(id, it)| Some((it, new.queues.get(id)?)));
+    queues.all(|(old, new)| old.set.preemptible == new.set.preemptible)
+        && preempts(old) == preempts(new)
+        && old.sharing.settings.topology == new.sharing.settings.topology
+        && old.sharing.reservations.iter().eq(new.sharing.reservations.iter())
 }

@@ -4,6 +4,7 @@ use crate::free_nodes::{FreeKey, NodeKind};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
+use yard_core::fit::Demand;
 
 /// Walks the open nodes of some kinds from the fullest to the emptiest, over those that are too
 /// full by leaps.
@@ -30,6 +31,16 @@ pub(crate) struct MinimumFree {
     pub(crate) gpu_parts: u64,
     /// In thousandths.
     pub(crate) cpu_milli: u64,
+}
+
+impl MinimumFree {
+    pub(crate) fn of(demand: &Demand<'_>) -> MinimumFree {
+        MinimumFree { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli }
+    }
+
+    pub(crate) fn fits(&self, free: &FreeKey) -> bool {
+        self.gpu_parts <= free.gpu_parts && self.cpu_milli <= free.cpu_milli
+    }
 }
 
 impl<'s> Candidates<'s> {

@@ -6,29 +6,29 @@
 //! planned? if everything else were gone?* So an explanation cannot disagree with what
 //! [`plan`](crate::plan) does.
 
-use crate::cache::Cache;
-use crate::job_classes::{ClassKey, Turn};
-use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::repair::Shortage;
-use crate::round::{Round, StopReason};
-use crate::{Budget, Policy, PoolWait};
+use crate::round::StopReason;
+use crate::{Policy, PoolWait};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
-use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex, TaskRange};
+use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex};
 use yard_common::state::TaskState;
 use yard_common::{Amounts, PendingReason};
-use yard_core::command::{Lack, ShareChoice};
+use yard_core::command::Lack;
 use yard_core::fit::{FreeResources, Unfit};
-use yard_core::state::{Excess, Failures, Job, Phase, State, pending_of};
+use yard_core::state::{Excess, Failures, Job, Phase, State};
 
+mod dry_run;
 mod incapable;
 mod machines;
 mod numbers;
 mod repair;
+mod start;
 mod what_if;
 
 pub use incapable::Incapable;
 pub use repair::RepairNumbers;
+pub use start::{Basis, Start};
 
 /// Nodes that are named of those that something is to be done about; the rest would not be read.
 const NODES_MAX: usize = 16;
@@ -46,6 +46,8 @@ pub struct Explanation {
     pub constraints: Vec<Constraint>,
     /// Changes that would let it start at once, each on its own.
     pub changes: Vec<Change>,
+    /// Where and when it is expected to start; none unless it only waits for resources.
+    pub start: Option<Start>,
 }
 
 impl Explanation {
@@ -120,6 +122,8 @@ pub enum Constraint {
     Repair(RepairNumbers),
     /// The machines of managed pools that it waits for, or why the pools order none.
     Machines(Vec<PoolWait>),
+    /// Reservations of other workspaces, each with the number of its nodes that it could use.
+    Reserved(Vec<(Box<str>, u32)>),
     /// Where it stands in its queue.
     Position {
         /// Its queue.
@@ -208,6 +212,8 @@ pub enum Change {
     Release,
     /// To open its queue.
     OpenQueue,
+    /// A shorter time limit, in milliseconds, with which it is backfilled.
+    TimeLimit(u64),
 }
 
 /// Why a task waits; nothing if there is no such task.
@@ -223,6 +229,7 @@ pub fn explain(
     let phase = record.tasks.get(task)?.phase;
     let mut constraints = own_constraints(view, record, task, phase);
     let mut changes = Vec::new();
+    let mut start = None;
     let task_id = TaskId { job, index: task };
     let mut outlook = match constraints.first() {
         Some(first) => Outlook::Waits(first.reason()),
@@ -232,6 +239,7 @@ pub fn explain(
         let dry_run = DryRun { view, now_ms, policy, task: task_id };
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
+        start.clone_from(&result.start);
         if outlook != Outlook::Starts {
             constraints = dry_run.constraints(&result, outlook);
             changes = dry_run.changes(&result);
@@ -245,7 +253,7 @@ pub fn explain(
         constraints.extend(incapable::lacking(view, record));
         constraints.extend(avoided(record, task, now_ms));
     }
-    Some(Explanation { task: task_id, state: phase.state(), outlook, constraints, changes })
+    Some(Explanation { task: task_id, state: phase.state(), outlook, constraints, changes, start })
 }
 
 /// Where attempts of a job failed, so that a task goes elsewhere if it can.
@@ -258,28 +266,6 @@ fn avoided(job: &Job, task: TaskIndex, now_ms: u64) -> Option<Constraint> {
     });
     let nodes: Vec<_> = nodes.collect();
     (!nodes.is_empty()).then_some(Constraint::Avoids(nodes))
-}
-
-/// The nodes that are not `claimed` whole, and on which a task lacks room next to the shares of
-/// gangs in backoff. Releases these shares, which are not in use.
-fn reserved_ahead(
-    round: &mut Round<'_>,
-    request: &PlacementRequest<'_>,
-    options: &[PoolOption<'_>],
-    claimed: &BTreeMap<NodeId, JobId>,
-) -> BTreeMap<NodeId, JobId> {
-    if round.claims.gangs.is_empty() {
-        return BTreeMap::new();
-    }
-    let mut usable = round.with_room(request, options);
-    // Several groups may need to share a node that has room for only one of them.
-    let is_single_group = request.shape.groups.len() == 1;
-    let has_slot = |node: &NodeId| round.used_nodes.get(node).is_none_or(|it| it.slots_left > 0);
-    usable.retain(|node| is_single_group && has_slot(node));
-    round.release_reserved_shares();
-    let gangs = round.claims.gangs.iter();
-    let nodes = gangs.flat_map(|gang| gang.shares.iter().map(|share| (share.node, gang.job)));
-    nodes.filter(|(node, _)| !usable.contains(node) && !claimed.contains_key(node)).collect()
 }
 
 /// What keeps a task out of the order of its queue, or its queue from starting it.
@@ -349,6 +335,7 @@ impl Constraint {
             | Constraint::Avoids(_)
             | Constraint::Repair(_)
             | Constraint::Machines(_)
+            | Constraint::Reserved(_)
             | Constraint::Position { .. } => PendingReason::Resources,
         }
     }
@@ -377,6 +364,9 @@ struct DryRunResult {
     granted: Vec<GrantedShare>,
     /// What it lacks, if it is being repaired.
     shortage: Option<Shortage>,
+    start: Option<Start>,
+    /// The starts of the holds ahead of it.
+    gaps_ms: Vec<u64>,
 }
 
 /// A share that the dry run placed.
@@ -387,57 +377,6 @@ struct GrantedShare {
 }
 
 impl DryRun<'_> {
-    /// Runs a round up to and with the turn of the task's job.
-    fn run(&self) -> DryRunResult {
-        let mut cache = Cache::default();
-        cache.refresh(self.view, self.now_ms);
-        let mut round = Round::new(&cache, self.view, self.now_ms, self.policy, Budget::UNLIMITED);
-        let (id, job) = (self.task.job, &self.view.jobs[self.task.job]);
-        let is_repair = self.view.repairs.contains(&self.task);
-        let considered = match is_repair {
-            true => round.repair_all().is_ok(),
-            false => round.run(Some(Turn::of(self.view, id, job))),
-        };
-        let mut claimed = self.kept_ahead(&round.claims);
-        let shares = round.placements.iter().flat_map(|placement| {
-            let grant = |share: &ShareChoice| GrantedShare {
-                node: share.node,
-                job: placement.job,
-                gpu_parts: share.gpus.total_parts(),
-            };
-            placement.shares.iter().map(grant)
-        });
-        let granted = shares.collect();
-        // A plan that is full before its turn: the next one goes on with it.
-        let shortage = round.shortages.remove(&self.task);
-        let mut stop = shortage.as_ref().map(|shortage| shortage.stop);
-        let class = ClassKey::of(job);
-        let cut = !considered
-            || !is_repair
-                && match round.schedule_job(id, &class) {
-                    Ok(found) => {
-                        stop = found;
-                        false
-                    }
-                    Err(_) => true,
-                };
-        let request =
-            PlacementRequest::new(self.view, &class, self.now_ms).with_needs(self.view, job);
-        let options =
-            request.options(self.view, &round.free_nodes.kinds, &round.quota_used).options;
-        let reserved = reserved_ahead(&mut round, &request, &options, &claimed);
-        claimed.extend(reserved);
-        // What is full anyway is not what keeps it back.
-        let with_room = round.with_room(&request, &options);
-        claimed.retain(|node, _| with_room.contains(node));
-        let mine = round.placements.iter().filter(|placement| placement.job == id);
-        let has = |range: &TaskRange| range.contains(self.task.index);
-        let starts = cut || mine.clone().any(|placement| placement.tasks.iter().any(has));
-        let placed = u32::try_from(mine.count()).unwrap_or(u32::MAX);
-        let rooms = round.used_nodes.iter().map(|(id, used)| (*id, used.room.clone())).collect();
-        DryRunResult { starts, stop, placed, claimed, rooms, granted, shortage }
-    }
-
     /// The one thing of its own that keeps a task back, if it would start without it.
     fn own_change(self, constraints: &[Constraint]) -> Option<Change> {
         let (change, world) = match constraints {
@@ -472,7 +411,9 @@ impl DryRunResult {
             Some(StopReason::Limit(excess)) => excess.reason,
             Some(StopReason::Kept(_)) if what_if::ever_starts(dry_run) => PendingReason::Priority,
             Some(StopReason::Kept(_)) => PendingReason::Unsatisfiable,
-            Some(StopReason::NoRoom | StopReason::Behind) | None => self.node_reason(dry_run),
+            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) | None => {
+                self.node_reason(dry_run)
+            }
         })
     }
 
@@ -507,7 +448,7 @@ impl DryRun<'_> {
             }
             Some(StopReason::Limit(excess)) => vec![Constraint::Limit(excess)],
             Some(StopReason::Kept(job)) => vec![Constraint::Claimed(vec![(job, 0)])],
-            Some(StopReason::NoRoom | StopReason::Behind) | None => {
+            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) | None => {
                 self.node_constraints(result, outlook)
             }
         };
@@ -516,10 +457,7 @@ impl DryRun<'_> {
             found.insert(0, Constraint::Repair(repair));
             return found;
         }
-        let pending = pending_of(&self.view.pending, job.queue);
-        let ahead = pending.take_while(|other| *other != self.task.job).count();
-        let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
-        found.push(Constraint::Position { queue: job.queue, ahead });
+        found.push(Constraint::Position { queue: job.queue, ahead: self.jobs_ahead() });
         found
     }
 
@@ -533,10 +471,11 @@ impl DryRun<'_> {
         let claimed = (!claimed.is_empty()).then_some(Constraint::Claimed(claimed));
         let holders = self.holders(result);
         let held = (!holders.is_empty()).then_some(Constraint::HeldBy(holders));
-        let mut found: Vec<_> = [self.in_doubt(), claimed, Some(nodes), self.cordoned(), held]
-            .into_iter()
-            .flatten()
-            .collect();
+        let mut found: Vec<_> =
+            [self.in_doubt(), claimed, self.reserved(), Some(nodes), self.cordoned(), held]
+                .into_iter()
+                .flatten()
+                .collect();
         // A stable sort keeps the rest in order behind what the reason names.
         found.sort_by_key(|constraint| Outlook::Waits(constraint.reason()) != outlook);
         found

@@ -11,7 +11,8 @@ use yard_common::gpu::{GpuCount, GpuDevice};
 use yard_common::id::{NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
-use yard_core::fit::Demand;
+use yard_core::fit::{Demand, FreeResources};
+use yard_core::sharing::Window;
 use yard_core::state::{Node, State};
 use yard_core::table::Ordered;
 
@@ -27,6 +28,11 @@ pub(crate) struct FreeKey {
 }
 
 impl FreeKey {
+    pub(crate) fn of_room(id: NodeId, room: &FreeResources) -> FreeKey {
+        let gpu_parts = room.parts.iter().copied().map(u64::from).sum();
+        FreeKey { gpu_parts, cpu_milli: room.amounts.cpu_milli, node: id }
+    }
+
     /// What is free on a node as it is in the view.
     pub(crate) fn of(id: NodeId, node: &Node) -> FreeKey {
         let parts = (0..node.facts.devices.len()).map(|at| u64::from(node.free_parts(at)));
@@ -41,11 +47,13 @@ pub(crate) struct NodeKind {
     pub(crate) zone: Zone,
     /// From when on nothing may run there.
     pub(crate) drain_ms: Option<u64>,
+    /// The periods in which its nodes are reserved.
+    pub(crate) reserved: Vec<Window>,
     /// Healthy GPUs, their identities blanked.
     pub(crate) gpus: Vec<GpuDevice>,
     /// Nodes that run tasks: those in `open`, and those that are away for some minutes at most.
     pub(crate) members: Ordered<NodeId, ()>,
-    /// Nodes that take tasks now and are claimed by nobody.
+    /// Nodes that take tasks now, by what is free and not held.
     pub(crate) open: Ordered<FreeKey, ()>,
 }
 
@@ -76,20 +84,21 @@ impl NodeKind {
         }
     }
 
-    fn is_of(&self, node: &Node, zone: &Zone, drain_ms: Option<u64>) -> bool {
+    fn is_of(&self, node: &Node, zone: &Zone, reserved: &[Window]) -> bool {
         let alike = |(a, b): (&GpuDevice, &GpuDevice)| {
             (&a.model, a.memory, a.mig) == (&b.model, b.memory, b.mig)
         };
         self.pool == node.pool
             && self.zone == *zone
-            && self.drain_ms == drain_ms
+            && self.drain_ms == node.drain_ms()
+            && self.reserved == reserved
             && node.healthy().count() == self.gpus.len()
             && self.gpus.iter().zip(node.healthy().map(|(_, device)| device)).all(alike)
     }
 }
 
 /// Where a node is kept.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSlot {
     pub(crate) kind: usize,
     pub(crate) free: FreeKey,
@@ -97,16 +106,11 @@ pub(crate) struct NodeSlot {
     pub(crate) left: Amounts,
 }
 
-/// All nodes that take tasks now or within minutes. Cloned in almost no time.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FreeNodes {
-    pub(crate) kinds: Vec<NodeKind>,
-}
-
 /// Free nodes, and where each node is among them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeSlots {
-    pub(crate) free_nodes: FreeNodes,
+    /// All nodes that take tasks now or within minutes.
+    pub(crate) kinds: Vec<NodeKind>,
     slots: NodeMap<NodeSlot>,
 }
 
@@ -120,16 +124,16 @@ impl NodeSlots {
         let node = view.nodes.get(id);
         let before = self.slots.get(id).copied();
         if let Some(slot) = before {
-            let kind = &mut self.free_nodes.kinds[slot.kind];
+            let kind = &mut self.kinds[slot.kind];
             kind.members.remove(&id);
             kind.open.remove(&slot.free);
         }
         let after = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
-            let drain_ms = node.drain_ms();
-            let kind = self.kind_of(node, zone_of(view, node), drain_ms);
+            let reserved = view.reservations_of(id).map(|one| one.window).collect();
+            let kind = self.kind_of(node, zone_of(view, node), reserved);
             let free = FreeKey::of(id, node);
             let slot = NodeSlot { kind, free, left: node.free() };
-            let kind = &mut self.free_nodes.kinds[kind];
+            let kind = &mut self.kinds[kind];
             kind.members.insert(id, ());
             if takes_tasks(node, now_ms) {
                 kind.open.insert(free, ());
@@ -139,16 +143,17 @@ impl NodeSlots {
         self.slots.set(id, after);
     }
 
-    fn kind_of(&mut self, node: &Node, zone: Zone, drain_ms: Option<u64>) -> usize {
-        let kinds = &mut self.free_nodes.kinds;
-        if let Some(kind) = kinds.iter().position(|kind| kind.is_of(node, &zone, drain_ms)) {
+    fn kind_of(&mut self, node: &Node, zone: Zone, reserved: Vec<Window>) -> usize {
+        let kinds = &mut self.kinds;
+        if let Some(kind) = kinds.iter().position(|kind| kind.is_of(node, &zone, &reserved)) {
             return kind;
         }
         let blank = |device: &GpuDevice| GpuDevice { uuid: String::new(), ..device.clone() };
         let kind = NodeKind {
             pool: node.pool,
             zone,
-            drain_ms,
+            drain_ms: node.drain_ms(),
+            reserved,
             gpus: node.healthy().map(|(_, device)| blank(device)).collect(),
             members: Ordered::default(),
             open: Ordered::default(),

@@ -13,7 +13,7 @@ pub(crate) struct NodeOffer<'r> {
 }
 
 impl NodeOffer<'_> {
-    fn parts(&self, position: usize) -> u16 {
+    pub(crate) fn parts(&self, position: usize) -> u16 {
         match self.room {
             Some(room) => room.parts[position],
             None => self.node.free_parts(position),
@@ -38,6 +38,32 @@ impl NodeOffer<'_> {
         self.grant(demand, model)
     }
 
+    /// The same, with the preferred whole GPUs first.
+    pub(crate) fn take_preferring(
+        &self,
+        demand: &Demand<'_>,
+        model: Option<&str>,
+        is_preferred: impl Fn(usize) -> bool,
+    ) -> Option<GpuGrant> {
+        let any = self.take(demand, model)?;
+        if demand.exclusive || any.parts != GPU_PARTS || any.devices.positions().all(&is_preferred)
+        {
+            return Some(any);
+        }
+        let whole = self.fitting(demand, model).filter(|at| self.parts(*at) == GPU_PARTS);
+        let mut whole: Vec<usize> = whole.collect();
+        whole.sort_by_key(|at| !is_preferred(*at));
+        Some(GpuGrant::whole(whole.into_iter().take(any.devices.len() as usize).collect()))
+    }
+
+    /// The positions of the healthy GPUs that a share accepts.
+    fn fitting(&self, demand: &Demand<'_>, model: Option<&str>) -> impl Iterator<Item = usize> {
+        let fitting = self.node.healthy().filter(move |(_, device)| {
+            demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
+        });
+        fitting.map(|(position, _)| position)
+    }
+
     /// How many shares fit, about: parts of GPUs are added up over devices.
     pub(crate) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.take(demand, model).is_none() {
@@ -57,10 +83,7 @@ impl NodeOffer<'_> {
     }
 
     fn grant(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let fitting = self.node.healthy().filter(|(_, device)| {
-            demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
-        });
-        let mut positions = fitting.map(|(position, _)| position);
+        let mut positions = self.fitting(demand, model);
         match demand.gpus.count {
             GpuCount::None => Some(GpuGrant::NONE),
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => {

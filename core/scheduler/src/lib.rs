@@ -3,19 +3,16 @@
 //! [`plan`] is a pure function of a view of the state. It changes nothing: what it returns becomes
 //! real only when the plan is committed, and apply checks each placement again.
 //!
-//! - **Order.** Queues by priority; jobs of queues of equal priority together, by their own
-//!   priority, then as submitted. A task that would start if only others ended *claims* as many
-//!   nodes as it needs, those that it will have first, for the rest of the round: nothing behind
-//!   it is placed there. With them it claims its share of limits, and the first that a limit stops
-//!   claims what comes free of that limit. What waits for its own array, or for nodes that are lost
-//!   or drained, claims nothing, since no end of another task would help it.
-//! - **Backoff.** A gang that waits for its next attempt and fits now reserves only its shares, and
-//!   leaves the rest of those nodes to others (module `backoff`).
-//! - **Repairs.** A gang that lost nodes comes before all queues, for some minutes, and keeps the
-//!   nodes that it has left (module `repair`). Attempts that run get spares, and grow, from what is
-//!   left at the end of a round (module `more_nodes`).
-//! - **Packing.** The smallest room that fits, so that whole nodes and whole groups of GPUs stay
-//!   free for gangs. A gang is placed whole or not at all.
+//! - **A round** (`round`) gives jobs their turns (`turn`) in one order of precedence (`order`). The
+//!   node selector (`select`) answers where a task fits: now, earliest, or without some victims.
+//! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
+//!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
+//! - **Preemption** (`preemption`) stores its holds in the state, since they outlive the round.
+//! - **Repairs.** A gang that lost nodes comes before all queues, and holds its shares of the
+//!   surviving nodes (`repair`). Running attempts get spares, and grow, from what is left at the
+//!   end of a round (`more_nodes`).
+//! - **Packing.** A gang is placed whole, in the tightest domain (`topology`) and on the fullest
+//!   nodes that fit, in one of its shapes (`alternatives`). Its tasks are chosen last (`assign`).
 //! - **Locality.** A node that has what a job would copy goes before one that fits better, but for
 //!   machines that would stay wholly free (module `savings`).
 //! - **Cost.** Pending jobs that are alike are one class (module `job_classes`), and nodes of one
@@ -31,41 +28,50 @@
 //! `yard-core`, this crate has no clock, randomness, threads or I/O; `core/clippy.toml` applies.
 #![forbid(unsafe_code)]
 
-mod backoff;
+mod alternatives;
+mod assign;
+mod backfill;
 mod cache;
 mod candidates;
 mod chains;
-mod claim;
 mod explain;
 mod free_nodes;
-mod gang_placement;
 mod gpus;
 mod growth;
+mod hold;
 mod job_classes;
+mod ledger;
 mod limits;
 mod lint;
 mod more_nodes;
 mod node_map;
+mod order;
 mod placement_request;
-mod release_order;
+mod preemption;
+mod quota;
 mod repair;
 mod round;
 mod savings;
+mod select;
+mod timeline;
+mod topology;
+mod turn;
 mod zones;
 
 pub use cache::Cache;
 pub use explain::{
-    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
-    RepairNumbers, explain,
+    Avoided, Basis, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
+    RepairNumbers, Start, explain,
 };
 pub use growth::{Forecast, Misfit, NewMachines, PoolWait, WaitCause, could_provide, forecast};
+pub use hold::{HeldShare, Hold, HoldKind};
 pub use lint::{Rule, Violation, lint};
 
-use crate::limits::{CHAIN_TASKS_MAX, CLAIMS_MAX};
+use crate::limits::CHAIN_TASKS_MAX;
 use round::Round;
-use std::collections::BTreeMap;
-use yard_common::id::{JobId, NodeId, TaskId};
-use yard_core::command::{Plan, ShareChoice};
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::JobId;
+use yard_core::command::Plan;
 use yard_core::locality::Locality;
 use yard_core::state::{HoldingKey, State};
 
@@ -77,9 +83,10 @@ mod tests;
 pub struct Policy {
     /// Tasks of one chain at most, 1 to `CHAIN_TASKS_MAX`; 1: no chains.
     pub chain_max: u32,
-    /// Waiting tasks that choose the nodes that they keep. The next one keeps all that it could
-    /// use.
-    pub claims_max: u32,
+    /// How victims are chosen.
+    pub victims: VictimChoice,
+    /// Where the previous round stopped, if its budget ran out.
+    pub cursor: Cursor,
     /// Which nodes have what jobs would otherwise copy there.
     pub locality: Locality,
 }
@@ -87,9 +94,28 @@ pub struct Policy {
 impl Default for Policy {
     fn default() -> Self {
         let locality = Locality::default();
-        Policy { chain_max: CHAIN_TASKS_MAX, claims_max: CLAIMS_MAX, locality }
+        Policy {
+            chain_max: CHAIN_TASKS_MAX,
+            victims: VictimChoice::LeastLostWork,
+            cursor: Cursor::default(),
+            locality,
+        }
     }
 }
+
+/// Which attempts are preempted first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VictimChoice {
+    /// Those that lose the least work since their last checkpoint.
+    LeastLostWork,
+    /// Those that started last: the baseline of the benchmarks.
+    Newest,
+}
+
+/// The job classes for which rounds found nothing before their budget ran out. The next round skips
+/// them, so that every job is reached in the end.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cursor(BTreeSet<job_classes::ClassKey>);
 
 /// Work that a round may do: jobs looked at, and nodes looked at for them. A count and not a
 /// time, so that a round is the same on every machine; the caller knows what a unit takes.
@@ -103,7 +129,7 @@ impl Budget {
 
 /// What a round decided.
 #[must_use]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Planned {
     /// The plan.
     pub plan: Plan,
@@ -112,28 +138,19 @@ pub struct Planned {
     pub complete: bool,
     /// What is kept for waiting jobs.
     pub claims: Claims,
+    /// The cursor for the next round.
+    pub cursor: Cursor,
+    /// When aging or a minimum run time may change the plan, in `cluster_ms`.
+    pub wake_ms: Option<u64>,
 }
 
 /// What is kept for waiting jobs, from all behind them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
-    /// Nodes: nothing is placed there.
-    pub nodes: BTreeMap<NodeId, JobId>,
-    /// Those of them that are kept for repairs, and so from all queues.
-    pub repairs: BTreeMap<NodeId, TaskId>,
+    /// Resources, in the order in which they were held.
+    pub holds: Vec<Hold>,
     /// Limits: what comes free of them, up to what the job needs.
     pub limits: BTreeMap<HoldingKey, JobId>,
-    /// Shares for gangs in backoff, in the order of their jobs. The rest of these nodes is open.
-    pub gangs: Vec<ReservedGang>,
-}
-
-/// Free resources that are kept for one task in backoff.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReservedGang {
-    /// The job.
-    pub job: JobId,
-    /// The shares of its smallest gang, group by group.
-    pub shares: Vec<ShareChoice>,
 }
 
 /// Decides what starts now, and where.
@@ -145,8 +162,12 @@ pub fn plan(
     budget: Budget,
 ) -> Planned {
     cache.refresh(view, now_ms);
-    let mut round = Round::new(cache, view, now_ms, policy, budget);
-    let complete = round.run(None) && round.add_nodes().is_ok();
-    let (plan, claims) = round.finish();
-    Planned { plan, complete, claims }
+    let mut round = Round::new(cache, view, now_ms, policy, budget, None);
+    round.resume_preemptions();
+    round.repair_all();
+    let complete = round.run_queues() == turn::TurnEnd::Done;
+    if complete {
+        round.add_nodes();
+    }
+    round.finish(complete)
 }

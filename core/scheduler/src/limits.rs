@@ -2,11 +2,21 @@
 
 pub(crate) use yard_common::limits::*;
 
-// --- Members ---------------------------------------------------------------------------------
+// --- Holds and preemption --------------------------------------------------------------------
 
-/// Waiting tasks that choose the nodes that they keep from those behind them, in one round of the
-/// scheduler. The next one keeps all that it could use.
-pub(crate) const CLAIMS_MAX: u32 = 256;
+/// The wait after which the hold of the first job in line extends to one more node, if its start is
+/// unknown.
+pub(crate) const HOLD_EXTENSION_MS: u64 = 30_000;
+/// The nodes that such a hold extends to at most.
+pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
+/// The best-fitting nodes among which a task chooses the one where it strands the fewest GPUs.
+pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
+/// How many more nodes than it needs a preempting task compares.
+pub(crate) const VICTIM_SAMPLE_NODES: usize = 64;
+/// The nodes that all searches for victims price in one round. Later tasks only get holds.
+pub(crate) const VICTIM_NODES_MAX: usize = 50_000;
+/// The work that a restart is assumed to cost a victim, in addition to its unsaved work.
+pub(crate) const RESTART_COST_MS: u64 = 60_000;
 
 // --- Cache -----------------------------------------------------------------------------------
 

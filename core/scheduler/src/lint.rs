@@ -4,8 +4,9 @@
 //! line, no cache. Tests and the simulator hold each plan against it.
 
 use crate::chains::chain_max;
+use crate::timeline::{Moment, Release};
 use crate::zones::{needs_one_zone, zone_of};
-use crate::{Claims, Planned, Policy};
+use crate::{Claims, Hold, HoldKind, Planned, Policy};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
@@ -21,6 +22,7 @@ use yard_core::state::{Excess, Holding, HoldingKey, Holdings, Job, Node, Phase, 
 
 mod capacity;
 mod copies;
+mod holds;
 mod repairs;
 mod waiting;
 
@@ -56,7 +58,7 @@ pub enum Rule {
     Apart,
     /// A node cannot take its share.
     Unfit(NodeId, Unfit),
-    /// A node that a job ahead keeps.
+    /// It takes resources of a node that a job ahead holds.
     Overtakes(NodeId, JobId),
     /// It keeps too few nodes to start ever, or more than it needs.
     Keeps(usize),
@@ -72,22 +74,32 @@ pub enum Rule {
     CapacityOrder(NodeId),
     /// It is being repaired, and neither uses nor keeps this node, which it has left.
     Abandons(NodeId),
+    /// It uses a node during another workspace's reservation.
+    Reserved(NodeId),
 }
 
 /// Every rule that a plan breaks; nothing for a legal one.
 #[must_use]
 pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Vec<Violation> {
     let placements = &planned.plan.placements;
+    let switched =
+        planned.plan.decisions.as_ref().map(|it| view.with_alternatives(&it.alternatives));
+    let view = switched.as_ref().unwrap_or(view);
     let mut check = Linter::new(view, now_ms, policy, planned);
     if let Some(last) = placements.get(PLAN_PLACEMENTS_MAX) {
         check.report(last.job, Rule::TooMany(placements.len()));
     }
     let order = check.order();
     check.turns = order.iter().enumerate().map(|(at, job)| (*job, at)).collect();
+    if !check.has_fixed_order(&order) {
+        check.check_in_plan_order(planned, &order);
+        return check.violations;
+    }
     let repaired = placements.iter().take_while(|one| check.repair_of(one).is_some()).count();
     let (repaired, placements) = placements.split_at(repaired);
     check.check_repairs(repaired, planned.complete);
     check.placements = placements;
+    check.activate(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
     let place = |job: JobId| order.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
         if place(pair[0].job) > place(pair[1].job) {
@@ -113,9 +125,11 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
         }
         let left = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
         if at < considered && left > 0 && !check.is_throttled(job, placed) {
-            check.check_waiting(*id, job, left);
+            check.check_waiting(*id, job);
         }
-        check.check_reserved_gangs(*id, job);
+        check.activate(|hold| {
+            hold.job == *id && matches!(hold.kind, HoldKind::Waiting | HoldKind::Extension)
+        });
     }
     planned.plan.more_nodes.iter().flatten().for_each(|more| check.check_more_nodes(more));
     check.check_claimants();
@@ -142,6 +156,8 @@ struct Linter<'a> {
     holdings: Holdings,
     claimants: Vec<Claimant>,
     violations: Vec<Violation>,
+    /// The holds that precede the next placement.
+    holds: Vec<&'a Hold>,
 }
 
 /// A node after the placements that were checked so far.
@@ -149,6 +165,7 @@ struct Linter<'a> {
 struct NodeRoom {
     free: FreeResources,
     new_allocations: usize,
+    placed: Vec<Release>,
 }
 
 /// A waiting job that claims nodes.
@@ -170,6 +187,7 @@ impl<'a> Linter<'a> {
             rooms: BTreeMap::new(),
             holdings: view.holdings.clone(),
             claimants: Vec::new(),
+            holds: Vec::new(),
             violations: Vec::new(),
         }
     }
@@ -200,12 +218,6 @@ impl<'a> Linter<'a> {
         max.is_some_and(|max| job.allocations as usize + placed >= max as usize)
     }
 
-    /// The job before another that keeps a node from it.
-    fn claimed_ahead_by(&self, id: JobId, node: NodeId) -> Option<JobId> {
-        let ahead = *self.claims.nodes.get(&node)?;
-        (self.claims.repairs.contains_key(&node) || self.is_before(ahead, id)).then_some(ahead)
-    }
-
     fn is_before(&self, ahead: JobId, id: JobId) -> bool {
         self.turns.get(&ahead) < self.turns.get(&id)
     }
@@ -219,10 +231,11 @@ impl<'a> Linter<'a> {
     }
 
     fn room(&self, id: NodeId, node: &Node) -> NodeRoom {
-        self.rooms
-            .get(&id)
-            .cloned()
-            .unwrap_or_else(|| NodeRoom { free: FreeResources::of(node), new_allocations: 0 })
+        self.rooms.get(&id).cloned().unwrap_or_else(|| NodeRoom {
+            free: FreeResources::of(node),
+            new_allocations: 0,
+            placed: Vec::new(),
+        })
     }
 
     /// Whether a node takes one more allocation, apart from what is free.
@@ -248,39 +261,17 @@ impl<'a> Linter<'a> {
         }
         self.check_tasks(job, placement, taken);
         let repair = self.repair_of(placement).map(|(task, _)| task);
-        if repair.is_none() {
+        if repair.is_none() && self.view.preemptions_for(id).next().is_none() {
             self.check_locality(job, placement);
             self.check_capacity_order(job, placement);
         }
         let mut holding = Holding { tasks: 1, ..Holding::default() };
         let mut gang_nodes = BTreeSet::new();
         for share in &placement.shares {
-            let is_ahead =
-                |_: &JobId| repair.is_none_or(|it| self.is_reserved_before(it, share.node));
-            if let Some(ahead) = self.claimed_ahead_by(id, share.node).filter(is_ahead) {
-                self.report(id, Rule::Overtakes(share.node, ahead));
-            }
             self.check_share(id, job, share, gang_nodes.insert(share.node), &mut holding);
         }
         self.check_gang(shape, placement);
         self.charge_quota(id, job, &holding);
-    }
-
-    /// Takes the shares that a job reserves from their nodes, so that no later job may use them.
-    fn check_reserved_gangs(&mut self, id: JobId, job: &Job) {
-        let (claims, wanted) = (self.claims, self.shape(job).nodes_min() as usize);
-        for (nth, gang) in claims.gangs.iter().filter(|gang| gang.job == id).enumerate() {
-            if nth >= gang_tasks_in_backoff(job) as usize || gang.shares.len() != wanted {
-                self.report(id, Rule::Keeps(gang.shares.len()));
-            }
-            let mut nodes = BTreeSet::new();
-            for share in &gang.shares {
-                if let Some(ahead) = self.claimed_ahead_by(id, share.node) {
-                    self.report(id, Rule::Overtakes(share.node, ahead));
-                }
-                self.check_share(id, job, share, nodes.insert(share.node), &mut Holding::default());
-            }
-        }
     }
 
     /// Takes a share from its node, and adds it to what its gang holds. `first`: whether it is the
@@ -299,6 +290,14 @@ impl<'a> Linter<'a> {
         let shape = self.shape(job);
         let demand = self.demand(shape, usize::from(share.group), node.pool);
         let pools = &self.view.queues[job.queue].set.pools;
+        if let Some(ahead) = self.held_by(share.node)
+            && self.unheld(job, share.node).take(&demand, node, &share.gpus).is_err()
+        {
+            self.report(id, Rule::Overtakes(share.node, ahead));
+        }
+        if self.view.reserved_against(job, share.node, self.now_ms).is_some() {
+            self.report(id, Rule::Reserved(share.node));
+        }
         let mut room = self.room(share.node, node);
         let open = if first { self.open(share.node, node, job) } else { Ok(()) };
         let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
@@ -312,6 +311,16 @@ impl<'a> Linter<'a> {
             return self.report(id, Rule::Unfit(share.node, why));
         }
         room.new_allocations += usize::from(first);
+        let allocation = self.view.allocations.next_id();
+        let (moment, amounts) =
+            (Moment::end(self.release_ms(job), allocation), demand.amounts_on(node));
+        room.placed.push(Release {
+            moment,
+            allocation,
+            is_stopping: false,
+            amounts,
+            gpus: share.gpus,
+        });
         self.rooms.insert(share.node, room);
         let sum = holding.amounts.checked_add(&demand.amounts_on(node));
         holding.amounts = sum.unwrap_or(Amounts::ZERO);
@@ -352,7 +361,12 @@ impl<'a> Linter<'a> {
             let distinct: BTreeSet<_> = nodes.iter().collect();
             let count = nodes.len() as u32;
             let spares = self.view.jobs[placement.job].plan.spares_of(at);
-            let least = group.nodes_min - self.repair_of(placement).map_or(0, |_| spares);
+            let status = placement
+                .tasks
+                .first()
+                .and_then(|it| self.view.jobs[placement.job].tasks.get(it.first));
+            let has_run = status.is_some_and(|status| status.attempt.0 > 0);
+            let least = group.nodes_min - if has_run { spares } else { 0 };
             if distinct.len() != nodes.len() || !(least..=group.nodes_max).contains(&count) {
                 self.report(placement.job, Rule::Group(u8::try_from(at).unwrap_or(u8::MAX)));
             }

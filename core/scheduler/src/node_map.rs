@@ -20,9 +20,13 @@ impl<T> Default for NodeMap<T> {
     }
 }
 
-impl<T: Copy> NodeMap<T> {
+impl<T: Clone> NodeMap<T> {
     pub(crate) fn get(&self, id: NodeId) -> Option<&T> {
         self.pages.get(id.index() / PAGE)?.as_ref()?[id.index() % PAGE].as_ref()
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
+        self.pages.iter().flatten().flat_map(|page| page.iter().flatten())
     }
 
     /// Sets or removes the value of a node.
@@ -31,6 +35,7 @@ impl<T: Copy> NodeMap<T> {
         if self.pages.len() <= page {
             self.pages.resize(page + 1, None);
         }
-        self.pages[page].get_or_insert_with(|| Box::new([None; PAGE]))[id.index() % PAGE] = value;
+        self.pages[page].get_or_insert_with(|| Box::new([const { None }; PAGE]))
+            [id.index() % PAGE] = value;
     }
 }

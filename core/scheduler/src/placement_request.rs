@@ -4,7 +4,6 @@
 //! pool, so demands do too.
 
 use crate::free_nodes::NodeKind;
-use crate::job_classes::ClassKey;
 use crate::savings::Savings;
 use crate::zones::{self, Zone};
 use std::cmp::Reverse;
@@ -15,6 +14,7 @@ use yard_common::id::{NodeId, PoolId};
 use yard_core::fit::{self, Demand};
 use yard_core::job::Shape;
 use yard_core::provision::{Capacity, CapacityOrder};
+use yard_core::sharing::Window;
 use yard_core::state::{Excess, Failures, Holding, Holdings, Job, Node, Payers, State};
 
 /// What one task of a class asks for.
@@ -28,6 +28,15 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) queue_pools: &'a [PoolId],
     /// When an attempt that starts now ends at the latest.
     pub(crate) ends_ms: Option<u64>,
+    /// When it would have released its resources; `u64::MAX`: unknown.
+    pub(crate) release_ms: u64,
+    pub(crate) now_ms: u64,
+    /// See [`State::clearance_ms`].
+    pub(crate) clearance_ms: u64,
+    /// The tasks that it counts for in quotas: 0 for more nodes of a running attempt.
+    pub(crate) tasks: u64,
+    /// Nodes that a group already has.
+    pub(crate) excluded: BTreeSet<(NodeId, u8)>,
     pub(crate) payers: Payers,
     /// Whether labels, names or capabilities of nodes matter.
     pub(crate) has_node_selector: bool,
@@ -81,8 +90,17 @@ pub(crate) struct OverQuota {
 }
 
 impl<'a> PlacementRequest<'a> {
-    pub(crate) fn new(view: &'a State, class: &ClassKey, now_ms: u64) -> PlacementRequest<'a> {
-        let shape: &Shape = view.shapes.get(class.shape);
+    pub(crate) fn new(view: &'a State, job: &Job, now_ms: u64) -> PlacementRequest<'a> {
+        PlacementRequest::of(view, job, view.shapes.get(job.shape), now_ms)
+    }
+
+    /// The request of a job in one of its shapes.
+    pub(crate) fn of(
+        view: &'a State,
+        job: &Job,
+        shape: &'a Shape,
+        now_ms: u64,
+    ) -> PlacementRequest<'a> {
         let mut order: Vec<usize> = (0..shape.groups.len()).collect();
         let cpus = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
         order.sort_by_key(|at| {
@@ -94,10 +112,15 @@ impl<'a> PlacementRequest<'a> {
             view,
             shape,
             job_shape: shape,
-            capacity_order: view.queues[class.queue].set.capacity_order.unwrap_or_default(),
-            queue_pools: &view.queues[class.queue].set.pools,
-            ends_ms: class.time_limit_ms.and_then(|limit_ms| now_ms.checked_add(limit_ms)),
-            payers: class.payers(),
+            capacity_order: view.queues[job.queue].set.capacity_order.unwrap_or_default(),
+            queue_pools: &view.queues[job.queue].set.pools,
+            ends_ms: job.plan.time_limit_ms.and_then(|limit_ms| now_ms.checked_add(limit_ms)),
+            release_ms: now_ms.saturating_add(job.plan.span_ms().unwrap_or(u64::MAX).max(1)),
+            now_ms,
+            clearance_ms: view.clearance_ms(job),
+            tasks: 1,
+            excluded: BTreeSet::new(),
+            payers: State::payers(job),
             has_node_selector: !(place.labels.is_empty()
                 && place.exclude_nodes.is_empty()
                 && place.only_nodes.is_empty()
@@ -160,7 +183,27 @@ impl<'a> PlacementRequest<'a> {
 
     /// Whether its attempts may run on nodes of a kind, for as long as they may take, in a pool.
     pub(crate) fn may_use(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
-        option.includes(kind) && kind.lasts_until(self.ends_ms)
+        let excludes =
+            |it: &Window| it.excludes(self.payers.workspace, self.now_ms, self.clearance_ms);
+        option.includes(kind)
+            && kind.lasts_until(self.ends_ms)
+            && !kind.reserved.iter().any(excludes)
+    }
+
+    /// Whether nodes of a kind are reserved for its workspace now.
+    pub(crate) fn has_reserved(&self, kind: &NodeKind) -> bool {
+        kind.reserved
+            .iter()
+            .any(|it| it.workspace == self.payers.workspace && it.from_ms <= self.now_ms)
+    }
+
+    pub(crate) fn excludes(&self, id: NodeId, group: usize) -> bool {
+        self.excluded.contains(&(id, group as u8))
+    }
+
+    /// Whether the job has no order of preference among GPU models.
+    pub(crate) fn accepts_any_model(&self) -> bool {
+        self.shape.groups.iter().all(|group| group.gpus.models.is_empty())
     }
 
     /// The pools in order of preference.

@@ -1,17 +1,18 @@
 //! Repairs: a gang that lost nodes is served before the queues, gets the nodes that it has left,
-//! and keeps them from everybody else until it has found the rest (docs/adr/0048).
+//! and holds its shares of them until it has found the rest (docs/adr/0048).
 //!
 //! Repairs have their turns in the order of their jobs. One that can start only with what a later
 //! one has left takes that, so two never wait for each other. It gets no more nodes than it had.
 
-use crate::claim::Claimable;
-use crate::gang_placement::Gang;
-use crate::job_classes::{ClassKey, Turn};
+use crate::hold::{Hold, HoldKind};
+use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Round, StopReason, Truncated};
+use crate::round::{Round, StopReason};
+use crate::select::Gang;
+use crate::timeline::Moment;
 use crate::zones::Zone;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, NodeId, PoolId, TaskId, TaskIndex, TaskRange};
 use yard_core::command::{Placement, ShareChoice};
 use yard_core::fit::Demand;
@@ -27,7 +28,7 @@ pub(crate) struct Shortage {
     /// The nodes that it has left and could use, each with its group.
     pub(crate) surviving: Vec<(NodeId, u8)>,
     /// Those that it could use, were they not full: an earlier repair took them, say.
-    full: Vec<NodeId>,
+    full: Vec<(NodeId, u8)>,
     /// How many of them have no room until processes of the last attempt are gone.
     pub(crate) reaping: u32,
     /// Pool and GPU model of those; none: it keeps nothing.
@@ -35,6 +36,11 @@ pub(crate) struct Shortage {
 }
 
 impl Shortage {
+    /// The nodes on which it holds shares, each with its group.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, u8)> {
+        self.surviving.iter().chain(&self.full).copied()
+    }
+
     /// The number of nodes that each group lacks.
     pub(crate) fn missing(&self) -> impl Iterator<Item = u32> {
         (0u8..).zip(&self.needed).map(|(at, needed)| {
@@ -70,26 +76,25 @@ pub(crate) struct JobRepairs {
 }
 
 /// The place of a repair among the others.
-pub(crate) fn turn_of(view: &State, task: TaskId) -> (Turn, TaskIndex) {
-    (Turn::of(view, task.job, &view.jobs[task.job]), task.index)
+pub(crate) fn turn_of(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
+    (Precedence::fixed(view, task.job), task.index)
 }
 
 impl Round<'_> {
     /// Gives every repair its turn.
-    pub(crate) fn repair_all(&mut self) -> Result<(), Truncated> {
+    pub(crate) fn repair_all(&mut self) {
         // Only after all turns, or one would keep what another one has left, while other nodes are
         // free.
-        for task in self.repair_turns()? {
-            self.claim_replacements(task);
+        for task in self.repair_turns() {
+            self.hold_replacements(task);
         }
-        Ok(())
     }
 
     /// Places each repair, or reserves its surviving nodes. Returns the repairs in their order.
-    pub(crate) fn repair_turns(&mut self) -> Result<Vec<TaskId>, Truncated> {
+    pub(crate) fn repair_turns(&mut self) -> Vec<TaskId> {
         let view = self.view;
         if view.repairs.is_empty() {
-            return Ok(Vec::new());
+            return Vec::new();
         }
         let starts = |task: &TaskId| view.queues[view.jobs[task.job].queue].set.starts;
         let mut order: Vec<_> = view.repairs.iter().filter(|(task, _)| starts(task)).collect();
@@ -97,12 +102,12 @@ impl Round<'_> {
         let nodes = order.iter().flat_map(|(_, repair)| repair.nodes(0));
         let reserved: BTreeSet<NodeId> = nodes.map(|(node, _)| node).collect();
         for (task, repair) in &order {
-            match self.repair(**task, repair, &reserved)? {
+            match self.repair(**task, repair, &reserved) {
                 Some(shortage) => drop(self.shortages.insert(**task, shortage)),
                 None => self.placed_repairs.push(**task),
             }
         }
-        Ok(order.into_iter().map(|(task, _)| *task).collect())
+        order.into_iter().map(|(task, _)| *task).collect()
     }
 
     /// What the repairs of a job have come to.
@@ -127,24 +132,23 @@ impl Round<'_> {
         task: TaskId,
         repair: &Repair,
         reserved: &BTreeSet<NodeId>,
-    ) -> Result<Option<Shortage>, Truncated> {
-        self.spend(repair.shares.len() as u64)?;
+    ) -> Option<Shortage> {
+        self.spend(repair.shares.len() as u64);
         let (view, job) = (self.view, &self.view.jobs[task.job]);
-        let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
+        let usual = PlacementRequest::new(view, job, self.now_ms);
         let usual = usual.avoiding(view, self.now_ms, job);
         let usual = PlacementRequest { bad_node: None, is_repair: true, ..usual };
         let (mut shortage, shape) = self.assess_repair(job, repair, &usual);
         let running = job.allocations.saturating_add(self.job_repairs(task.job, job).placed);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         if running_max.is_some_and(|max| running >= max) {
-            return Ok(Some(Shortage { stop: StopReason::Throttle, ..shortage }));
+            return Some(Shortage { stop: StopReason::Throttle, ..shortage });
         }
         let preferred = shortage.surviving.clone();
         let mut request =
             PlacementRequest { shape: &shape, preferred, reserved: Some(reserved), ..usual };
         request.avoided.retain(|node| shortage.surviving.iter().all(|(left, _)| left != node));
-        let mut options =
-            request.options(view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
+        let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
         let at_home = |option: &PoolOption<'_>| {
             let left = shortage.surviving.iter();
             left.filter(|(node, group)| self.is_usable(*node, *group, &request, option)).count()
@@ -152,23 +156,23 @@ impl Round<'_> {
         options.options.sort_by_cached_key(|option| Reverse(at_home(option)));
         // Where two gangs had shares on one node, the later one waits with the first.
         let is_held_up = shortage.reaping > 0
-            || repair.nodes(0).any(|(node, _)| self.claims.repairs.contains_key(&node));
+            || repair.nodes(0).any(|(node, _)| {
+                self.ledger.is_held(node) && shortage.full.iter().any(|(full, _)| *full == node)
+            });
         let waits = !is_queued(job, task.index) || is_held_up && self.now_ms < repair.reaped_ms();
         if !waits {
-            request.savings = self.find_savings(task.job, job, &request, &options)?;
-            if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options)? {
+            request.savings = self.find_savings(task.job, job, &request, &options);
+            if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
                 self.allocate(&request, &demands, &gang);
                 let (tasks, shares) =
                     (vec![TaskRange::one(task.index)], shares_in_rank_order(repair, &gang));
                 self.placements.push(Placement { job: task.job, tasks, shares });
-                return Ok(None);
+                return None;
             }
         }
         match (options.options.first(), options.over_quota) {
             (Some(option), _) => {
-                let left = shortage.surviving.iter().map(|(node, _)| node);
-                self.reserve(task, left.chain(&shortage.full).copied());
-                self.quota_projected.add(&request.payers, &option.least);
+                self.hold_survivors(task, &shortage, &request, &options.options);
                 self.claim_quota_share(task.job, &request.payers, &option.least);
                 let (zone, model) = (option.zone.clone(), option.model.clone());
                 shortage.home = Some(HomePool { pool: option.pool, zone, model });
@@ -178,7 +182,7 @@ impl Round<'_> {
             }
             (None, None) => {}
         }
-        Ok(Some(shortage))
+        Some(shortage)
     }
 
     /// What a repair has left, and the shape that it looks for now.
@@ -188,7 +192,7 @@ impl Round<'_> {
         repair: &Repair,
         request: &PlacementRequest<'_>,
     ) -> (Shortage, Shape) {
-        let (view, kinds, sized) = (self.view, &self.free_nodes.kinds, job.plan.sizing().group);
+        let (view, kinds, sized) = (self.view, &self.ledger.kinds, job.plan.sizing().group);
         let options = request.options(view, kinds, &Holdings::default()).options;
         let (mut left, mut full, mut reaping) = (Vec::new(), Vec::new(), 0);
         for (node, group) in repair.nodes(sized) {
@@ -200,7 +204,7 @@ impl Round<'_> {
             reaping += u32::from(reaps);
             match has_room || reaps {
                 true => left.push((node, group)),
-                false => full.push(node),
+                false => full.push((node, group)),
             }
         }
         let own = left.iter().filter(|(_, group)| *group == sized).count();
@@ -210,9 +214,18 @@ impl Round<'_> {
         let group = &mut shape.groups[at];
         group.nodes_max = repair.size.max(own).min(group.nodes_max);
         // Nodes that are only slow to get rid of the last attempt do not make it smaller.
-        let is_late = self.now_ms >= repair.smaller_ms;
+        let has_replacement = |option: &PoolOption<'_>| {
+            let more = if self.could_grow(request, option) {
+                self.machines_to_come(option.pool)
+            } else {
+                0
+            };
+            let size = repair.size as usize;
+            self.capable_nodes(request, option, at).take(size).count() + more >= size
+        };
+        let is_late = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
         group.nodes_min = if is_late { own.clamp(least, repair.size) } else { repair.size };
-        let sized = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
+        let sized = PlacementRequest::new(view, job, self.now_ms);
         let sized = PlacementRequest { shape: &shape, ..sized };
         if sized.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
             // No replacement would get it past a limit.
@@ -251,28 +264,28 @@ impl Round<'_> {
         &mut self,
         request: &mut PlacementRequest<'_>,
         options: &mut PoolOptions<'r>,
-    ) -> Result<Option<(Gang, Vec<Demand<'r>>)>, Truncated> {
+    ) -> Option<(Gang, Vec<Demand<'r>>)> {
         let most: usize = request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
         let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
-            let gang = round.choose(request, options)?;
-            Ok(gang.map(|gang| {
+            let gang = round.choose(request, options);
+            gang.map(|gang| {
                 let demands = options.options[gang.option].demands.clone();
                 (gang, demands)
-            }))
+            })
         };
         let size =
             |found: &Option<(Gang, _)>| found.as_ref().map_or(0, |(gang, _)| gang.shares.len());
-        let mut best = choose(self, request)?;
+        let mut best = choose(self, request);
         if size(&best) < most && !std::mem::take(&mut request.avoided).is_empty() {
-            let other = choose(self, request)?;
+            let other = choose(self, request);
             best = if size(&other) > size(&best) { other } else { best };
         }
         if best.is_some() || self.view.repairs.len() == 1 {
-            return Ok(best);
+            return best;
         }
         // As few of theirs as will do: all others go first.
         let all =
-            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed).options;
+            request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed).options;
         let mut others = Vec::new();
         for (at, group) in (0u8..).zip(&request.shape.groups) {
             for option in &all {
@@ -287,15 +300,29 @@ impl Round<'_> {
         choose(self, request)
     }
 
-    /// Keeps nodes for a repair from all behind it.
-    fn reserve(&mut self, task: TaskId, nodes: impl Iterator<Item = NodeId>) {
-        let nodes: Vec<NodeId> = nodes.collect();
-        self.claim_nodes(task.job, &nodes);
-        self.claims.repairs.extend(nodes.into_iter().map(|node| (node, task)));
+    /// Holds a repair's shares of its surviving nodes. The rest of those nodes stays open.
+    fn hold_survivors(
+        &mut self,
+        task: TaskId,
+        shortage: &Shortage,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) {
+        // Group by group, since groups may share a node.
+        for &group in &request.group_order {
+            let nodes = shortage.nodes().filter(|(_, of)| usize::from(*of) == group);
+            let shares = nodes.filter_map(|(id, of)| {
+                let option = options.iter().find(|one| self.is_usable(id, of, request, one))?;
+                let moment = self.fits_from(request, option, group, id, Moment::NOW)?;
+                self.share_from(option, group, (moment, id))
+            });
+            let hold = Hold::new(task.job, HoldKind::Survivors(task.index), shares.collect());
+            self.ledger.hold(hold);
+        }
     }
 
-    /// A repair that waits claims the nodes that it lacks, as any task that is first in line.
-    pub(crate) fn claim_replacements(&mut self, task: TaskId) {
+    /// A repair that waits holds shares of the nodes that it lacks, as any task that is first in line.
+    pub(crate) fn hold_replacements(&mut self, task: TaskId) {
         let Some(shortage @ Shortage { home: Some(home), .. }) = self.shortages.get(&task) else {
             return;
         };
@@ -307,14 +334,16 @@ impl Round<'_> {
         if shape.nodes_min() == 0 {
             return;
         }
-        let usual = PlacementRequest::new(view, &ClassKey::of(job), self.now_ms);
-        let request = PlacementRequest { shape: &shape, ..usual.with_needs(view, job) };
-        let options = request.options(view, &self.free_nodes.kinds, &Holdings::default()).options;
-        let at_home = options.iter().filter(|one| home.is(one));
-        if let Some(Claimable { nodes, .. }) =
-            self.earliest_claimable(&request, &at_home.collect::<Vec<_>>())
-        {
-            self.reserve(task, nodes.into_iter());
+        let usual = PlacementRequest::new(view, job, self.now_ms);
+        let request = PlacementRequest {
+            shape: &shape,
+            excluded: shortage.nodes().collect(),
+            ..usual.with_needs(view, job)
+        };
+        let options = request.options(view, &self.ledger.kinds, &Holdings::default()).options;
+        let at_home = options.iter().find(|one| home.is(one));
+        if let Some(slot) = at_home.and_then(|option| self.earliest(task.job, &request, option)) {
+            self.ledger.hold(Hold::new(task.job, HoldKind::Replacements(task.index), slot.shares));
         }
     }
 }
@@ -333,9 +362,9 @@ fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
         let mut new: Vec<ShareChoice> = group.iter().filter(is_new).copied().collect();
         new.sort_by_key(|share| !repair.spares.contains(&share.node));
         let mut new = new.into_iter();
+        let by_node: BTreeMap<_, _> = group.iter().map(|it| (Some(it.node), *it)).collect();
         for (_, node) in repair.shares.iter().filter(|(of, _)| *of == group[0].group) {
-            let again = group.binary_search_by_key(node, |share| Some(share.node));
-            shares.extend(again.ok().map(|at| group[at]).or_else(|| new.next()));
+            shares.extend(by_node.get(node).copied().or_else(|| new.next()));
         }
         shares.extend(new);
     }

@@ -1,121 +1,107 @@
-//! A scheduling round: every pending task gets its turn, until nothing open is left.
+//! A scheduling round: preempting jobs, repairs, and then every pending job get their turns.
 
 use crate::cache::Cache;
-use crate::chains;
-use crate::claim::Claim;
-use crate::free_nodes::{FreeKey, FreeNodes};
-use crate::gang_placement::Gang;
-use crate::gpus::places_in;
-use crate::job_classes::{ClassKey, SchedulingQueue, Turn};
-use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
-use crate::release_order::ReleaseOrder;
+use crate::job_classes::ClassKey;
+use crate::ledger::Ledger;
+use crate::order::{Order, Tier, Turn};
+use crate::placement_request::{PlacementRequest, PoolOptions};
+use crate::preemption::Evictions;
 use crate::repair::Shortage;
-use crate::{Budget, Claims, Policy};
-use std::collections::{BTreeMap, BTreeSet};
-use yard_common::gpu::GpuCount;
-use yard_common::id::{JobId, NodeId, QueueId, ShapeId, TaskId, TaskIndex};
-use yard_common::limits::{NODE_ASSIGNMENTS_MAX, PLAN_PLACEMENTS_MAX, RETRY_CLAIM_MS};
-use yard_common::state::TaskState;
-use yard_core::command::{LimitScope, MoreNodes, Placement, Plan, ShareChoice};
-use yard_core::fit::{Demand, FreeResources};
-use yard_core::mutant;
-use yard_core::state::{Excess, Failures, HoldingKey, Holdings, Job, Phase, State};
+use crate::select::Gang;
+use crate::turn::TurnEnd;
+use crate::{Budget, Claims, Cursor, Planned, Policy};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use yard_common::id::{JobId, NodeId, PoolId, QueueId, ShapeId, TaskId, WorkspaceId};
+use yard_common::limits::PLAN_PLACEMENTS_MAX;
+use yard_core::command::{MoreNodes, Placement, Plan};
+use yard_core::fit::Demand;
+use yard_core::sharing::{Backfill, PolicyDecisions};
+use yard_core::state::{Excess, Holding, HoldingKey, Holdings, State};
 
-/// The budget is used up, or the plan is full.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Truncated;
-
-/// A node that the round placed or reserved something on.
-pub(crate) struct UsedNode {
-    /// What is left.
-    pub(crate) room: FreeResources,
-    /// What is left, including the shares reserved for gangs in backoff; none: there are none.
-    pub(crate) room_with_reserved: Option<FreeResources>,
-    /// How many more allocations the node accepts.
-    pub(crate) slots_left: usize,
-    /// Its place among the open nodes.
-    pub(crate) free: FreeKey,
-}
-
-/// Why a round takes shares from the free resources.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ShareUse {
-    /// The plan grants them.
-    Placed,
-    /// They stay free for a gang in backoff.
-    Reserved,
-}
-
-/// Why the rest of a job's queued tasks stays behind.
+/// Why the rest of a job's queued tasks waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
     /// As many of its tasks run as it allows.
     Throttle,
-    /// A limit would be passed, wherever it went.
+    /// It would exceed a quota in every pool.
     Limit(Excess),
-    /// What is left of a limit is kept for a job ahead.
+    /// The rest of a quota is claimed by a job ahead.
     Kept(JobId),
-    /// No gang of nodes is free.
+    /// It does not fit now.
     NoRoom,
-    /// No gang of nodes is free, nor left to be kept for another task like it.
+    /// It does not fit now, and no further task like it gets a hold.
     Behind,
+    /// It would not fit even if all other jobs finished.
+    NoNodes,
 }
 
-/// Jobs with the same key may use the same nodes.
+/// What a round has decided for one job so far.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) placed: Vec<PlacedGang>,
+    /// Its tasks that have a hold.
+    pub(crate) held: u32,
+    /// Free places that the round had no budget for.
+    pub(crate) unreached: u32,
+    /// The alternative that it switches to.
+    pub(crate) alternative: Option<u8>,
+}
+
+pub(crate) struct PlacedGang {
+    /// Its position in the plan.
+    pub(crate) position: usize,
+    pub(crate) may_chain: bool,
+}
+
+/// Jobs with the same key and time limit may use the same nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EligibilityKey {
     shape: ShapeId,
+    variant: u64,
     queue: QueueId,
+    /// The workspace, if it has a reservation.
+    workspace: Option<WorkspaceId>,
+    preemptible: Option<bool>,
     /// The nodes that lack a path which the jobs need.
     lacking: Vec<NodeId>,
 }
 
-impl EligibilityKey {
-    fn new(class: &ClassKey, lacking: Vec<NodeId>) -> EligibilityKey {
-        EligibilityKey { shape: class.shape, queue: class.queue, lacking }
-    }
-}
-
-/// A gang whose resources are allocated, and which has no tasks yet.
-struct AllocatedGang {
-    gang: Gang,
-    /// Whether none of its nodes has a planned drain.
-    drain_free: bool,
-}
-
-/// The state of a round: what is left after what was placed so far.
+/// The state of a round.
 pub(crate) struct Round<'a> {
     pub(crate) view: &'a State,
     pub(crate) now_ms: u64,
     pub(crate) policy: &'a Policy,
     pub(crate) cache: &'a Cache,
-    pub(crate) free_nodes: FreeNodes,
+    pub(crate) ledger: Ledger<'a>,
+    pub(crate) order: Order<'a>,
     /// Quota in use, plus quota claimed for waiting jobs. Placements are checked against this.
     pub(crate) quota_used_or_claimed: Holdings,
     /// Quota in use, including this round's placements.
     pub(crate) quota_used: Holdings,
-    /// Quota that would be in use if every task that claims nodes had started on them.
+    /// Quota that would be in use if every task with a hold had started.
     pub(crate) quota_projected: Holdings,
-    /// The nodes that this round has placed something on.
-    pub(crate) used_nodes: BTreeMap<NodeId, UsedNode>,
+    pub(crate) quota_claims: BTreeMap<HoldingKey, JobId>,
     pub(crate) placements: Vec<Placement>,
     pub(crate) more_nodes: Vec<MoreNodes>,
+    pub(crate) progress: BTreeMap<JobId, Progress>,
+    pub(crate) evictions: Evictions,
     /// Repairs that were placed.
     pub(crate) placed_repairs: Vec<TaskId>,
     /// Repairs that wait.
     pub(crate) shortages: BTreeMap<TaskId, Shortage>,
-    pub(crate) budget_left: u64,
-    /// Jobs like these found neither room nor nodes to keep, from this time limit on: what runs
-    /// longer may use no more nodes.
-    blocked: BTreeMap<EligibilityKey, u64>,
-    /// The nodes and quota reserved for waiting jobs.
-    pub(crate) claims: Claims,
-    /// How many more tasks may choose which nodes they claim.
-    pub(crate) claims_left: u32,
-    /// How many more tasks in backoff may search for shares to reserve.
-    pub(crate) reservations_left: u32,
-    /// The unclaimed nodes, in the order in which they will be empty.
-    pub(crate) unclaimed_nodes: ReleaseOrder,
+    /// The waiting tasks that have a hold, by pool and GPU model.
+    pub(crate) depths: BTreeMap<(PoolId, Option<String>), u32>,
+    /// The same by queue.
+    pub(crate) queue_holds: BTreeMap<QueueId, u32>,
+    /// The job after whose turn the round ends, for an explanation.
+    watched: Option<JobId>,
+    promoted: Vec<JobId>,
+    budget_left: Cell<u64>,
+    /// The classes whose turn changed nothing.
+    passed: Vec<ClassKey>,
+    /// The time limit and span of a job that neither fit nor got a hold. Longer ones cannot either.
+    blocked: BTreeMap<EligibilityKey, (u64, u64)>,
 }
 
 impl<'a> Round<'a> {
@@ -126,420 +112,200 @@ impl<'a> Round<'a> {
         now_ms: u64,
         policy: &'a Policy,
         budget: Budget,
+        watched: Option<JobId>,
     ) -> Round<'a> {
         Round {
             view,
             now_ms,
             policy,
             cache,
-            free_nodes: cache.slots.free_nodes.clone(),
+            ledger: Ledger::new(cache, view, now_ms),
+            order: Order::new(&cache.job_classes, view, now_ms, watched),
             quota_used_or_claimed: view.holdings.clone(),
             quota_used: view.holdings.clone(),
             quota_projected: view.holdings.clone(),
-            used_nodes: BTreeMap::new(),
+            quota_claims: BTreeMap::new(),
             placements: Vec::new(),
             more_nodes: Vec::new(),
+            progress: BTreeMap::new(),
+            evictions: Evictions::default(),
             placed_repairs: Vec::new(),
             shortages: BTreeMap::new(),
-            budget_left: budget.0,
+            depths: BTreeMap::new(),
+            queue_holds: BTreeMap::new(),
+            watched,
+            promoted: Vec::new(),
+            budget_left: Cell::new(budget.0),
+            passed: Vec::new(),
             blocked: BTreeMap::new(),
-            claims: Claims::default(),
-            claims_left: policy.claims_max,
-            reservations_left: policy.claims_max,
-            unclaimed_nodes: cache.releases.order.clone(),
         }
     }
 
-    /// The plan and the claims.
-    pub(crate) fn finish(self) -> (Plan, Claims) {
-        let more_nodes = Some(self.more_nodes).filter(|all| !all.is_empty());
-        (Plan { placements: self.placements, more_nodes, ..Plan::default() }, self.claims)
-    }
-
-    /// Gives the repairs their turns, and every pending job or those before a turn. Returns whether
-    /// all had theirs.
-    pub(crate) fn run(&mut self, until: Option<Turn>) -> bool {
-        if self.repair_all().is_err() {
-            return false;
-        }
-        let mut turns = SchedulingQueue::new(&self.cache.job_classes, self.view);
-        while let Some((turn, class)) = turns.pop() {
-            if until.is_some_and(|until| until <= turn) || self.has_no_open_nodes() {
-                return true;
+    /// Gives every pending job its turn. Returns how the watched job's turn ended, or else whether
+    /// the round is done or was cut short.
+    pub(crate) fn run_queues(&mut self) -> TurnEnd {
+        let may_preempt = !self.cache.victims.is_empty();
+        while let Some(turn) = self.order.pop() {
+            if self.must_stop() {
+                return TurnEnd::Yielded;
             }
-            if self.is_blocked(&class, Vec::new()) {
-                self.claim_quota_only(turn.job(), &class);
+            if self.watched.is_none() && !may_preempt && self.ledger.is_exhausted() {
+                break;
+            }
+            if turn.tier == Tier::Promoted {
+                self.take_promoted_turn(turn);
                 continue;
             }
-            let lacking = self.lacking(turn.job());
-            if !lacking.is_empty() && self.is_blocked(&class, lacking) {
-                self.claim_quota_only(turn.job(), &class);
-                // Others of its class may use the nodes that lack what it needs.
-                turns.put_back(turn, class);
+            if self.postpones(turn) {
                 continue;
             }
-            match self.schedule_job(turn.job(), &class) {
-                Err(Truncated) => return false,
-                // What stops one job of a class stops those behind it, except its own throttle.
-                // Each keeps nodes of its own, as long as there are any.
-                Ok(Some(StopReason::Limit(_) | StopReason::Kept(_) | StopReason::Behind)) => {}
-                Ok(Some(StopReason::Throttle | StopReason::NoRoom) | None) => {
-                    turns.put_back(turn, class)
+            let before = self.decisions();
+            match self.take_turn(turn) {
+                TurnEnd::Yielded => self.order.repeat(turn),
+                end if self.watched == Some(turn.job) => return end,
+                TurnEnd::Done | TurnEnd::Stopped(StopReason::Throttle | StopReason::NoRoom) => {
+                    self.order.put_back(turn)
+                }
+                // The same would stop the rest of its class.
+                TurnEnd::Stopped(_) => {
+                    let is_head = self.cache.job_classes.is_head(&turn.class, turn.job);
+                    self.passed
+                        .extend((is_head && before == self.decisions()).then_some(turn.class));
                 }
             }
+        }
+        TurnEnd::Done
+    }
+
+    fn decisions(&self) -> (usize, u32, usize, usize) {
+        let holds = self.queue_holds.values().sum();
+        (self.placements.len(), holds, self.evictions.decided.len(), self.quota_claims.len())
+    }
+
+    fn take_promoted_turn(&mut self, turn: Turn) {
+        let before = self.placements.len();
+        let end = self.take_turn(turn);
+        if self.placements.len() > before {
+            self.promoted.push(turn.job);
+        } else if let TurnEnd::Stopped(
+            StopReason::Throttle | StopReason::NoNodes | StopReason::Limit(_),
+        ) = end
+        {
+            // Going first would not help it, so its owner's next job gets the promotion.
+            return;
+        }
+        self.order.end_promotion(turn);
+    }
+
+    /// Skips or defers a turn, and returns whether it did.
+    fn postpones(&mut self, turn: Turn) -> bool {
+        let (class, queue) = (&turn.class, turn.class.lane.queue);
+        let policy = self.view.queues[queue].set.policy();
+        let is_deep =
+            || self.queue_holds.get(&queue).is_some_and(|it| *it >= policy.backfill_depth);
+        if policy.backfill == Backfill::ShortestFirst && turn.tier == Tier::Normal && is_deep() {
+            self.order.defer(turn);
+            return true;
+        }
+        if self.watched == Some(turn.job) {
+            return false;
+        }
+        if self.policy.cursor.0.contains(class) {
+            return true;
+        }
+        let is_class_blocked = self.is_blocked(class, Vec::new());
+        let is_blocked = is_class_blocked || self.is_blocked(class, self.lacking(turn.job));
+        if !is_blocked || self.has_victims(class.standing(), &Holding::default()) {
+            return false;
+        }
+        self.claim_quota_only(turn.job, class);
+        if !is_class_blocked {
+            // Others of its class may use the nodes that lack what it needs.
+            self.order.put_back(turn);
         }
         true
     }
 
-    fn has_no_open_nodes(&self) -> bool {
-        self.free_nodes.kinds.iter().all(|kind| kind.open.is_empty())
-    }
-
-    /// The nodes that lack what a job needs.
+    /// The nodes that lack a path which a job needs.
     fn lacking(&self, id: JobId) -> Vec<NodeId> {
         self.view.lacking(&self.view.jobs[id]).into_iter().map(|(node, _)| node).collect()
     }
 
+    fn eligibility(&self, class: &ClassKey, lacking: Vec<NodeId>) -> EligibilityKey {
+        let ClassKey { shape, variant, lane, preemptible, .. } = *class;
+        let mut reservations = self.view.sharing.reservations.iter();
+        let has_reserved = reservations.any(|(_, one)| one.window.workspace == lane.workspace);
+        let workspace = has_reserved.then_some(lane.workspace);
+        EligibilityKey { shape, variant, queue: lane.queue, workspace, preemptible, lacking }
+    }
+
     fn is_blocked(&self, class: &ClassKey, lacking: Vec<NodeId>) -> bool {
-        let from_ms = self.blocked.get(&EligibilityKey::new(class, lacking));
-        from_ms.is_some_and(|from_ms| *from_ms <= self.relevant_time_limit_ms(class))
+        let failed = self.blocked.get(&self.eligibility(class, lacking));
+        failed.is_some_and(|(limit_ms, span_ms)| {
+            *limit_ms <= class.time_limit_ms && *span_ms <= class.span_ms
+        })
     }
 
-    fn block(&mut self, class: &ClassKey, lacking: Vec<NodeId>) {
-        let limit_ms = self.relevant_time_limit_ms(class);
-        let from_ms = self.blocked.entry(EligibilityKey::new(class, lacking)).or_insert(limit_ms);
-        *from_ms = limit_ms.min(*from_ms);
-    }
-
-    /// The time limit of a class; zero unless something is about to be drained.
-    fn relevant_time_limit_ms(&self, class: &ClassKey) -> u64 {
-        let mut kinds = self.free_nodes.kinds.iter().filter(|kind| !kind.members.is_empty());
-        let drains = kinds.any(|kind| kind.drain_ms.is_some());
-        if drains { class.time_limit_ms.unwrap_or(u64::MAX) } else { 0 }
-    }
-
-    /// Places as many tasks of a job as may and can start. Claims what the rest waits for.
-    pub(crate) fn schedule_job(
-        &mut self,
-        id: JobId,
-        class: &ClassKey,
-    ) -> Result<Option<StopReason>, Truncated> {
-        self.spend(1)?;
-        let job = &self.view.jobs[id];
-        let mut request = PlacementRequest::new(self.view, class, self.now_ms).avoiding(
-            self.view,
-            self.now_ms,
-            job,
-        );
-        let repaired = self.job_repairs(id, job);
-        let queued = job.tasks.counts().of(TaskState::Queued) - repaired.queued.len() as u32;
-        // A repair keeps its place among the tasks that may run at a time, also while it waits.
-        let active_tasks =
-            job.allocations.saturating_add(repaired.queued.len() as u32 + repaired.in_backoff);
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        let running_max = running_max.unwrap_or(u32::MAX);
-        let mut gangs: Vec<AllocatedGang> = Vec::new();
-        let mut options =
-            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
-        if request.bad_node.is_some()
-            && !options.options.iter().any(|at| self.could_start(&request, at))
-        {
-            request.bad_node = None;
-        }
-        request.savings = self.find_savings(id, job, &request, &options)?;
-        let stop = loop {
-            if gangs.len() as u32 >= queued {
-                break Ok(None);
-            }
-            let running = active_tasks.saturating_add(gangs.len() as u32);
-            if running >= running_max && !mutant!("throttle_ignored") {
-                break Ok(Some(StopReason::Throttle));
-            }
-            if self.placements.len() + gangs.len() >= PLAN_PLACEMENTS_MAX {
-                break Err(Truncated);
-            }
-            options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
-            match self.choose(&request, &mut options) {
-                Err(cut) => break Err(cut),
-                Ok(Some(gang)) => {
-                    let drain_free =
-                        self.allocate(&request, &options.options[gang.option].demands, &gang);
-                    self.drop_full(&gang, &mut request, &options);
-                    gangs.push(AllocatedGang { gang, drain_free });
-                }
-                // A bad machine is better than none.
-                Ok(None) if !request.avoided.is_empty() => request.avoided.clear(),
-                Ok(None) => break Ok(Some(StopReason::NoRoom)),
-            }
-        };
-        let unreached_places =
-            if stop.is_err() { self.count_places(&request, &options, queued) } else { 0 };
-        let throttle_room =
-            running_max.saturating_sub(active_tasks.saturating_add(gangs.len() as u32));
-        let left = queued - self.assign_tasks(id, job, &repaired.queued, gangs, unreached_places);
-        // A gang in backoff keeps its resources until its next attempt.
-        let waiting = left
-            .saturating_add(self.tasks_retrying_soon(job).saturating_sub(repaired.in_backoff))
-            .min(throttle_room);
-        match stop? {
-            Some(StopReason::NoRoom) => {
-                Ok(Some(self.claim_after_no_fit(id, waiting, class, &request, &options)))
-            }
-            None => {
-                options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
-                let reserved = self.reserve_shares(&mut request, &options.options, id, waiting);
-                let _ = self.claim(&request, &options.options, id, waiting - reserved);
-                Ok(None)
-            }
-            other => Ok(other),
-        }
-    }
-
-    /// The number of multi-node tasks whose backoff ends soon.
-    pub(crate) fn tasks_retrying_soon(&self, job: &Job) -> u32 {
-        if !job.plan.is_gang() || job.tasks.counts().of(TaskState::Backoff) == 0 {
-            return 0;
-        }
-        let until_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
-        let soon = |phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= until_ms);
-        let runs = job.tasks.iter().filter(|(_, status)| soon(status.phase));
-        runs.map(|(run, _)| run.len).sum()
-    }
-
-    /// Why no gang was found: limits, if they left no pool where it could ever start; else the
-    /// machines, of which it keeps what so many tasks need.
-    pub(crate) fn claim_after_no_fit(
-        &mut self,
-        id: JobId,
-        tasks: u32,
-        class: &ClassKey,
-        request: &PlacementRequest<'_>,
-        options: &PoolOptions<'_>,
-    ) -> StopReason {
-        match (self.claim(request, &options.options, id, tasks), options.over_quota) {
-            (Claim::Whole, _) => StopReason::NoRoom,
-            // Others of its class may use the nodes that it stays away from.
-            (Claim::Partial, _) | (Claim::NotUseful, None) if request.bad_node.is_some() => {
-                StopReason::NoRoom
-            }
-            (Claim::Partial, _) | (Claim::NotUseful, None) if !request.lacking.is_empty() => {
-                if options.over_quota.is_none() {
-                    self.block(class, self.lacking(id));
-                }
-                StopReason::NoRoom
-            }
-            (Claim::NotUseful, Some(over)) => self.stop_at_quota(id, request, &over),
-            // Behind limits others may find more pools.
-            (Claim::Partial, Some(_)) => StopReason::Behind,
-            (Claim::Partial | Claim::NotUseful, None) => {
-                self.block(class, Vec::new());
-                StopReason::Behind
-            }
-        }
-    }
-
-    /// Why limits stop a job: they are passed, or kept for one ahead. The first that they stop
-    /// keeps what comes free of them, unless that would never do.
-    pub(crate) fn stop_at_quota(
-        &mut self,
-        id: JobId,
-        request: &PlacementRequest<'_>,
-        over: &OverQuota,
-    ) -> StopReason {
-        let OverQuota { excess, requested } = *over;
-        let keys = self.quota_used_or_claimed.to_keep(&request.payers, &requested);
-        let first = keys.last().and_then(|key| self.claims.limits.get(key)).copied();
-        let stop = match (self.quota_used.excess(&request.payers, &requested), first) {
-            (Some(excess), _) => StopReason::Limit(excess),
-            (None, Some(first)) => StopReason::Kept(first),
-            (None, None) => StopReason::Limit(excess),
-        };
-        if first.is_none() && self.could_start_alone(request) {
-            self.claim_quota(id, keys, &requested);
-        }
-        stop
-    }
-
-    /// A job that finds no nodes to keep is not looked at, but a limit may stop it as well. What is
-    /// left of that is kept for it like for any other.
-    fn claim_quota_only(&mut self, id: JobId, class: &ClassKey) {
-        let (job, payers) = (&self.view.jobs[id], class.payers());
-        let is_open = |(key, scope, _): &(HoldingKey, LimitScope, _)| {
-            self.quota_used_or_claimed.limit(*scope).is_some()
-                && !self.claims.limits.contains_key(key)
-        };
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        let is_throttled = running_max.is_some_and(|max| job.allocations >= max);
-        if is_throttled || !payers.keys().iter().any(is_open) {
-            return;
-        }
-        let request =
-            PlacementRequest::new(self.view, class, self.now_ms).with_needs(self.view, job);
-        let options =
-            request.options(self.view, &self.free_nodes.kinds, &self.quota_used_or_claimed);
-        if let (true, Some(over)) = (options.options.is_empty(), options.over_quota) {
-            self.stop_at_quota(id, &request, &over);
-        }
-    }
-
-    /// Whether a task could start if all other jobs finished, and managed pools grew.
-    fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
-        let options = request
-            .options(self.view, &self.free_nodes.kinds, &self.view.holdings.emptied())
-            .options;
-        options.iter().any(|at| self.could_start(request, at) || self.could_grow(request, at))
+    pub(crate) fn block(&mut self, id: JobId, class: &ClassKey) {
+        let key = self.eligibility(class, self.lacking(id));
+        self.blocked.insert(key, (class.time_limit_ms, class.span_ms));
     }
 
     /// Counts work against the budget.
-    pub(crate) fn spend(&mut self, units: u64) -> Result<(), Truncated> {
-        self.budget_left = self.budget_left.checked_sub(units).ok_or(Truncated)?;
-        Ok(())
+    pub(crate) fn spend(&self, units: u64) {
+        self.budget_left.set(self.budget_left.get().saturating_sub(units));
     }
 
-    /// Subtracts a gang from the free resources and adds it to the quotas. Returns whether none of
-    /// its nodes has a planned drain.
+    /// Whether the plan is full, or the budget is used up and the next round would get further.
+    pub(crate) fn must_stop(&self) -> bool {
+        let has_advanced = !self.placements.is_empty() || !self.passed.is_empty();
+        self.placements.len() >= PLAN_PLACEMENTS_MAX || self.budget_left.get() == 0 && has_advanced
+    }
+
+    /// The pools and GPU models that quotas allow a task.
+    pub(crate) fn options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
+        request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
+    }
+
+    /// Subtracts a gang from the free resources, and adds it to quotas and accounts.
     pub(crate) fn allocate(
         &mut self,
         request: &PlacementRequest<'_>,
         demands: &[Demand<'_>],
         gang: &Gang,
-    ) -> bool {
+    ) {
         self.quota_used_or_claimed.add(&request.payers, &gang.holding);
         self.quota_used.add(&request.payers, &gang.holding);
         self.quota_projected.add(&request.payers, &gang.holding);
-        self.take_shares(demands, &gang.shares, ShareUse::Placed)
+        self.order.charge(&request.payers, &gang.holding);
+        let slots = gang.holding.tasks.max(1) as usize;
+        self.ledger.place(demands, &gang.shares, request.release_ms, slots);
     }
 
-    /// Subtracts the shares of a gang from the free resources. Returns whether none of their nodes
-    /// has a planned drain.
-    pub(crate) fn take_shares(
-        &mut self,
-        demands: &[Demand<'_>],
-        shares: &[ShareChoice],
-        purpose: ShareUse,
-    ) -> bool {
-        let mut drain_free = true;
-        // Only groups can share a node.
-        let (shared, mut touched) = (demands.len() > 1, BTreeSet::new());
-        for share in shares {
-            let (id, node) = (share.node, &self.view.nodes[share.node]);
-            let slot = self.cache.slots.get(id).expect("a candidate has a slot");
-            let kind = &mut self.free_nodes.kinds[slot.kind];
-            drain_free &= kind.drain_ms.is_none();
-            let used = self.used_nodes.entry(id).or_insert_with(|| UsedNode {
-                room: FreeResources::of(node),
-                room_with_reserved: None,
-                slots_left: NODE_ASSIGNMENTS_MAX - node.allocations.len() - node.leftovers.len(),
-                free: slot.free,
-            });
-            let demand = &demands[usize::from(share.group)];
-            match (purpose, &mut used.room_with_reserved) {
-                (ShareUse::Reserved, room @ None) => *room = Some(used.room.clone()),
-                (ShareUse::Placed, Some(room)) => {
-                    room.take(demand, node, &share.gpus).expect("the gang fits a part of it");
-                }
-                (ShareUse::Reserved, Some(_)) | (ShareUse::Placed, None) => {}
-            }
-            used.room.take(demand, node, &share.gpus).expect("the gang was checked");
-            used.slots_left -= usize::from(!shared || touched.insert(id));
-            kind.open.remove(&used.free);
-            let parts = used.room.parts.iter().map(|parts| u64::from(*parts));
-            used.free.gpu_parts = parts.sum();
-            used.free.cpu_milli = used.room.amounts.cpu_milli;
-            if used.slots_left > 0 {
-                kind.open.insert(used.free, ());
-            }
+    pub(crate) fn finish(mut self, complete: bool) -> Planned {
+        self.assign_tasks();
+        let preemptions = self.evictions.decided;
+        let switches = self.progress.iter().filter_map(|(id, progress)| {
+            let position = progress.alternative?;
+            let is_used = !progress.placed.is_empty() || preemptions.iter().any(|it| it.job == *id);
+            is_used.then_some((*id, position))
+        });
+        let alternatives = switches.collect();
+        let decisions = PolicyDecisions { alternatives, preemptions, promoted: self.promoted };
+        let plan = Plan {
+            placements: self.placements,
+            more_nodes: Some(self.more_nodes).filter(|all| !all.is_empty()),
+            decisions: (decisions != PolicyDecisions::default()).then(|| Box::new(decisions)),
+            ..Plan::default()
+        };
+        let mut cursor = Cursor::default();
+        if !complete && self.budget_left.get() == 0 {
+            cursor.0.extend(self.policy.cursor.0.iter().chain(&self.passed));
         }
-        drain_free
-    }
-
-    /// Assigns queued tasks of a job to the gangs that were found for it, and returns how many.
-    /// `repaired`: tasks to skip, which were handled as repairs. `unreached_places`: free places
-    /// that the round had no budget for.
-    fn assign_tasks(
-        &mut self,
-        id: JobId,
-        job: &Job,
-        repaired: &[TaskIndex],
-        gangs: Vec<AllocatedGang>,
-        unreached_places: u32,
-    ) -> u32 {
-        let queued = job.tasks.counts().of(TaskState::Queued);
-        let found = u32::try_from(gangs.len()).expect("a plan is bounded");
-        let len = if !job.plan.chains() || queued <= found {
-            1
-        } else {
-            let places = job.allocations.saturating_add(found).saturating_add(unreached_places);
-            chains::chain_len(queued, places, chains::chain_max(self.view, job, self.policy))
-        };
-        // A chain outlasts the time limit of one task, and must not run into a planned drain.
-        // Where tasks just failed, the next one shows whether more will.
-        let fails = |gang: &Gang| {
-            let failures = job.failures.iter().flat_map(Failures::all);
-            let mut failing = failures.filter(|failure| failure.in_a_row > 0);
-            failing.any(|failure| gang.shares.iter().any(|share| share.node == failure.node))
-        };
-        // Where a task ends when volumes of the pool have all, the next one would wait too.
-        let saves = |gang: &Gang| {
-            let node = gang.shares.first().and_then(|share| self.view.nodes.get(share.node));
-            node.is_some_and(|node| self.view.pools[node.pool].saves())
-        };
-        let len_of = |AllocatedGang { gang, drain_free }: &AllocatedGang| {
-            if *drain_free && !fails(gang) && !saves(gang) { len } else { 1 }
-        };
-        let lens = gangs.iter().map(len_of);
-        let chains = match repaired {
-            [] => chains::build_chains(job, lens.collect::<Vec<_>>()),
-            repaired => chains::single_tasks_except(job, repaired, gangs.len()),
-        };
-        let assigned = chains.iter().flatten().map(|tasks| tasks.len).sum();
-        let placements = gangs.into_iter().zip(chains);
-        self.placements.extend(placements.map(|(AllocatedGang { gang, .. }, tasks)| Placement {
-            job: id,
-            tasks,
-            shares: gang.shares,
-        }));
-        assigned
-    }
-
-    /// How many more tasks would find a place if the plan had room for them, up to a number.
-    fn count_places(
-        &self,
-        request: &PlacementRequest<'_>,
-        options: &PoolOptions<'_>,
-        upto: u32,
-    ) -> u32 {
-        let mut places: u32 = 0;
-        for option in &options.options {
-            for id in self.candidates(request, option, 0) {
-                places = places.saturating_add(self.places_on(id, request, option));
-                if places >= upto {
-                    return upto;
-                }
-            }
-        }
-        places
-    }
-
-    /// How many shares of the first group fit on a node, about.
-    fn places_on(
-        &self,
-        id: NodeId,
-        request: &PlacementRequest<'_>,
-        option: &PoolOption<'_>,
-    ) -> u32 {
-        let demand = &option.demands[0];
-        let plain = !request.has_node_selector
-            && request.lacking.is_empty()
-            && !demand.exclusive
-            && demand.gpus.count == GpuCount::None;
-        if plain
-            && !self.used_nodes.contains_key(&id)
-            && let Some(slot) = self.cache.slots.get(id)
-        {
-            return places_in(&slot.left, 0, demand);
-        }
-        let node = &self.view.nodes[id];
-        if request.allows(node) { self.offer(id, node, None).places_at(option, 0) } else { 0 }
+        self.ledger.holds.retain(|hold| !hold.shares.is_empty());
+        let claims = Claims { holds: self.ledger.holds, limits: self.quota_claims };
+        let wake_ms =
+            self.order.next_promotion_ms.into_iter().chain(self.evictions.next_ms.get()).min();
+        Planned { plan, complete, claims, cursor, wake_ms }
     }
 }

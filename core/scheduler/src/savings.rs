@@ -8,13 +8,12 @@
 //! looks.
 
 use crate::free_nodes::FreeKey;
-use crate::gang_placement::Gang;
 use crate::limits::{LOCALITY_LARGE_BYTES, LOCALITY_LOOKS_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Round, Truncated};
+use crate::round::Round;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use yard_common::gpu::{GpuCount, GpuGrant};
+use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
 use yard_core::locality::{Locality, LocalityKey};
 use yard_core::mutant;
@@ -56,11 +55,11 @@ impl Round<'_> {
         job: &Job,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-    ) -> Result<Savings, Truncated> {
+    ) -> Savings {
         let mut savings = Savings::default();
         let locality = &self.policy.locality;
         if locality.is_empty() || mutant!("locality_ignored") {
-            return Ok(savings);
+            return savings;
         }
         // Where many have it, the jobs look at different ones.
         let from = id.0 % u64::from(self.view.nodes.next_id().0.max(1));
@@ -76,10 +75,10 @@ impl Round<'_> {
             }
             savings.cached_items.push((key, most));
         }
-        self.spend(steps)?;
+        self.spend(steps);
         nodes.retain(|node| self.has_unclaimed_room(*node, request, &options.options));
         let ranked = nodes.into_iter().filter_map(|node| {
-            let (_, free) = self.free_on(node)?;
+            let (_, free) = self.ledger.free_on(node)?;
             Some((Reverse(savings.of(node, locality)), free))
         });
         let mut ranked: Vec<_> = ranked.collect();
@@ -88,16 +87,12 @@ impl Round<'_> {
             .iter()
             .map(|(Reverse(bytes), free)| NodeSaving { node: free.node, bytes: *bytes })
             .collect();
-        Ok(savings)
+        savings
     }
 
-    /// Leaves out the nodes of a gang that have no room for another one.
-    pub(crate) fn drop_full(
-        &self,
-        gang: &Gang,
-        request: &mut PlacementRequest<'_>,
-        options: &PoolOptions<'_>,
-    ) {
+    /// Leaves out the nodes of the last placement that have no room for another one.
+    pub(crate) fn drop_full(&self, request: &mut PlacementRequest<'_>, options: &PoolOptions<'_>) {
+        let Some(gang) = self.placements.last() else { return };
         let mut nodes = std::mem::take(&mut request.savings.nodes);
         nodes.retain(|NodeSaving { node: id, .. }| {
             let is_taken = gang.shares.iter().any(|share| share.node == *id);
@@ -124,7 +119,7 @@ impl Round<'_> {
                 *node,
                 best_fit,
                 gang_nodes,
-                request.wants_gpus(),
+                request.shape.uses_gpus(),
             )
         });
         worth.find_map(|saving| Some((saving.node, fits(saving.node)?)))
@@ -140,11 +135,11 @@ impl Round<'_> {
         wants_gpus: bool,
     ) -> bool {
         let Some(((kind, free), (best_fit_kind, best_fit_free))) =
-            self.free_on(node).zip(self.free_on(best_fit))
+            self.ledger.free_on(node).zip(self.ledger.free_on(best_fit))
         else {
             return false;
         };
-        let kinds = &self.free_nodes.kinds;
+        let kinds = &self.ledger.kinds;
         let size = |free: FreeKey| (free.gpu_parts, free.cpu_milli);
         let fills_gpus =
             !wants_gpus && !kinds[kind].gpus.is_empty() && kinds[best_fit_kind].gpus.is_empty();
@@ -175,35 +170,8 @@ impl Round<'_> {
         })
     }
 
-    /// Whether a node is among those that are looked at for a share of a group.
-    pub(crate) fn is_candidate(
-        &self,
-        node: NodeId,
-        request: &PlacementRequest<'_>,
-        option: &PoolOption<'_>,
-        at: usize,
-    ) -> bool {
-        let Some((kind, free)) = self.free_on(node) else { return false };
-        let kind = &self.free_nodes.kinds[kind];
-        request.may_use(kind, option)
-            && kind.has_gpus(&option.demands[at], option.model.as_deref())
-            && kind.open.contains(&free)
-    }
-
-    /// The kind of a node, and what is free there now; none: it is not there, or given up.
-    fn free_on(&self, node: NodeId) -> Option<(usize, FreeKey)> {
-        let slot = self.cache.slots.get(node)?;
-        Some((slot.kind, self.used_nodes.get(&node).map_or(slot.free, |used| used.free)))
-    }
-
     fn is_idle(&self, node: NodeId) -> bool {
-        let used = self.used_nodes.get(&node);
+        let used = self.ledger.get(node);
         used.map_or_else(|| self.view.nodes[node].is_idle(), |used| used.room.idle)
-    }
-}
-
-impl PlacementRequest<'_> {
-    pub(crate) fn wants_gpus(&self) -> bool {
-        self.shape.groups.iter().any(|group| group.gpus.count != GpuCount::None)
     }
 }

@@ -158,7 +158,9 @@ impl State {
             let settled = Tries { elsewhere: None, ..spent };
             let verdict = match elsewhere.and_then(|elsewhere| go_elsewhere(elsewhere, spent)) {
                 Some(verdict) => verdict,
-                None if self.excuse(allocation, id, part, cause, settled) => {
+                None if self.failed_by_growth(allocation, cause, ran_ms)
+                    || self.excuse(allocation, id, part, cause, settled) =>
+                {
                     Verdict::Retry { after_ms: 0, tries: settled }
                 }
                 None => decide(level, cause, &self.jobs[id].plan.retry, settled),
@@ -246,9 +248,9 @@ impl State {
             self.leave_behind(context, id, &allocation, share);
         }
         let payers = State::payers(&self.jobs[allocation.job]);
-        self.holdings.take_off(&payers, &allocation.holding());
+        self.count_released(&payers, &allocation.holding());
         if mutant!("quota_released_twice") {
-            self.holdings.take_off(&payers, &allocation.holding());
+            self.count_released(&payers, &allocation.holding());
         }
         self.jobs[allocation.job].allocations -= 1;
         if !(mutant!("usage_forgotten") && allocation.cause == Some(ExitCause::NodeLost)) {
@@ -401,7 +403,7 @@ impl State {
             let job = self.allocations[id].job;
             let payers = State::payers(&self.jobs[job]);
             let gpu_parts = gpus.total_parts();
-            self.holdings.take_off(&payers, &Holding { amounts, gpu_parts, ..Holding::default() });
+            self.count_released(&payers, &Holding { amounts, gpu_parts, ..Holding::default() });
         }
         if is_needed {
             context.events.push(Event::ShareLost { allocation: id, node });
@@ -444,7 +446,11 @@ impl Allocation {
     }
 
     /// What it counts for in the totals.
-    pub(crate) fn holding(&self) -> Holding {
+    ///
+    /// # Panics
+    /// Never: its shares fit their nodes.
+    #[must_use]
+    pub fn holding(&self) -> Holding {
         let shares = self.shares.iter().map(|share| (&share.amounts, &share.gpus));
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
         let mut sum = Holding { tasks: 1, ..Holding::default() };

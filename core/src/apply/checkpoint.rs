@@ -40,6 +40,9 @@ impl State {
 
     /// An attempt has a new last checkpoint: the moment at which it loses least by a stop.
     fn on_checkpoint(&mut self, context: &mut Context, id: AllocationId, new: &CheckpointReport) {
+        if self.feature_level >= feature::SHARING {
+            self.allocations[id].checkpoint_ms = Some(context.now_ms);
+        }
         // One that was on its way when the stop began may be many steps old.
         if new.answers_stop {
             self.end_checkpoint_wait(context, id);

@@ -191,6 +191,9 @@ impl State {
         }
         self.feature_level = *level;
         self.level_version = version.as_str().into();
+        if have < feature::SHARING && feature::SHARING <= *level {
+            self.begin_fair_share();
+        }
         if have < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
             self.begin_user_quotas();
         }

@@ -76,7 +76,9 @@ impl State {
             let what = detail::workspace_not_empty(jobs, holds);
             return Err(Rejection::InUse(object, what));
         }
+        self.check_unreserved(object)?;
         self.workspaces.remove(id, &name);
+        self.close_accounts(id);
         self.holdings.set_limit(LimitScope::Workspace(id), None);
         let has_role = self
             .principals
@@ -282,6 +284,7 @@ impl State {
         let (name, nodes) = (pool.name.clone(), pool.nodes);
         not_default(object, &name)?;
         self.check_no_machines(id)?;
+        self.check_unreserved(object)?;
         if nodes > 0 {
             return Err(Rejection::InUse(object, detail::pool_not_empty(nodes)));
         }
@@ -335,7 +338,8 @@ impl State {
         self.legal_queue(set)?;
         let queue = self.queues.get_mut(id).ok_or(Rejection::NotFound(Object::Queue(id)))?;
         let capacity_order = set.capacity_order.or(queue.set.capacity_order);
-        queue.set = QueueChange { capacity_order, ..set.clone() };
+        let policy = set.policy.or(queue.set.policy);
+        queue.set = QueueChange { capacity_order, policy, ..set.clone() };
         context.changed(Object::Queue(id));
         self.reclaim_queue(context, id);
         Ok(Reply::Done)
@@ -360,6 +364,7 @@ impl State {
     /// Checks what operators set for a queue.
     fn legal_queue(&self, set: &QueueChange) -> Result<(), Rejection> {
         between("priority", set.priority, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
+        super::sharing::check_policy(set.policy())?;
         let job_max = set.job_priority_max;
         between("job_priority_max", job_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         let max_ms = set.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);

@@ -147,7 +147,12 @@ impl State {
         Ok(Reply::Tasks(stopped))
     }
 
-    fn hold(&mut self, context: &mut Context, id: JobId, reason: &str) -> Result<Reply, Rejection> {
+    pub(super) fn hold(
+        &mut self,
+        context: &mut Context,
+        id: JobId,
+        reason: &str,
+    ) -> Result<Reply, Rejection> {
         self.unfinished(id)?;
         check_reason(reason)?;
         self.jobs[id].waits.held = Some(reason.into());

@@ -29,6 +29,7 @@ mod repair;
 mod report;
 mod rollback;
 mod search;
+mod sharing;
 mod spares;
 mod stall;
 mod stop;
@@ -176,6 +177,7 @@ impl State {
             Command::Job(command) => self.run_job(context, command),
             Command::Plan(plan) => self.run_plan(context, plan),
             Command::Report(report) => self.run_report(context, report),
+            Command::Sharing(command) => self.run_sharing(context, command),
             Command::Portal(command) => self.run_portal(context, command),
             Command::Provision(command) => self.run_provision(context, command),
         }
@@ -187,6 +189,8 @@ impl State {
         self.fire_timers(context);
         self.review_spares(context);
         self.settle_machines(context);
+        self.review_reserved_nodes(context);
+        self.review_preemptions(context);
         self.queue_notifications(context);
         self.dedup.expire(context.now_ms);
         self.forget_ended_jobs(context);

@@ -7,11 +7,12 @@ use crate::agent::{Chain, ChainLink};
 use crate::command::{Object, Placement, Plan, Promise, Rejection, Reply, ShareChoice};
 use crate::detail;
 use crate::event::Event;
+use crate::feature;
 use crate::fit::{self, Demand, FreeResources, Unfit};
 use crate::job::{Decides, IsolationClass, JobPlan, Shape};
 use crate::limits::{BARRIER_SLACK_MS, CHAIN_TASKS_MAX, GANG_NODES_MAX, PLAN_PLACEMENTS_MAX};
 use crate::mutant;
-use crate::state::{Allocation, Holding, Job, Phase, Share, State, TaskStatus, Timer};
+use crate::state::{Allocation, Holding, Job, Phase, Repaired, Share, State, TaskStatus, Timer};
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId, TaskRange};
@@ -25,6 +26,7 @@ struct Checked {
     spares: Vec<Share>,
     /// Without the spares.
     holding: Holding,
+    repaired: Option<Box<Repaired>>,
 }
 
 impl State {
@@ -50,8 +52,25 @@ impl State {
                 self.begin_stop(context, stop.allocation, stop.cause);
             }
         }
+        let decisions = plan.decisions.as_deref();
+        for (job, position) in decisions.iter().flat_map(|all| &all.alternatives) {
+            self.switch_shape(*job, *position);
+        }
+        // Checked first: later placements may use up the guarantee that these were decided under.
+        let allowed = plan
+            .preemptions()
+            .iter()
+            .filter(|one| self.check_preemption(context.now_ms, one).is_some());
+        let allowed: Vec<_> = allowed.collect();
         let placed = plan.placements.iter().map(|placement| self.place(context, placement));
-        let placements = placed.collect();
+        let placements: Vec<_> = placed.collect();
+        for job in decisions.iter().flat_map(|all| &all.promoted) {
+            let mut results = plan.placements.iter().zip(&placements);
+            if results.any(|(placement, result)| placement.job == *job && result.is_ok()) {
+                self.note_promotion(*job);
+            }
+        }
+        allowed.into_iter().for_each(|preemption| self.preempt(context, preemption));
         for more in more_nodes {
             // What does not fit any more is left out, and the next round looks again.
             let _ = self.add_nodes(context, more);
@@ -95,7 +114,8 @@ impl State {
             node.take(&share.amounts, &share.gpus);
             node.allocations.insert(id, ());
         }
-        self.holdings.add(&payers, &checked.holding);
+        self.count_running(&payers, &checked.holding);
+        self.use_preemption(placement);
         self.shapes.share(shape);
         self.jobs[placement.job].allocations += 1;
         self.grant(context, id, placement.job, &checked.chain);
@@ -129,6 +149,9 @@ impl State {
             spares: None,
             lost: None,
             grow_until_ms: None,
+            checkpoint_ms: None,
+            idle_since_ms: None,
+            repaired: checked.repaired,
         });
         self.begin_spares(context, id, &checked.spares);
         self.begin_turn(context.now_ms, id);
@@ -168,7 +191,9 @@ impl State {
         }
         let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
         let repair = self.repairs.get(&task);
-        check_groups(&job.plan, repair.is_some(), &placement.shares)?;
+        let is_sharing = self.feature_level >= feature::SHARING;
+        let has_run = is_sharing && job.tasks.get(task.index).is_some_and(|it| it.attempt.0 > 0);
+        check_groups(&job.plan, repair.is_some() || has_run, &placement.shares)?;
         let mut shares = self.check_shares(now_ms, job, shape, &placement.shares)?;
         if chain.len() > 1 && self.pools[self.nodes[shares[0].node].pool].saves() {
             let what = detail::pool_forbids_chains();
@@ -179,7 +204,8 @@ impl State {
         if !spares.is_empty() {
             holding = self.check_holding(job, &shares, 1)?;
         }
-        Ok(Checked { chain, shares, spares, holding })
+        let repaired = repair.filter(|_| is_sharing).map(|repair| repair.outcome(&shares).into());
+        Ok(Checked { chain, shares, spares, holding, repaired })
     }
 
     /// What shares and so many tasks count for, if the limits of a job allow that much more.
@@ -239,6 +265,9 @@ impl State {
             }
             self.allows(shape, queue_pools, node).map_err(|why| unfit(name, why))?;
             fit::open(node, now_ms, job.plan.time_limit_ms).map_err(|why| unfit(name, why))?;
+            if let Some(reservation) = self.reserved_against(job, choice.node, now_ms) {
+                return Err(Rejection::DoesNotFit(detail::reserved(&reservation.request.name)));
+            }
             let group = &shape.groups[usize::from(choice.group)];
             let demand = Demand::of(shape, group, pool);
             let mut alone = None;
@@ -317,9 +346,9 @@ fn check_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that every group has as many machines as it asks for, each at most once. A repair may do
-/// without spares.
-fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Result<(), Rejection> {
+/// Checks that every group has as many machines as it asks for, each at most once. Only a first
+/// attempt needs its spares.
+fn check_groups(plan: &JobPlan, has_run: bool, choices: &[ShareChoice]) -> Result<(), Rejection> {
     let shape = &plan.shape;
     if choices.len() > GANG_NODES_MAX as usize {
         return Err(Rejection::invalid("shares", detail::gang_too_large()));
@@ -339,7 +368,7 @@ fn check_groups(plan: &JobPlan, is_repair: bool, choices: &[ShareChoice]) -> Res
     for (position, group) in shape.groups.iter().enumerate() {
         let of_group = choices.iter().filter(|choice| usize::from(choice.group) == position);
         let count = of_group.count() as u64;
-        let least = if is_repair { *plan.running_nodes(position).start() } else { group.nodes_min };
+        let least = if has_run { *plan.running_nodes(position).start() } else { group.nodes_min };
         if count < u64::from(least) || count > u64::from(group.nodes_max) {
             let what = detail::wrong_node_count(&group.name, count);
             return Err(Rejection::DoesNotFit(what));

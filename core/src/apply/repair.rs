@@ -3,11 +3,11 @@
 
 use super::Context;
 use crate::feature;
-use crate::limits::{REPAIRS_MAX, RETRY_CLAIM_MS};
+use crate::limits::{GROWTH_TRIAL_MS, REPAIRS_MAX, RETRY_CLAIM_MS};
 use crate::mutant;
-use crate::state::{Allocation, Phase, Repair, Share, State, Timer};
+use crate::state::{Allocation, Failures, Phase, Repair, Repaired, Share, State, Timer};
 use yard_common::ExitCause;
-use yard_common::cause::PrepareStep;
+use yard_common::cause::{Fault, PrepareStep};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange};
 
 impl State {
@@ -81,7 +81,13 @@ impl State {
         let is_taken =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
         let has_failed = cause == ExitCause::NodeLost || is_of_machine(cause);
-        let is_due = |allocation: &&Allocation| is_taken || has_failed && allocation.lost.is_some();
+        // A repair lasts until the next attempt has started.
+        let is_unprepared = matches!(cause, ExitCause::PrepareFailed(_));
+        let is_due = |allocation: &&Allocation| {
+            is_taken
+                || has_failed && allocation.lost.is_some()
+                || is_unprepared && allocation.repaired.is_some()
+        };
         let Some(allocation) = self.allocations.get(id).filter(is_due) else { return };
         let job = &self.jobs[allocation.job];
         if self.feature_level < feature::RECOVERY
@@ -104,7 +110,15 @@ impl State {
         let size = allocation.size_of(sizing.group).saturating_add(more).min(*sizes.end());
         let waits = size > *sizes.start() && cause != ExitCause::Resized;
         let is_left = |node: &NodeId| !allocation.lost.iter().flatten().any(|lost| lost == node);
-        let left = |share: &Share| (share.group, Some(share.node).filter(is_left));
+        let failures = || job.failures.iter().flat_map(Failures::all);
+        let attempt = job.tasks.get(index).map(|status| status.attempt);
+        let is_prepared = |node: &NodeId| {
+            !is_unprepared
+                || !failures()
+                    .any(|it| (it.node, it.task, Some(it.attempt)) == (*node, index, attempt))
+        };
+        let left =
+            |share: &Share| (share.group, Some(share.node).filter(is_left).filter(is_prepared));
         let repair = Repair {
             allocation: id,
             cause,
@@ -122,6 +136,20 @@ impl State {
             self.timers.set(at_ms, Timer::Repair(task));
         }
         self.repairs.insert(task, repair);
+    }
+
+    /// Whether an attempt failed on a node that it had just grown onto. That costs no retry, and
+    /// cannot repeat, since jobs do not grow onto nodes where they failed.
+    pub(super) fn failed_by_growth(&self, id: AllocationId, cause: ExitCause, ran_ms: u64) -> bool {
+        let Some(allocation) = self.allocations.get(id) else { return false };
+        let Some(repaired) = &allocation.repaired else { return false };
+        let mut failures = self.jobs[allocation.job].failures.iter().flat_map(Failures::all);
+        cause.fault() == Fault::User
+            && ran_ms < GROWTH_TRIAL_MS
+            && failures.any(|failure| {
+                failure.at_ms >= allocation.granted_ms
+                    && repaired.grown_onto.contains(&failure.node)
+            })
     }
 
     /// A time of a repair has come. All but the last only make the scheduler look again.
@@ -143,6 +171,17 @@ impl State {
                 self.timers.unset(at_ms, Timer::Repair(task));
             }
         }
+    }
+}
+
+impl Repair {
+    /// What the attempt with these shares remembers of its repair.
+    pub(super) fn outcome(&self, shares: &[Share]) -> Repaired {
+        let is_new = |share: &&Share| {
+            self.cause == ExitCause::Resized
+                && !self.shares.contains(&(share.group, Some(share.node)))
+        };
+        Repaired { grown_onto: shares.iter().filter(is_new).map(|share| share.node).collect() }
     }
 }
 

@@ -29,7 +29,8 @@ pub(super) fn split_spares(
     let first = shares.partition_point(|share| share.group < sizing.group);
     let end = shares.partition_point(|share| share.group <= sizing.group);
     let size = (end - first).saturating_sub(sizing.spares as usize);
-    let size = size.max(repair.map_or(0, |repair| repair.size as usize));
+    let least = *plan.running_nodes(sizing.group.into()).start();
+    let size = size.max(repair.map_or(least, |repair| repair.size) as usize);
     shares.drain((first + size).min(end)..end).collect()
 }
 
@@ -105,7 +106,7 @@ impl State {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
             self.nodes[node].take(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
-            self.holdings.add(&payers, &holding_of(&spare));
+            self.count_running(&payers, &holding_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.changed(Object::Node(node));
         }
@@ -167,12 +168,13 @@ impl State {
         remove(&mut node.spare_of, |of| *of == id);
         node.give_back(&spare.amounts, &spare.gpus);
         let holding = holding_of(&spare);
-        self.holdings.take_off(&State::payers(job), &holding);
+        let payers = State::payers(job);
         // Nobody else could use it.
         let model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
         let key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model };
         let held = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
         self.usage.add(&key, &held, context.now_ms - spare.since_ms, context.wall_ms);
+        self.count_released(&payers, &holding);
         context.changed(Object::Node(spare.node));
         context.changed(Object::Job(job_id));
     }

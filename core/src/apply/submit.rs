@@ -67,6 +67,7 @@ impl State {
             task_duration: None,
             failures: None,
             checkpoints: None,
+            eviction: None,
             image: None,
             attempt_floor: None,
             bytes,

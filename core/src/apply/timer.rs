@@ -36,6 +36,7 @@ impl State {
                 Timer::Repair(task) => self.pass_repair(context, task),
                 Timer::Machine(machine) => self.announce_draining(context, machine),
                 Timer::Shapes(pool) => self.forget_measurements(context, pool, false),
+                Timer::Sharing => self.review_reservations(context),
                 Timer::Missing => self.end_missing(context),
                 Timer::Checkpoint(allocation) => self.pass_checkpoint_wait(context, allocation),
             }
@@ -55,6 +56,7 @@ impl State {
         {
             return;
         }
+        self.redate_reservations(context);
         let waiting = self.timers.iter().filter_map(|(at_ms, timer)| match timer {
             Timer::NotBefore(job) => Some((at_ms, job)),
             Timer::Backoff(..)
@@ -72,6 +74,7 @@ impl State {
             | Timer::Repair(_)
             | Timer::Machine(_)
             | Timer::Shapes(_)
+            | Timer::Sharing
             | Timer::Missing => None,
         });
         for (at_ms, id) in waiting.collect::<Vec<_>>() {

@@ -3,6 +3,7 @@
 use super::Setup;
 use crate::job::IsolationClass;
 use crate::provision::CapacityOrder;
+use crate::sharing::QueuePolicy;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{MountId, PoolId, PrincipalId, QueueId, WorkspaceId};
@@ -146,6 +147,9 @@ pub struct QueueChange {
     /// Which pools it uses first; none: the default order. In a change, none leaves it as it is.
     #[n(8)]
     pub capacity_order: Option<CapacityOrder>,
+    /// Its scheduling settings; none: the defaults. In a change, none leaves them as they are.
+    #[n(9)]
+    pub policy: Option<QueuePolicy>,
 }
 
 impl Default for QueueChange {
@@ -161,6 +165,7 @@ impl Default for QueueChange {
             time_limit_max_ms: None,
             preemptible: false,
             capacity_order: None,
+            policy: None,
         }
     }
 }

@@ -35,6 +35,7 @@ pub use setup::{Setup, SetupId, SetupReport, SetupStage};
 use crate::agent::Report;
 use crate::portal::PortalCommand;
 use crate::provision::ProvisionCommand;
+use crate::sharing::SharingCommand;
 use minicbor::{Decode, Encode};
 use yard_common::id::{LeaderId, NodeId, PrincipalId, RequestId};
 
@@ -117,6 +118,9 @@ pub enum Command {
     /// Single sign-on and notifications.
     #[n(8)]
     Portal(#[n(0)] PortalCommand),
+    /// Scheduler settings, guaranteed quotas, reservations and idle GPUs.
+    #[n(9)]
+    Sharing(#[n(0)] SharingCommand),
 }
 
 impl Command {
@@ -146,6 +150,7 @@ impl Command {
             Command::Provision(ProvisionCommand::Configure { .. }) => "holder",
             Command::Provision(_) => "machine",
             Command::Portal(_) => "portal",
+            Command::Sharing(_) => "scheduling",
         }
     }
 }

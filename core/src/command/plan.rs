@@ -1,5 +1,6 @@
 //! What the scheduler decided, as a command. Apply checks every part again.
 
+use crate::sharing::{PolicyDecisions, Preemption};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
@@ -22,9 +23,18 @@ pub struct Plan {
     /// Nodes for attempts that run; none: there are none.
     #[n(3)]
     pub more_nodes: Option<Vec<MoreNodes>>,
+    /// Preemptions, alternatives and promotions; none: there are none.
+    #[n(4)]
+    pub decisions: Option<Box<PolicyDecisions>>,
 }
 
 impl Plan {
+    /// The preemptions that it begins.
+    #[must_use]
+    pub fn preemptions(&self) -> &[Preemption] {
+        self.decisions.as_ref().map_or(&[], |decisions| &decisions.preemptions)
+    }
+
     /// Whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -32,6 +42,7 @@ impl Plan {
             && self.stops.is_empty()
             && self.promises.is_empty()
             && self.more_nodes.is_none()
+            && self.decisions.is_none()
     }
 }
 

@@ -14,6 +14,7 @@ use crate::feature;
 use crate::job::JobPlan;
 use crate::portal::PortalCommand;
 use crate::provision::{ProvisionCommand, ServiceKind};
+use crate::sharing::SharingCommand;
 use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
@@ -89,6 +90,13 @@ pub fn requires(command: &Command) -> FeatureLevel {
 #[must_use]
 pub fn rule(command: &Command) -> Rule {
     match command {
+        Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => {
+            LEADER.since(feature::SHARING)
+        }
+        Command::Sharing(_) => OPERATOR.since(feature::SHARING),
+        Command::Plan(plan) if plan.decisions.is_some() => {
+            LEADER.new_work().since(feature::SHARING)
+        }
         Command::Plan(plan) if plan.more_nodes.is_some() => {
             LEADER.new_work().since(feature::RECOVERY)
         }
@@ -198,6 +206,10 @@ fn of_holder(command: &Holder) -> Rule {
         Holder::AddMount { definition, .. } | Holder::SetMount(_, definition) => {
             OPERATOR.new_work().since(level_of_volume(definition))
         }
+        Holder::AddQueue(_, set) if set.policy.is_some() => {
+            OPERATOR.new_work().since(feature::SHARING)
+        }
+        Holder::SetQueue(_, set) if set.policy.is_some() => OPERATOR.since(feature::SHARING),
         Holder::AddQueue(_, set) if set.capacity_order.is_some() => {
             OPERATOR.new_work().since(feature::PROVISIONING)
         }
@@ -313,6 +325,9 @@ fn of_job(command: &JobCommand) -> Rule {
 }
 
 fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
+    if !plan.any_of.is_empty() || plan.preemptible.is_some() {
+        return feature::SHARING;
+    }
     if plan.notify.is_some() {
         return feature::PORTAL;
     }

@@ -630,4 +630,28 @@ catalog! {
         key "search_differs {job}"
         message "job {job} must be a finished search with the same parameter names, metric, goal \
                  and early_stop";
+
+    // Scheduling policies.
+    warning_after_stop()
+        key "warning_after_stop"
+        message "the warning must come before the stop; lower --idle-gpu-warn";
+    reservation_too_late()
+        key "reservation_too_late"
+        message "a reservation must start within 400 days";
+    reservation_exists(name)
+        key "reservation_exists {name}"
+        message "reservation {name} exists; choose another with --name";
+    too_many_reservations()
+        key "too_many_reservations"
+        message "the cluster has the maximum number of reservations; remove one first";
+    too_few_to_reserve(wanted, found)
+        key "too_few_to_reserve {wanted} {found}"
+        message "{wanted} requested, but the pool has {found} that are healthy, match and are \
+                 not reserved in that period; request fewer, or another period or pool";
+    no_reservation(name)
+        key "no_reservation {name}"
+        message "there is no reservation {name}; see `yard reservation ls`";
+    reserved(name)
+        key "reserved {name}"
+        message "reservation {name} uses it; see `yard reservation ls`";
 }

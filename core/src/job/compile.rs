@@ -100,6 +100,7 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
         decides: decides(spec),
         array: array(spec, context.rows),
         any_of: spec.any_of.iter().map(other).collect(),
+        chosen: None,
         stall_kill_ms: spec.stall.kill.map(|kill| kill.ms()),
         needs: needs(spec),
         code: context.sources.code.cloned().map(Box::new),
@@ -245,7 +246,10 @@ fn decides(spec: &JobSpec) -> Decides {
 fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> {
     let sources = &context.sources;
     // The first agents read the job's text, and do not know these fields.
-    let is_plain = spec.roles.is_empty() && !is_flexible(spec) && spec.spot.is_none();
+    let is_plain = spec.roles.is_empty()
+        && !is_flexible(spec)
+        && spec.spot.is_none()
+        && spec.any_of.is_empty();
     let roles: &[&str] = if is_plain { &[] } else { &[capability::LAUNCH] };
     let launcher = launcher(spec.launch).map_or(roles, |launcher| match launcher.needs {
         [] => roles,

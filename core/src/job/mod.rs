@@ -5,6 +5,7 @@
 
 mod auto;
 mod compile;
+mod scheduling;
 mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
@@ -70,7 +71,7 @@ pub struct JobPlan {
     /// Present for an array.
     #[n(13)]
     pub array: Option<Array>,
-    /// Other shapes that will do, tried in order after `shape`.
+    /// Its other shapes, in order of preference.
     #[n(14)]
     pub any_of: Vec<Shape>,
     /// After how much silence of all ranks an attempt ends, in milliseconds; none: never.
@@ -100,6 +101,9 @@ pub struct JobPlan {
     /// The events that are sent to webhooks.
     #[n(23)]
     pub notify: Option<Vec<Subscription>>,
+    /// The position of `shape` in the order of preference; none: the first.
+    #[n(24)]
+    pub chosen: Option<u8>,
 }
 
 /// How long a stop waits for a checkpoint.

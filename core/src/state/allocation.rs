@@ -1,7 +1,7 @@
 //! Allocations: what attempts hold, and how far they are.
 
-use super::Spare;
 use super::checkpoint::{CheckpointWait, StopTimes};
+use super::{Repaired, Spare};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
@@ -89,6 +89,15 @@ pub struct Allocation {
     /// Until when its last checkpoint is so fresh that it may be stopped to grow, in `cluster_ms`.
     #[n(24)]
     pub grow_until_ms: Option<u64>,
+    /// When it last reported a checkpoint, in `cluster_ms`; none below feature level 16.
+    #[n(25)]
+    pub checkpoint_ms: Option<u64>,
+    /// Since when its GPUs are idle, in `cluster_ms`, once its queue warns about that.
+    #[n(26)]
+    pub idle_since_ms: Option<u64>,
+    /// Present if it follows a repair; none below feature level 16.
+    #[n(27)]
+    pub repaired: Option<Box<Repaired>>,
 }
 
 /// The part of an allocation for one group on one node.

@@ -11,6 +11,7 @@ use crate::command::{Actor, Stamp};
 use crate::job::JobPlan;
 use crate::limits::{CANCELS_KEPT_MAX, ENDED_JOB_BYTES_LEAST, JOB_RECORD_BYTES};
 use crate::search::Search;
+use crate::sharing::Eviction;
 use crate::table::{Ordered, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
@@ -96,6 +97,9 @@ pub struct Job {
     /// Its work queue, if it is a batch scoring job.
     #[n(23)]
     pub batch: Option<Box<WorkQueue>>,
+    /// Why a policy last stopped one of its attempts.
+    #[n(24)]
+    pub eviction: Option<Box<Eviction>>,
 }
 
 /// What a job with this file takes of the memory of each member, in bytes.

@@ -48,7 +48,7 @@ pub(crate) use missing_path::Verdict;
 pub use missing_path::{MissingPath, PathStatus};
 pub use node::{Cordon, Drain, HeldBack, Leftover, Node, Notice};
 pub use quota_usage::{Excess, Holding, HoldingKey, Holdings, Payers};
-pub use repair::{Repair, Spare};
+pub use repair::{Repair, Repaired, Spare};
 pub use shape::Shapes;
 pub use slices::{Schema, slice_name};
 pub use task::{Counts, Phase, TaskStatus, Tasks};
@@ -62,6 +62,7 @@ use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
 use crate::portal::Outbox;
 use crate::provision::{Machine, ManagedPool, Service};
+use crate::sharing::Sharing;
 use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
@@ -234,6 +235,10 @@ pub struct State {
     #[n(47)]
     #[cbor(default)]
     pub outbox: Outbox,
+    /// Fair share, reservations, and holds for preempting jobs.
+    #[n(48)]
+    #[cbor(default)]
+    pub sharing: Sharing,
 }
 
 impl Default for State {
@@ -287,6 +292,7 @@ impl Default for State {
             machine_last: 0,
             machine_index: MachineIndex::default(),
             outbox: Outbox::default(),
+            sharing: Sharing::default(),
         }
     }
 }

@@ -36,6 +36,20 @@ fn is_none(bytes: &u64) -> bool {
 }
 
 impl Holding {
+    /// The same with more resources, saturating.
+    #[must_use]
+    pub fn plus(&self, more: &Holding) -> Holding {
+        let amounts = self.amounts.saturating_add(&more.amounts);
+        Holding { amounts, gpu_parts: self.gpu_parts.saturating_add(more.gpu_parts), ..*self }
+    }
+
+    /// The same with fewer resources, saturating.
+    #[must_use]
+    pub fn minus(&self, less: &Holding) -> Holding {
+        let amounts = self.amounts.saturating_sub(&less.amounts);
+        Holding { amounts, gpu_parts: self.gpu_parts.saturating_sub(less.gpu_parts), ..*self }
+    }
+
     /// What is left without a part of it; none if it does not hold that part.
     fn checked_sub(&self, less: &Holding) -> Option<Holding> {
         Some(Holding {

@@ -64,6 +64,14 @@ impl Repair {
     }
 }
 
+/// How an attempt came out of a repair.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Repaired {
+    /// The nodes that an elastic gang grew by.
+    #[n(0)]
+    pub grown_onto: Vec<NodeId>,
+}
+
 /// What an allocation holds of a node that runs nothing for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Spare {
@@ -86,6 +94,11 @@ impl Allocation {
     #[must_use]
     pub fn spares(&self) -> &[Spare] {
         self.spares.as_deref().unwrap_or_default()
+    }
+
+    /// The nodes of its shares and spares.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.shares.iter().map(|share| share.node).chain(self.spares().iter().map(|one| one.node))
     }
 
     /// How much of the grace of its job it gets. Ranks whose peer is gone hang in a collective,

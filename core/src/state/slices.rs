@@ -47,7 +47,7 @@ fields! {
     queues, settings, mounts, mount_names, holdings, nodes, pending, dependents, ended, shapes,
     allocations, reservations, dedup, timers, usage, members, member_last, level_version,
     missing, past, rolls, repairs, flexible, services, managed_pools, machines, machine_last,
-    machine_index, outbox,
+    machine_index, outbox, sharing,
 }
 
 /// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
@@ -69,6 +69,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::METRICS, 45),
     (feature::SEARCH, 45),
     (feature::PORTAL, 46),
+    (feature::SHARING, 47),
 ];
 
 /// How the state is hashed at a feature level.

@@ -61,6 +61,9 @@ pub enum Timer {
     /// An unconfirmed measurement of a pool's shape expires.
     #[n(16)]
     Shapes(#[n(0)] PoolId),
+    /// A reservation starts or expires, or a hold for a preempting job expires.
+    #[n(17)]
+    Sharing,
 }
 
 /// Timers by time, in `cluster_ms`.

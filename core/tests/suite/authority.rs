@@ -8,6 +8,7 @@ use yard_core::command::*;
 use yard_core::lease::{Lift, Lost};
 use yard_core::portal::PortalCommand;
 use yard_core::provision::{ProvisionCommand, Reason, RunningJobs, ServiceKind};
+use yard_core::sharing::SharingCommand;
 
 /// The actors, one letter each.
 struct Cast {
@@ -76,6 +77,8 @@ fn who(command: &Command) -> &'static str {
         Command::Plan(_) => "L",
         Command::Report(_) => "n",
         Command::Provision(command) => who_of_provision(command),
+        Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => "L",
+        Command::Sharing(_) => "AO",
         Command::Portal(PortalCommand::SetSso(..)) => "A",
         // The cast has no portal; see `portal.rs`.
         Command::Portal(_) => "",

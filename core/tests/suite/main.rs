@@ -36,6 +36,7 @@ mod rejections;
 mod rollback;
 mod schema;
 mod setup;
+mod sharing;
 mod stall;
 mod success;
 mod survives;

@@ -188,6 +188,7 @@ impl World {
             placements: vec![Placement { job, tasks, shares }],
             stops: stops.into_iter().collect(),
             promises: vec![promise],
+            decisions: None,
         })
     }
 

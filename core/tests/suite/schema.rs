@@ -66,6 +66,9 @@ fn story(level: FeatureLevel) -> State {
     if level >= feature::PORTAL {
         crate::portal::story(&mut lab);
     }
+    if level >= feature::SHARING {
+        crate::sharing::story(&mut lab);
+    }
     // Until the digest has seen all of it.
     for _ in 0..50 {
         lab.wait(100);

@@ -384,6 +384,7 @@ pub fn single() -> JobPlan {
         decides: Decides::EveryRank,
         array: None,
         any_of: Vec::new(),
+        chosen: None,
         stall_kill_ms: None,
         needs: None,
         code: None,

@@ -614,3 +614,33 @@ fn idle_gpus_show_in_the_series_and_in_the_usage() {
         "{names}"
     );
 }
+
+#[test]
+fn a_job_with_idle_gpus_is_warned_and_then_held() {
+    let Lab { cluster, .. } = &Lab::new(1, "");
+    let gate = Gate::new(cluster, "notebook");
+    let job = gate.submit(cluster, &["--gpus=1", "--set=stall.warn=9s"]).to_string();
+    let await_text = |command, text| {
+        await_true(text, || cluster.yard(&[command, job.as_str()]).ok().out.contains(text));
+    };
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).ok();
+    await_text("why", "GPU utilization has been below 5%");
+    await_text("show", "0% of 1 GPU");
+    gate.only_process(0);
+
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).ok();
+    await_text("why", "its GPUs were idle");
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).ok();
+    cluster.yard(&["release", &job]).ok();
+    gate.starts(0, 2);
+}
+
+#[test]
+fn a_job_runs_with_the_alternative_that_fits_its_nvlink_domain() {
+    let lab = Lab::new(2, "");
+    let job = "resources: {gpus: 8}\nany_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
+               place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
+    fs::write(lab.cluster.home.work().join("job.yaml"), job).unwrap();
+    let out = lab.cluster.yard(&["run", "job.yaml"]).ok().out;
+    assert_eq!(out.trim(), format!("{},{}", uuid(0), uuid(1)));
+}

@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 34] = [
+const PAGES: [&str; 35] = [
     "README.md",
     "docs/README.md",
     "docs/batch-scoring.md",
@@ -51,6 +51,7 @@ const PAGES: [&str; 34] = [
     "docs/pytorch.md",
     "docs/running-jobs.md",
     "docs/portal.md",
+    "docs/scheduling.md",
     "docs/search.md",
     "docs/secrets.md",
     "docs/storage.md",
@@ -223,6 +224,7 @@ guides! {
     pipelines: "docs/pipelines.md",
     running_jobs: "docs/running-jobs.md",
     portal: "docs/portal.md",
+    scheduling: "docs/scheduling.md",
     search: "docs/search.md",
     batch_scoring: "docs/batch-scoring.md",
     secrets: "docs/secrets.md",

@@ -120,21 +120,6 @@ fn a_bad_file_gets_every_error_and_nothing_is_submitted() {
 }
 
 #[test]
-fn a_field_of_a_later_version_is_refused_by_name() {
-    let cluster = Cluster::start(1);
-    let ran = cluster.yard(&["submit", "--set", "preemptible=true", "--", "true"]).exits(64);
-    ran.says(&["preemptible", "[Y1014]", "not in this version"]);
-    assert_eq!(ran.out, "", "{ran}");
-    assert_eq!(cluster.yard(&["ls", "--all", "-o", "name"]).ok().out, "");
-
-    // With its line, and beside all other mistakes.
-    let text = "ndoes: 4\npreemptible: true\ncommand: x\n";
-    fs::write(cluster.home.work().join("job.yaml"), text).expect("a file can be written");
-    let ran = cluster.yard(&["submit", "job.yaml"]).exits(64);
-    ran.says(&["job.yaml:1:1  ndoes = 4  [Y1002]", "job.yaml:2:14  preemptible", "[Y1014]"]);
-}
-
-#[test]
 fn what_does_not_exist_is_not_found() {
     let cluster = Cluster::start(1);
     for words in [

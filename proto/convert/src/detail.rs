@@ -33,6 +33,7 @@ impl JobText {
     #[must_use]
     pub fn read(job: &Job) -> JobText {
         let spec = JobSpec::from_json(&job.spec).ok();
+        let spec = spec.map(|spec| spec.with_alternative(job.plan.chosen.unwrap_or(0)));
         let earlier =
             spec.as_ref().map_or_else(|| job.spec.to_string(), JobSpec::to_json_for_agents);
         JobText { spec, earlier }

@@ -7,6 +7,7 @@ use yard_common::egress::Policy;
 use yard_common::id::{ExperimentId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_core::command::{HolderLimit, LimitScope, PoolChange, PoolMount, QueueChange};
 use yard_core::job::IsolationClass;
+use yard_core::sharing::{Backfill, QueuePolicy};
 use yard_core::state::{
     Experiment, Holding, HoldingKey, Pool, Queue, State, Usage, UsageKey, Workspace, pending_of,
 };
@@ -28,7 +29,27 @@ pub fn queue(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
         held: Some(state.holdings.get(HoldingKey::Queue(id)).to_proto()),
         limit: state.holdings.limit(LimitScope::Queue(id)).map(ToProto::to_proto),
         limit_each_owner: state.holdings.limit(LimitScope::EachOwner(id)).map(ToProto::to_proto),
+        policy: Some(queue_policy(queue.set.policy())),
         capacity_order: queue.set.capacity_order.unwrap_or_default().to_proto().into(),
+    }
+}
+
+fn queue_policy(policy: &QueuePolicy) -> v1::QueuePolicy {
+    let backfill = match policy.backfill {
+        Backfill::Easy => v1::Backfill::Easy,
+        Backfill::ShortestFirst => v1::Backfill::ShortestFirst,
+        Backfill::Off => v1::Backfill::Off,
+    };
+    v1::QueuePolicy {
+        backfill: backfill.into(),
+        backfill_depth: Some(policy.backfill_depth),
+        fair_share: Some(policy.fair_share),
+        aging_ms: Some(policy.promotes_after_ms().unwrap_or(0)),
+        preemption: Some(policy.preempts),
+        min_run_ms: Some(policy.min_run_ms),
+        idle_gpu_below_percent: Some(policy.idle_gpus.below_percent),
+        idle_gpu_warn_ms: Some(policy.idle_gpus.warn_after_ms().unwrap_or(0)),
+        idle_gpu_stop_ms: Some(policy.idle_gpus.stop_ms),
     }
 }
 
@@ -66,6 +87,7 @@ pub fn queue_change(
         time_limit_max_ms: settings.time_limit_max_ms,
         preemptible: settings.preemptible,
         capacity_order: None,
+        policy: None,
     })
 }
 

@@ -1,7 +1,7 @@
 //! Nobody starves: from when a job is the first that waits for machines, enough of those that it
-//! could use get nothing that may run for ever, so that it has them once what ran there has ended.
+//! could use keep its share free of new attempts that may run for ever.
 
-use super::{Invariant, Seen};
+use super::{Invariant, Seen, nodes_needed};
 use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -80,7 +80,7 @@ impl Invariant for FirstNotOvertaken {
         if queued(job) == 0 {
             return Ok(());
         }
-        let wanted = state.shapes.get(job.shape).groups[0].nodes_min as usize;
+        let wanted = nodes_needed(job, 0) as usize;
         let corners = corners(state, job, since);
         if corners.iter().any(|(_, left)| *left >= wanted)
             || corners.iter().all(|(could, _)| *could < wanted)
@@ -109,7 +109,7 @@ fn is_kept_back(state: &State, job: &Job) -> bool {
 }
 
 /// For each pool and GPU model how many nodes could run a share, and how many of those have room
-/// for it, or got nothing since an allocation that may run for ever.
+/// for it next to the attempts from `since` on that may run for ever.
 fn corners(state: &State, job: &Job, since: AllocationId) -> Vec<(usize, usize)> {
     let shape = state.shapes.get(job.shape);
     let group = &shape.groups[0];
@@ -123,7 +123,7 @@ fn corners(state: &State, job: &Job, since: AllocationId) -> Vec<(usize, usize)>
     }
     let for_ever = |id: &AllocationId| {
         let other = &state.jobs[state.allocations[*id].job];
-        *id >= since && other.plan.time_limit_ms.is_none()
+        *id >= since && other.plan.time_limit_ms.is_none() && state.allocations[*id].cause.is_none()
     };
     let corner = |(pool, model): (PoolId, Option<&str>)| {
         let demand = Demand::of(shape, group, &state.pools[pool]);
@@ -136,7 +136,15 @@ fn corners(state: &State, job: &Job, since: AllocationId) -> Vec<(usize, usize)>
                 && fit::ever(&demand, model, node).is_ok()
         };
         let left = |node: &&Node| {
-            !node.allocations.iter().any(|(id, ())| for_ever(id)) || has_room(&demand, model, node)
+            let mut room = FreeResources::when_empty(node);
+            let later = node.allocations.iter().filter(|(id, ())| for_ever(id));
+            let shares = later.flat_map(|(id, ())| &state.allocations[*id].shares);
+            for share in
+                shares.filter(|it| state.nodes.get(it.node).is_some_and(|it| it.name == node.name))
+            {
+                room.subtract(&share.amounts, &share.gpus);
+            }
+            has_room(&demand, model, node, &room)
         };
         (nodes().filter(could).count(), nodes().filter(could).filter(left).count())
     };
@@ -148,11 +156,11 @@ fn first_model(node: &Node) -> Option<&str> {
     node.healthy().next().map(|(_, device)| device.model.as_str())
 }
 
-fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> bool {
+fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node, room: &FreeResources) -> bool {
     let fitting = node.healthy().filter(|(_, device)| {
         demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
     });
-    let parts: Vec<u16> = fitting.map(|(position, _)| node.free_parts(position)).collect();
+    let parts: Vec<u16> = fitting.map(|(position, _)| room.parts[position]).collect();
     let gpus = match demand.gpus.count {
         GpuCount::None => true,
         GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
@@ -160,5 +168,5 @@ fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> bool {
         }
         GpuCount::Part(wanted) => parts.iter().any(|free| *free >= wanted),
     };
-    gpus && FreeResources::of(node).left(&demand.amounts_on(node), demand.exclusive).is_ok()
+    gpus && room.left(&demand.amounts_on(node), demand.exclusive).is_ok()
 }

@@ -1,17 +1,17 @@
-//! A gang that loses a machine is not blamed for it, and no job of a queue gets the machines that
-//! it has left while it waits; an elastic one runs for a while before it ends to grow (P3, P9).
+//! A gang that loses a machine is not blamed for it, and no job of a queue gets its shares of the
+//! other nodes while it waits; an elastic one runs for a while before it ends to grow (P3, P9).
 
 use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, NodeId, TaskId, TaskRange};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
 use yard_common::limits::REPAIR_HOLD_MS;
 use yard_common::state::TaskState;
 use yard_core::agent::ReportKind;
 use yard_core::command::{Command, Placement, Plan};
 use yard_core::event::Event;
-use yard_core::fit::{self, Demand};
+use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Phase, State};
 
 /// An attempt on several machines.
@@ -140,9 +140,25 @@ fn check(state: &State, plan: &Plan, task: TaskId, left: &[(NodeId, u8)]) -> Res
     let is_repair = |one: &Placement| {
         state.repairs.contains(&TaskId { job: one.job, index: one.tasks[0].first })
     };
-    for (id, _) in left.iter().filter(is_of_use) {
-        let mut others = plan.placements.iter().filter(|one| !is_repair(one));
-        if let Some(other) = others.find(|one| one.shares.iter().any(|share| share.node == *id)) {
+    for (id, group) in left.iter().filter(is_of_use) {
+        let node = &state.nodes[*id];
+        let demand = |job: JobId, group: u8| {
+            let shape = &state.jobs[job].plan.shape;
+            Demand::of(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
+        };
+        let (own, mut room) = (demand(task.job, *group), FreeResources::of(node));
+        let has_room = |room: &FreeResources| {
+            room.left(&own.amounts_on(node), own.exclusive).is_ok()
+                && room.parts.iter().copied().map(u64::from).sum::<u64>() >= own.gpus.parts()
+        };
+        let takes_its_share = |other: &&Placement| {
+            let had_room = has_room(&room);
+            for share in other.shares.iter().filter(|share| share.node == *id) {
+                room.subtract(&demand(other.job, share.group).amounts_on(node), &share.gpus);
+            }
+            had_room && !has_room(&room) && !is_repair(other)
+        };
+        if let Some(other) = plan.placements.iter().find(takes_its_share) {
             return Err(format!("job {} gets node {id}, which {task} has left", other.job));
         }
     }

@@ -160,7 +160,7 @@ impl Records<'_> {
                 self.judge_limit(job, reason)
             }
             // A repair asks for less than its job does at first.
-            _ if !is_repair && self.is_limited_everywhere(job) => {
+            _ if !is_repair && !has_optional_spares(job) && self.is_limited_everywhere(job) => {
                 Err("a limit keeps it back".into())
             }
             Reason::Unsatisfiable
@@ -244,7 +244,12 @@ impl Records<'_> {
             return Err("it fits now".into());
         }
         let first = job.tasks.queued().next().is_some_and(|(run, _)| run.first == task);
-        if ahead || !first || !self.plan.is_empty() || !self.is_plain(job) {
+        if ahead
+            || !first
+            || has_optional_spares(job)
+            || !self.plan.is_empty()
+            || !self.is_plain(job)
+        {
             return Ok(());
         }
         let wanted = if self.has_room(job, machines::World::WithoutDoubt) {
@@ -270,4 +275,9 @@ impl Records<'_> {
                 && self.turn(other) < self.turn(id)
         })
     }
+}
+
+/// Whether some of its tasks have run, and so need no spares.
+fn has_optional_spares(job: &Job) -> bool {
+    job.plan.sizing().spares > 0 && job.tasks.iter().any(|(_, status)| status.attempt.0 > 0)
 }

@@ -3,7 +3,8 @@
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::TaskState;
@@ -13,6 +14,10 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 pub struct RetriesWithinBudget {
     ends: BTreeMap<(JobId, TaskIndex), (u32, u32, Option<Fault>)>,
+    /// Tasks whose last attempt ended to grow.
+    grown: BTreeSet<(JobId, TaskIndex)>,
+    /// User faults right after growth, which are free if a new node had them.
+    excusable: BTreeMap<(JobId, TaskIndex), u32>,
 }
 
 impl Invariant for RetriesWithinBudget {
@@ -26,6 +31,10 @@ impl Invariant for RetriesWithinBudget {
             match fact {
                 Event::AttemptEnded { job, tasks, cause, .. } => {
                     for task in tasks.indices() {
+                        if self.grown.remove(&(*job, task)) && cause.fault() == Fault::User {
+                            *self.excusable.entry((*job, task)).or_default() += 1;
+                        }
+                        self.grown.extend((*cause == ExitCause::Resized).then_some((*job, task)));
                         let ends = self.ends.entry((*job, task)).or_default();
                         ends.2 = Some(cause.fault());
                         match cause.fault() {
@@ -53,7 +62,10 @@ impl Invariant for RetriesWithinBudget {
                             && job.tasks.get(task).and_then(|s| s.cause).map(|c| c.fault())
                                 == *last
                             && job.plan.after.all().next().is_none();
-                        if (waits && spent) || (failed && !spent) {
+                        let free = self.excusable.get(&(*id, task)).unwrap_or(&0);
+                        let is_excused =
+                            *last == Some(Fault::User) && user - free <= retry.user.into();
+                        if (waits && spent && !is_excused) || (failed && !spent) {
                             return Err(format!(
                                 "{id}[{task}] is {state} after {user} faults of its \
                                 user and {infra} of machines"

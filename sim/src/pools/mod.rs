@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
 /// What has to occur in any [`COVERAGE_SEEDS`] schedules.
-const COVERAGE: &[&str] = &[
+pub const COVERAGE: &[&str] = &[
     "azure",
     "ec2",
     "google",
@@ -97,8 +97,8 @@ pub struct Outcome {
 impl Outcome {
     /// The faults and events that should have occurred in so many schedules, and did not.
     #[must_use]
-    pub fn missing_coverage(&self) -> Vec<&'static str> {
-        let required = COVERAGE.iter().copied().filter(|_| self.seeds >= COVERAGE_SEEDS);
+    pub fn missing_coverage(&self, points: &[&'static str]) -> Vec<&'static str> {
+        let required = points.iter().copied().filter(|_| self.seeds >= COVERAGE_SEEDS);
         required.filter(|point| !self.counts.contains_key(point)).collect()
     }
 
@@ -124,7 +124,13 @@ pub fn run_seed(seed: u64, trace: bool) -> Outcome {
 
 /// Runs `count` schedules from the seed `from` on, and stops early after `enough` violations.
 #[must_use]
-pub fn run_seeds(from: u64, count: u64, threads: usize, enough: usize) -> Outcome {
+pub fn run_seeds(
+    run_seed: fn(u64, bool) -> Outcome,
+    from: u64,
+    count: u64,
+    threads: usize,
+    enough: usize,
+) -> Outcome {
     let next = AtomicU64::new(0);
     let total = Mutex::new(Outcome::default());
     let work = || loop {

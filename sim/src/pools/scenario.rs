@@ -97,6 +97,7 @@ pub(super) fn job(rng: &mut Rng, pool: PoolId) -> JobPlan {
         decides: Decides::EveryRank,
         array: (nodes == 1 && rng.chance(400)).then_some(array),
         any_of: Vec::new(),
+        chosen: None,
         stall_kill_ms: None,
         needs: None,
         code: None,

@@ -70,10 +70,10 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     let (min, max) = settings.fixed.map_or((0, MACHINES_MAX as u32), |size| (size, size));
     let mut cluster = Cluster::new(settings.boot_ms, settings.idle_ms, min, max);
     cluster.run_until(u64::MAX);
-    let (start_ms, before_ms) = (cluster.now_ms, cluster.machine_ms());
+    let (start_ms, before_ms) = (cluster.core.now_ms, cluster.machine_ms());
     for job in jobs {
         cluster.run_until(start_ms + job.submit_ms);
-        cluster.now_ms = start_ms + job.submit_ms;
+        cluster.core.now_ms = start_ms + job.submit_ms;
         cluster.submit(job, 1, None);
     }
     let machine_ms_while_submitting = cluster.machine_ms() - before_ms;
@@ -84,7 +84,7 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         machine_ms: cluster.machine_ms() - before_ms,
         machine_ms_while_submitting,
         peak: cluster.peak,
-        ordered: cluster.state.machine_last,
+        ordered: cluster.core.state.machine_last,
         unused: cluster.unused,
         waits_ms: cluster.waits_ms,
     }

@@ -20,18 +20,18 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
     let mut cluster = Cluster::new(BOOT_MS, DAY_MS, 0, MACHINES);
     cluster.submit(&job(0), 1_000_000, None);
     times.push(("ordering_for_a_million_tasks", time(&cluster)));
-    cluster.run_until(cluster.now_ms);
+    cluster.run_until(cluster.core.now_ms);
     times.push(("booting_for_a_million_tasks", time(&cluster)));
 
     let mut cluster = Cluster::new(BOOT_MS, DAY_MS, 0, MACHINES);
     cluster.submit(&job(GPUS), MACHINES, None);
-    cluster.run_until(cluster.now_ms + BOOT_MS);
+    cluster.run_until(cluster.core.now_ms + BOOT_MS);
     times.push(("full_with_nothing_waiting", time(&cluster)));
     cluster.submit(&job(1), 1_000_000, None);
     times.push(("full_with_a_million_tasks", time(&cluster)));
     for number in 0..100_000 {
         // The time limit tells 200 classes apart.
-        cluster.now_ms += 10;
+        cluster.core.now_ms += 10;
         cluster.submit(&job(1), 1, Some(DAY_MS + number % 200));
     }
     times.push(("full_with_100000_more_jobs", time(&cluster)));
@@ -41,7 +41,7 @@ pub fn time_decisions() -> Vec<(&'static str, Duration)> {
 fn time(cluster: &Cluster) -> Duration {
     let call = |_| {
         let begin = Instant::now();
-        drop(std::hint::black_box(decide(&cluster.state, cluster.now_ms)));
+        drop(std::hint::black_box(decide(&cluster.core.state, cluster.core.now_ms)));
         begin.elapsed()
     };
     (0..CALLS).map(call).min().unwrap_or_default()

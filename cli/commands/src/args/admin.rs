@@ -260,6 +260,8 @@ pub struct QueueArgs {
     /// dedicated]
     #[arg(long, value_name = "CAPACITY", value_parser = ["dedicated", "spot"])]
     pub prefer: Option<String>,
+    #[command(flatten)]
+    pub policy: super::PolicyArgs,
 }
 
 /// Quotas of a user, queue or workspace.

@@ -6,14 +6,15 @@ use clap::Command;
 pub(super) const GROUPS: [(&str, &str); 6] = [
     (
         "Run jobs",
-        "run submit wait cancel retry set hold release suspend resume requeue checkpoint report \
+        "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint report \
          exec forward notebook ssh rm",
     ),
     ("Inspect jobs", "ui ls show why logs top metrics results diff experiment tensorboard events"),
     ("Manage data", "files mount fileserver secret image"),
     (
         "Administer the cluster",
-        "node pool machine queue workspace user service cluster usage audit",
+        "node pool machine queue workspace user service share reserve reservation scheduler \
+         cluster usage audit",
     ),
     ("Run daemons", "dev coordinator agent provider portal"),
     ("Set up and get help", "login config init import schema completion doctor explain help"),

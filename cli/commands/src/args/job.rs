@@ -120,6 +120,9 @@ pub struct FieldFlags {
     /// Submit the job as held, so that it does not start before `yard release`
     #[arg(long)]
     pub hold: bool,
+    /// Let more urgent jobs preempt this one; it restarts later, from its last checkpoint
+    #[arg(long)]
+    pub preemptible: bool,
 }
 
 impl SubmissionArgs {
@@ -138,6 +141,9 @@ impl SubmissionArgs {
             strict,
             dry_run: _,
         } = self.clone();
+        if fields.preemptible {
+            set.insert(0, "preemptible=true".into());
+        }
         if fields.spot || fields.no_spot {
             set.insert(0, format!("spot={}", fields.spot));
         }

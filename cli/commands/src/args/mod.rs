@@ -16,6 +16,7 @@ mod machines;
 mod portal;
 #[cfg(test)]
 mod reference;
+mod scheduling;
 mod services;
 pub mod typos;
 mod users;
@@ -29,6 +30,7 @@ pub use interactive::{NotebookArgs, SshArgs};
 pub use job::*;
 pub use machines::*;
 pub use portal::*;
+pub use scheduling::*;
 pub use services::*;
 pub use users::*;
 
@@ -101,6 +103,8 @@ pub enum Command {
     Run(RunArgs),
     /// Submit a job and print its id
     Submit(SubmitArgs),
+    /// Show where and when a job would start, and what it would preempt
+    Plan(SubmissionArgs),
     /// List your queued, running and recently finished jobs
     Ls(LsArgs),
     /// Show a job's state, placement, timeline and spec
@@ -175,6 +179,17 @@ pub enum Command {
     /// Manage queues: priorities, time limits, quotas and allowed pools
     #[command(subcommand)]
     Queue(QueueCommand),
+    /// Show fair-share usage, and set the weights and guaranteed quotas of workspaces
+    #[command(subcommand)]
+    Share(ShareCommand),
+    /// Reserve nodes for a workspace for a period
+    Reserve(ReserveArgs),
+    /// List and remove reservations
+    #[command(subcommand)]
+    Reservation(ReservationCommand),
+    /// Show and set the topology levels and the fair-share half-life
+    #[command(subcommand)]
+    Scheduler(SchedulerCommand),
     /// Manage workspaces, which separate teams, and their quotas
     #[command(subcommand)]
     Workspace(WorkspaceCommand),
@@ -394,7 +409,6 @@ mod tests {
             "yard wait",
             // The server has none of these yet.
             "yard node invite --renew n1",
-            "yard queue set night --preemptible true",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }

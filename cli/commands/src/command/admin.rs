@@ -37,7 +37,8 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             let per_user = view::quota::line("per-user quota", found.limit_each_owner.as_ref());
             let quotas = view::quota::details(found.limit.as_ref(), found.held.as_ref())
                 + &per_user
-                + view::admin::capacity_line(&found);
+                + view::admin::capacity_line(&found)
+                + &view::scheduling::policy_lines(&found);
             show_one(session, view::admin::queues(&[found]), &quotas)?;
         }
         QueueCommand::Create(args) => {
@@ -48,6 +49,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             };
             session.client.create_queue(request).await?;
             prefer(session, args).await?;
+            super::scheduling::set_policy(session, args).await?;
             say(&format!("queue {} created", args.queue));
         }
         QueueCommand::Set { queue: args, limits, each_user } => {
@@ -61,6 +63,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 session.client.set_queue(request).await?;
             }
             prefer(session, args).await?;
+            super::scheduling::set_policy(session, args).await?;
             let (what, limit) = match each_user {
                 true => (What::EachOwnerInQueue(name), queue.limit_each_owner),
                 false => (What::Queue(name), queue.limit),
@@ -184,7 +187,7 @@ fn queue_settings(
         time_limit_default_ms: limit(default.as_deref(), present.time_limit_default_ms)?,
         time_limit_max_ms: limit(max.as_deref(), present.time_limit_max_ms)?,
         // Nothing is preempted in this version, so there is no flag for it.
-        preemptible: present.preemptible,
+        preemptible: args.policy.preemptible.unwrap_or(present.preemptible),
     })
 }
 

@@ -22,6 +22,7 @@ mod inspect;
 mod job_warnings;
 mod limits;
 mod local;
+mod local_time;
 mod logs;
 mod machines;
 mod metrics;
@@ -42,6 +43,7 @@ mod remove;
 mod retry;
 mod run;
 mod scale;
+mod scheduling;
 mod secrets;
 mod services;
 mod setup;
@@ -124,6 +126,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
 }
 
 /// Runs a command that asks a cluster.
+#[expect(clippy::too_many_lines, reason = "wiring: one arm per command")]
 async fn run_on_cluster(
     session: &Session,
     global: &Global,
@@ -169,6 +172,11 @@ async fn run_on_cluster(
         Command::Node(command) => nodes::node(session, command).await,
         Command::Pool(command) => pools::pool(session, command).await,
         Command::Machine(command) => machines::machine(session, command).await,
+        Command::Share(command) => scheduling::share(session, command).await,
+        Command::Reserve(args) => scheduling::reserve(session, args).await,
+        Command::Reservation(command) => scheduling::reservation(session, command).await,
+        Command::Scheduler(command) => scheduling::scheduler(session, command).await,
+        Command::Plan(args) => submit::plan(session, global, args).await,
         Command::Queue(command) => admin::queue(session, command).await,
         Command::Config(command) => config::config(session, command, program.settings).await,
         Command::Workspace(command) => admin::workspace(session, command).await,

@@ -90,6 +90,22 @@ pub(crate) async fn dry_run(global: &Global, source: &SubmissionArgs) -> Result<
     Ok(0)
 }
 
+/// Shows what the scheduler would do with a job.
+pub(crate) async fn plan(
+    session: &Session,
+    global: &Global,
+    source: &SubmissionArgs,
+) -> Result<u8, Failure> {
+    let prepared = prepare(global, source).await?;
+    let code = yard_sdk::submit::scan(&prepared)?;
+    let answer = send_request(session, &prepared, code.as_ref(), true).await?;
+    report_warnings(print_notice, &prepared, code.as_deref(), &answer.warnings, source.strict)?;
+    let too_old =
+        || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
+    session.show(&view::start::plan(prepared.spec.name(), answer.plan.ok_or_else(too_old)?))?;
+    Ok(0)
+}
+
 /// Submits a job, and prints its id.
 pub(crate) async fn submit(
     session: &Session,

@@ -69,6 +69,7 @@ fn queue_value(queue: &v1::Queue) -> Value {
         "time_limit_default_ms": settings.time_limit_default_ms,
         "time_limit_max_ms": settings.time_limit_max_ms,
         "preemptible": settings.preemptible,
+        "policy": queue.policy.as_ref().map(super::scheduling::policy_value),
         "capacity_order": (queue.capacity_order != 0)
             .then(|| text::capacity_order(queue.capacity_order)),
         "jobs": queue.jobs,

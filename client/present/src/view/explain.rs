@@ -53,6 +53,7 @@ pub fn details(answer: &v1::ExplainResponse) -> String {
     for remark in &explanation.remarks {
         bullet(&mut out, remark);
     }
+    out.extend(explanation.start.as_ref().map(super::start::lines));
     // After the remarks, which would otherwise read as changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
         out.push_str("any of these would let it start immediately:\n");
@@ -346,6 +347,7 @@ pub fn value(answer: &v1::ExplainResponse) -> Value {
         "failure": failure,
         "progress": progress,
         "checkpoint": explanation.checkpoint.as_ref().map(super::checkpoint::value),
+        "start": explanation.start.as_ref().map(super::start::value),
         "remarks": explanation.remarks,
     })
 }

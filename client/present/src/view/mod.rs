@@ -35,14 +35,17 @@ pub mod quota;
 pub mod references;
 pub mod replication;
 pub mod results;
+pub mod scheduling;
 pub mod search;
 pub mod service;
 pub mod setup;
+pub mod start;
 pub mod state;
 pub mod submission;
 pub mod timeline;
 pub mod top;
 pub mod unsatisfiable;
+pub mod utilization;
 pub mod vm;
 pub mod volume;
 

@@ -8,6 +8,7 @@ use yard_core::command::{
 };
 use yard_core::portal::{PortalCommand, RoleSource};
 use yard_core::provision::ProvisionCommand;
+use yard_core::sharing::SharingCommand;
 use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
 
@@ -35,6 +36,7 @@ pub fn describe(
         Command::Cluster(command) => cluster(command)?,
         Command::Portal(command) => portal(state, command)?,
         Command::Provision(command) => provision(state, command)?,
+        Command::Sharing(command) => sharing(state, command)?,
         Command::Plan(_) | Command::Report(_) => return None,
     };
     let error = reply.as_ref().err().map(|rejection| cut(&rejection.describe(state)));
@@ -269,5 +271,21 @@ fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Order(_)
         | ProvisionCommand::Observe(_) => return None,
+    })
+}
+
+fn sharing(state: &State, command: &SharingCommand) -> Option<AuditRecord> {
+    Some(match command {
+        SharingCommand::Configure(_) => record("set", "scheduler", ""),
+        SharingCommand::Entitle(id, share) => {
+            let detail = format!("weight: {}", share.weight);
+            record("set-share", &state.name_of(Object::Workspace(*id)), &detail)
+        }
+        SharingCommand::Reserve(new) => {
+            let detail = format!("{}; nodes: {}", in_workspace(state, new.workspace), new.nodes);
+            record("create", &format!("reservation {}", new.name), &detail)
+        }
+        SharingCommand::Unreserve(name) => record("remove", &format!("reservation {name}"), ""),
+        SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => return None,
     })
 }

@@ -4,6 +4,7 @@
 mod managed;
 mod pool_setup;
 mod references;
+mod scheduling;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -25,6 +26,12 @@ serve!(HolderService [] {
     create_queue: v1::CreateQueueRequest => v1::Changed = add_queue;
     set_queue: v1::SetQueueRequest => v1::Changed = change_queue;
     set_queue_capacity_order: v1::SetQueueCapacityOrderRequest => v1::Changed = order_capacity;
+    set_queue_policy: v1::SetQueuePolicyRequest => v1::Changed = change_policy;
+    get_scheduling: v1::GetSchedulingRequest => v1::GetSchedulingResponse = scheduling;
+    set_scheduler: v1::SetSchedulerRequest => v1::Changed = configure_scheduler;
+    set_share: v1::SetShareRequest => v1::Changed = change_share;
+    create_reservation: v1::CreateReservationRequest => v1::Changed = reserve;
+    remove_reservation: v1::RemoveReservationRequest => v1::Changed = unreserve;
     remove_queue: v1::RemoveQueueRequest => v1::Changed = drop_queue;
     list_pools: v1::ListPoolsRequest => v1::ListPoolsResponse = pools;
     get_pool: v1::GetPoolRequest => v1::GetPoolResponse = pool;

@@ -7,8 +7,10 @@ use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::limits::{SAMPLE_JOBS_MAX, SAMPLE_NODES_MAX, SAMPLES_MAX};
+use crate::member::Member;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::TaskIndices;
@@ -125,6 +127,47 @@ impl Api {
             _ => Err(unexpected_reply()),
         }
     }
+}
+
+/// The highest mean GPU utilization among the nodes of each attempt, in percent. An attempt is left
+/// out unless all of its nodes with GPUs report one.
+pub(crate) async fn gpu_utilization(
+    member: &Arc<Member>,
+    state: &State,
+    attempts: &[AllocationId],
+) -> BTreeMap<AllocationId, u32> {
+    let with_gpus = |id: AllocationId| {
+        state.allocations[id]
+            .shares
+            .iter()
+            .filter(|it| !it.gpus.devices.is_empty() && !it.is_over())
+    };
+    let mut wanted: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
+    for id in attempts {
+        for share in with_gpus(*id) {
+            wanted.entry(share.node).or_default().push(assignment_ref(
+                *id,
+                state.allocations[*id].job,
+                share,
+            ));
+        }
+    }
+    let api = &Api(Arc::clone(member));
+    let answers = stream::iter(wanted).map(|(node, assignments)| {
+        api.samples_of(node, SamplesWant { assignments, ranks: false }, PATIENCE)
+    });
+    let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+    let mut found: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    for sample in answers.into_iter().flatten().flatten() {
+        if let Some((of, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
+            found.entry(of.allocation_id).or_default().push(percent);
+        }
+    }
+    let highest = |id: &AllocationId| {
+        let all = found.get(&id.0).filter(|all| all.len() == with_gpus(*id).count())?;
+        Some((*id, *all.iter().max()?))
+    };
+    attempts.iter().filter_map(highest).collect()
 }
 
 impl NodeRequests {

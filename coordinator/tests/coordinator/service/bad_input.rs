@@ -32,8 +32,6 @@ async fn a_bad_job_file_gets_every_problem_at_once() {
     let problems = Refused::read(&refused).problems.unwrap().problems;
     assert_eq!(problems.len(), 2, "both names are unknown: {problems:?}");
 
-    let refused = admin.submit("name: a\ncommand: x\npreemptible: true\n").await.unwrap_err();
-    assert_eq!(Refused::read(&refused).reason, "Y1014", "{refused}");
     let listed = admin.jobs.list(v1::ListJobsRequest::default()).await.unwrap().into_inner();
     assert!(listed.jobs.is_empty(), "nothing was submitted");
     cluster.stop().await;

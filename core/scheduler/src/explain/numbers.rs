@@ -11,11 +11,11 @@ use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::NodeState;
 use yard_core::fit::{self, Demand, FreeResources, Unfit};
-use yard_core::job::{Group, Shape};
+use yard_core::job::{Group, JobPlan, Shape};
 use yard_core::state::Node;
 
 /// Jobs that are named of those that hold or keep something; the rest would not be read.
-const JOBS_MAX: usize = 8;
+pub(super) const JOBS_MAX: usize = 8;
 
 impl DryRun<'_> {
     fn shape(&self) -> &Shape {
@@ -46,6 +46,11 @@ impl DryRun<'_> {
         }
         fit::open(node, self.now_ms, self.job().plan.time_limit_ms)?;
         let demand = self.demand(group, node.pool);
+        // Automatic CPUs and memory run out with the GPUs, which are what the user asked for.
+        let gpu_parts: u64 = room.parts.iter().copied().map(u64::from).sum();
+        if !demand.exclusive && gpu_parts < demand.gpus.parts() {
+            return Err(Unfit::Gpus);
+        }
         room.left(&demand.amounts_on(node), demand.exclusive)?;
         let offer = NodeOffer { node, room: Some(room) };
         let models = node.healthy().map(|(_, device)| device.model.as_str());
@@ -93,7 +98,9 @@ impl DryRun<'_> {
                 let room =
                     result.rooms.get(&id).cloned().unwrap_or_else(|| FreeResources::of(node));
                 let before = found.free;
-                self.count(&mut found, group, node, &room, result.claimed.contains_key(&id));
+                let is_kept = result.claimed.contains_key(&id)
+                    || self.view.reserved_against(self.job(), id, self.now_ms).is_some();
+                self.count(&mut found, group, node, &room, is_kept);
                 let within = self.shape().place.within.as_ref();
                 if let Some(value) = within.and_then(|level| fit::label_of(node, level)) {
                     *by_value.entry(value).or_default() += found.free - before;
@@ -201,14 +208,44 @@ impl DryRun<'_> {
                     .collect()
             }
             // A job that has run keeps its shape, and spares are no nodes to do without.
-            Some(StopReason::NoRoom | StopReason::Behind)
+            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes)
                 if result.shortage.is_some() || self.job().plan.sizing().spares > 0 =>
             {
                 Vec::new()
             }
-            Some(StopReason::NoRoom | StopReason::Behind) => self.smaller_shapes(result),
+            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) => {
+                self.shorter_limit(result).into_iter().chain(self.smaller_shapes(result)).collect()
+            }
             Some(StopReason::Throttle | StopReason::Kept(_)) | None => Vec::new(),
         }
+    }
+
+    /// The reservations that keep the task off nodes that it could use.
+    pub(super) fn reserved(&self) -> Option<Constraint> {
+        let mut nodes: BTreeMap<Box<str>, u32> = BTreeMap::new();
+        for (id, _) in self.usable() {
+            if let Some(reservation) = self.view.reserved_against(self.job(), id, self.now_ms) {
+                *nodes.entry(reservation.request.name.clone()).or_default() += 1;
+            }
+        }
+        (!nodes.is_empty())
+            .then(|| Constraint::Reserved(nodes.into_iter().take(JOBS_MAX).collect()))
+    }
+
+    /// The longest time limit with which the task fits before a hold or a reservation.
+    fn shorter_limit(&self, result: &DryRunResult) -> Option<Change> {
+        let overhead_ms =
+            JobPlan { time_limit_ms: Some(0), ..(*self.job().plan).clone() }.span_ms()?;
+        let reservations = self.view.sharing.reservations.iter().map(|(_, it)| it.window.from_ms);
+        let limits = result.gaps_ms.iter().copied().chain(reservations).filter_map(|at_ms| {
+            // Whole minutes, and some time for the user to act.
+            let minutes = at_ms.checked_sub(self.now_ms + overhead_ms + 30_000)? / 60_000;
+            (minutes > 0).then_some(minutes * 60_000)
+        });
+        let limits: Vec<u64> = limits.collect::<BTreeSet<_>>().into_iter().collect();
+        let fitting =
+            limits.partition_point(|ms| self.starts_in(&what_if::with_time_limit(self, *ms)));
+        limits[..fitting].last().copied().map(Change::TimeLimit)
     }
 
     /// A smaller gang, or fewer GPUs a node.

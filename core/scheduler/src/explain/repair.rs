@@ -1,11 +1,9 @@
 //! What a repair has, and what it waits for.
 
 use super::DryRun;
-use crate::Claims;
-use crate::repair::{Shortage, turn_of};
-use std::collections::BTreeMap;
+use crate::repair::Shortage;
 use yard_common::ExitCause;
-use yard_common::id::{JobId, NodeId};
+use yard_common::id::NodeId;
 
 /// A gang between an attempt that lost nodes and its next one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,17 +23,6 @@ pub struct RepairNumbers {
 }
 
 impl DryRun<'_> {
-    /// The nodes that are kept from the task. Repairs have their turns together, so of one that
-    /// is, the claims are also its own and those of later ones.
-    pub(super) fn kept_ahead(&self, claims: &Claims) -> BTreeMap<NodeId, JobId> {
-        let mut kept = claims.nodes.clone();
-        if self.view.repairs.contains(&self.task) {
-            let is_ahead = |task| turn_of(self.view, task) < turn_of(self.view, self.task);
-            kept.retain(|node, _| claims.repairs.get(node).copied().is_some_and(is_ahead));
-        }
-        kept
-    }
-
     /// The numbers of the repair of the task.
     pub(super) fn repair_numbers(&self, shortage: &Shortage) -> Option<RepairNumbers> {
         let repair = self.view.repairs.get(&self.task)?;

@@ -62,7 +62,8 @@ pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
 /// use and empty, without other jobs and without limits; or on machines that a pool can order.
 pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
     let (view, job) = (dry_run.view, dry_run.job());
-    if could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools).is_ok() {
+    let pools = &view.queues[job.queue].set.pools;
+    if job.plan.alternatives().any(|shape| could_provide(view, shape, pools).is_ok()) {
         return true;
     }
     let mut world = view.clone();
@@ -89,11 +90,13 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
         node.spare_of = None;
     }
     world.repairs = Ordered::default();
+    (world.sharing.reservations, world.sharing.preemptions) = Default::default();
     world.holdings = Holdings::default();
     // Timers say who waits for another try, and keeps nodes for it.
     (world.pending, world.timers) = (Pending::default(), Timers::default());
     let job = &mut world.jobs[dry_run.task.job];
     job.allocations = 0;
+    world.pending.insert(job.place(dry_run.task.job), ());
     let result = DryRun { view: &world, ..*dry_run }.run();
     result.starts || result.placed > 0
 }
@@ -103,6 +106,14 @@ pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
     let mut world = dry_run.view.clone();
     let id = world.shapes.acquire(shape);
     world.jobs[dry_run.task.job].shape = id;
+    world.jobs[dry_run.task.job].plan.make_mut().any_of.clear();
+    world
+}
+
+/// The job has another time limit.
+pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
+    let mut world = dry_run.view.clone();
+    world.jobs[dry_run.task.job].plan.make_mut().time_limit_ms = Some(limit_ms);
     world
 }
 

@@ -4,9 +4,9 @@ use super::supply::{self, Suitable};
 use super::turns::Forecaster;
 use super::world::{Latent, Shortfall};
 use super::{NewMachines, PoolWait, WaitCause};
-use crate::gang_placement::Gang;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
+use crate::select::Gang;
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::{ManagedPool, Offering};
@@ -113,7 +113,7 @@ impl Forecaster<'_> {
             let first = managed.and_then(|it| it.resources(&it.settings.shapes.first()?.name));
             first.is_some_and(|resources| resources.gpus > 0)
         };
-        pools.sort_by_key(|pool| !request.wants_gpus() && has_gpus(pool));
+        pools.sort_by_key(|pool| !request.shape.uses_gpus() && has_gpus(pool));
         pools
     }
 
@@ -304,7 +304,7 @@ impl Forecaster<'_> {
     fn try_with(&mut self, task: Task<'_>, at: usize, nodes: &[NodeId]) -> Option<Gang> {
         nodes.iter().for_each(|node| self.round.set_open(*node, true));
         let mut only = PoolOptions { options: vec![task.options[at].clone()], over_quota: None };
-        let gang = self.round.choose(task.request, &mut only).unwrap_or_default();
+        let gang = self.round.choose(task.request, &mut only);
         nodes.iter().for_each(|node| self.round.set_open(*node, false));
         self.over_quota.extend(only.over_quota.map(|over| (at, over)));
         gang.map(|gang| Gang { option: at, ..gang })
@@ -328,7 +328,7 @@ impl Forecaster<'_> {
             }
         }
         if let Some(offering) = offering.filter(|_| !new.is_empty()) {
-            let is_gang = self.round.view.jobs[task.job].plan.is_gang();
+            let is_gang = task.request.job_shape.nodes_min() > 1;
             self.order(pool, offering, &new, is_gang.then_some(task.job));
         }
         Some(gang)
@@ -370,29 +370,25 @@ impl Forecaster<'_> {
 impl Round<'_> {
     /// Takes a latent node out of the round.
     pub(super) fn withdraw(&mut self, id: NodeId) {
-        let (Some(slot), Some(place)) = (self.cache.slots.get(id), self.cache.releases.place(id))
-        else {
+        let Some(slot) = self.cache.slots.get(id) else {
             return;
         };
-        self.free_nodes.kinds[slot.kind].members.remove(&id);
-        self.unclaimed_nodes.remove(place);
+        self.ledger.kinds[slot.kind].members.remove(&id);
         self.set_open(id, false);
     }
 
     /// Makes a latent node part of the round.
     fn admit(&mut self, id: NodeId) {
-        let (Some(slot), Some(place)) = (self.cache.slots.get(id), self.cache.releases.place(id))
-        else {
+        let Some(slot) = self.cache.slots.get(id) else {
             return;
         };
-        self.free_nodes.kinds[slot.kind].members.insert(id, ());
-        self.unclaimed_nodes.insert(slot.kind, place.release);
+        self.ledger.kinds[slot.kind].members.insert(id, ());
         self.set_open(id, true);
     }
 
     fn set_open(&mut self, id: NodeId, is_open: bool) {
         let Some(slot) = self.cache.slots.get(id) else { return };
-        let open = &mut self.free_nodes.kinds[slot.kind].open;
+        let open = &mut self.ledger.kinds[slot.kind].open;
         if is_open {
             open.insert(slot.free, ());
         } else {
@@ -403,7 +399,7 @@ impl Round<'_> {
     /// Whether a latent node has room for a share of some group of a task.
     fn suits(&self, id: NodeId, request: &PlacementRequest<'_>, option: &PoolOption<'_>) -> bool {
         let Some(slot) = self.cache.slots.get(id) else { return false };
-        let kind = &self.free_nodes.kinds[slot.kind];
+        let kind = &self.ledger.kinds[slot.kind];
         (0..option.demands.len()).any(|at| {
             self.could_use(request, option, at, kind) && self.has_room(request, option, at, id)
         })

@@ -17,7 +17,7 @@ mod world;
 pub use supply::could_provide;
 
 use crate::cache::Cache;
-use crate::job_classes::{ClassKey, Turn};
+use crate::job_classes::ClassKey;
 use crate::{Budget, Policy, Round};
 use std::collections::{BTreeMap, BTreeSet};
 use turns::Forecaster;
@@ -41,7 +41,7 @@ pub struct Forecast {
     /// What the jobs that had a turn wait for.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
     /// The job that stopped each class. Those behind it had no turn, and wait for the same.
-    stopped: BTreeMap<ClassKey, Turn>,
+    stopped: BTreeMap<ClassKey, JobId>,
 }
 
 /// Machines of one shape in one zone.
@@ -131,9 +131,8 @@ impl Forecast {
             return waits.clone();
         }
         let Some(job) = view.jobs.get(id) else { return Vec::new() };
-        let ahead = self.stopped.get(&ClassKey::of(job));
-        let ahead = ahead.filter(|turn| **turn < Turn::of(view, id, job));
-        let waits = ahead.and_then(|turn| self.waits.get(&turn.job())).into_iter().flatten();
+        let ahead = self.stopped.get(&ClassKey::of(id, job)).filter(|other| **other < id);
+        let waits = ahead.and_then(|other| self.waits.get(other)).into_iter().flatten();
         waits.filter(|wait| !matches!(wait.cause, WaitCause::Machines { .. })).cloned().collect()
     }
 }
@@ -169,7 +168,7 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
     // repeated with several times as many whenever it runs out.
     loop {
         cache.refresh(&world.state, now_ms);
-        let round = Round::new(&cache, &world.state, now_ms, &policy, Budget::UNLIMITED);
+        let round = Round::new(&cache, &world.state, now_ms, &policy, Budget::UNLIMITED, None);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
             Err(shortfall) => world.add_stock(&shortfall),
@@ -179,6 +178,7 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
 
 fn is_nothing_waiting(view: &State) -> bool {
     view.pending.is_empty()
+        && view.sharing.reservations.is_empty()
         && view.repairs.is_empty()
         && view.flexible.is_empty()
         && !view.timers.iter().any(|(_, timer)| matches!(timer, Timer::Backoff(..)))

@@ -2,17 +2,17 @@
 
 use super::world::{Latent, Shortfall, World};
 use super::{Forecast, PoolWait, WaitCause, supply};
-use crate::gang_placement::Gang;
 use crate::gpus::places_in;
-use crate::job_classes::{ClassKey, SchedulingQueue, Turn};
+use crate::hold::Hold;
+use crate::order::{Precedence, Tier, Turn};
 use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{Round, StopReason};
+use crate::select::Gang;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId};
 use yard_common::limits::RETRY_CLAIM_MS;
-use yard_common::state::TaskState;
 use yard_core::fit::Demand;
 use yard_core::job::Shape;
 use yard_core::provision::{MachinePhase, Offering};
@@ -60,72 +60,69 @@ impl<'a> Forecaster<'a> {
     }
 
     pub(super) fn run(mut self) -> Result<Forecast, Shortfall> {
-        let (view, cache) = (self.round.view, self.round.cache);
-        for task in self.round.repair_turns().unwrap_or_default() {
+        let view = self.round.view;
+        self.round.resume_preemptions();
+        for task in self.round.repair_turns() {
             if !self.replace_lost_nodes(task)? {
-                self.round.claim_replacements(task);
+                self.round.hold_replacements(task);
             }
             self.end_turn(task.job);
         }
-        let mut turns = SchedulingQueue::new(&cache.job_classes, view);
-        while let Some((turn, class)) = turns.pop() {
-            if self.place_job(turn.job(), &class)? {
-                turns.put_back(turn, class);
+        while let Some(turn) = self.round.order.pop() {
+            let continues = self.place_job(turn)?;
+            if turn.tier == Tier::Promoted {
+                self.round.order.end_promotion(turn);
+            } else if continues {
+                self.round.order.put_back(turn);
             } else {
-                self.forecast.stopped.insert(class, turn);
+                self.forecast.stopped.insert(turn.class, turn.job);
             }
-            self.end_turn(turn.job());
+            self.end_turn(turn.job);
         }
         let mut attempts: Vec<_> = view.flexible.iter().map(|(id, ())| *id).collect();
-        attempts.sort_by_key(|id| {
-            let job = view.allocations[*id].job;
-            Turn::of(view, job, &view.jobs[job])
-        });
+        attempts.sort_by_key(|id| Precedence::fixed(view, view.allocations[*id].job));
         for id in attempts {
             self.replace_spares(id)?;
         }
-        let nodes = self.round.used_nodes.keys().chain(self.round.claims.nodes.keys());
-        let existing = nodes.filter(|node| self.arriving.get(*node) != Some(&None));
-        self.forecast.needed.extend(existing.filter_map(|node| view.nodes[*node].machine));
+        let reserved = view.sharing.reservations.iter().flat_map(|(_, one)| &one.nodes).copied();
+        let nodes = self.round.ledger.nodes().map(|(id, _)| id).chain(reserved);
+        let existing = nodes.filter(|node| self.arriving.get(node) != Some(&None));
+        self.forecast.needed.extend(existing.filter_map(|node| view.nodes[node].machine));
         Ok(self.forecast)
     }
 
     /// Places the waiting tasks of a job. Returns whether the next job of its class gets a turn.
-    fn place_job(&mut self, id: JobId, class: &ClassKey) -> Result<bool, Shortfall> {
+    fn place_job(&mut self, turn: Turn) -> Result<bool, Shortfall> {
+        let id = turn.job;
+        self.round.choose_alternative(id);
+        let shape = self.round.next_shape(id);
         let (view, job) = (self.round.view, &self.round.view.jobs[id]);
         // Nodes that the job only avoids count as usable, so a failing job orders no machine.
-        let request = PlacementRequest::new(view, class, self.round.now_ms).with_needs(view, job);
-        let repairs = self.round.job_repairs(id, job);
-        let repaired = repairs.queued.len() as u32;
-        let retrying = self.round.tasks_retrying_soon(job).saturating_sub(repairs.in_backoff);
-        let waiting = job.tasks.counts().of(TaskState::Queued) - repaired + retrying;
-        let active = job.allocations.saturating_add(repaired + repairs.in_backoff);
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        let mut left = waiting.min(running_max.unwrap_or(u32::MAX).saturating_sub(active));
-        let mut options = self.options(&request);
+        let request =
+            PlacementRequest::of(view, job, &shape, self.round.now_ms).with_needs(view, job);
+        let most = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
+        let waiting = self.round.backlog(id).waiting().min(most);
+        let mut left = waiting;
+        let mut options = self.round.options(&request);
         while left > 0 {
             let Some(gang) = self.place(id, &request, &mut options)? else { break };
             left -= 1;
             left -= self.fill(&request, &options.options[gang.option], gang, left);
         }
+        self.round.progress.entry(id).or_default().held += waiting - left;
         if left == 0 {
             return Ok(true);
         }
         self.admit_arriving(&request, &options);
-        let claimed = self.round.claims.nodes.len();
-        let stop = self.round.claim_after_no_fit(id, left, class, &request, &options);
-        let has_claimed = self.round.claims.nodes.len() > claimed;
+        let before = self.round.ledger.holds.len();
+        let stop = self.round.hold_after_no_fit(id, left, &turn.class, &request, &options);
+        let has_claimed = self.round.ledger.holds[before..].iter().any(|it| !it.shares.is_empty());
         if has_claimed && job.plan.is_gang() {
             self.reserve_room(id);
         }
         // Paths are specific to a job. Anything else that stopped it stops the next one too.
         let is_specific = request.missed_path || !request.lacking.is_empty();
         Ok(is_specific || has_claimed && stop == StopReason::NoRoom)
-    }
-
-    fn options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
-        let round = &self.round;
-        request.options(round.view, &round.free_nodes.kinds, &round.quota_used_or_claimed)
     }
 
     /// Places one task, on latent nodes if the others have no room.
@@ -136,7 +133,7 @@ impl<'a> Forecaster<'a> {
         options: &mut PoolOptions<'_>,
     ) -> Result<Option<Gang>, Shortfall> {
         options.retain_within_quota(&self.round.quota_used_or_claimed, &request.payers);
-        let gang = match self.round.choose(request, options).unwrap_or_default() {
+        let gang = match self.round.choose(request, options) {
             Some(gang) => Some(gang),
             None => self.grow(job, request, &options.options)?,
         };
@@ -165,7 +162,8 @@ impl<'a> Forecaster<'a> {
     ) -> u32 {
         let ([demand], [share]) = (&option.demands[..], &gang.shares[..]) else { return 0 };
         let is_small = !demand.exclusive && demand.gpus.count == GpuCount::None;
-        let used = self.round.used_nodes.get_mut(&share.node);
+        let used =
+            self.round.ledger.get(share.node).filter(|_| !self.round.ledger.is_held(share.node));
         let Some(used) = used.filter(|_| is_small && request.shape.is_single_node()) else {
             return 0;
         };
@@ -186,7 +184,6 @@ impl<'a> Forecaster<'a> {
             tasks /= 2;
         }
         if tasks > 0 {
-            used.slots_left -= tasks as usize - 1;
             let holding = holding(tasks);
             let demands = [Demand { amounts: holding.amounts, ..demand.clone() }];
             self.round.allocate(request, &demands, &Gang { holding, ..gang });
@@ -197,9 +194,9 @@ impl<'a> Forecaster<'a> {
     /// A gang that a pool's maximum stops keeps the rest of that maximum. A machine for a job
     /// behind it would be claimed by the gang, and stay idle.
     fn reserve_room(&mut self, job: JobId) {
-        let claims = self.round.claims.nodes.iter().filter(|(_, by)| **by == job);
+        let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job);
         let pools: BTreeSet<PoolId> =
-            claims.map(|(node, _)| self.round.view.nodes[*node].pool).collect();
+            holds.flat_map(Hold::nodes).map(|node| self.round.view.nodes[node].pool).collect();
         for PoolWait { pool, cause } in &self.obstacles {
             if *cause == WaitCause::AtMax && pools.contains(pool) {
                 self.room.insert(*pool, 0);
@@ -225,15 +222,19 @@ impl<'a> Forecaster<'a> {
         // The repair's turn has checked and claimed its quota already.
         let quotas = self.swap_quotas(Default::default());
         let request = |shape| {
-            let usual = PlacementRequest::new(view, &ClassKey::of(job), now_ms);
-            PlacementRequest { shape, ..usual.with_needs(view, job) }
+            let usual = PlacementRequest::new(view, job, now_ms);
+            PlacementRequest {
+                shape,
+                excluded: shortage.nodes().collect(),
+                ..usual.with_needs(view, job)
+            }
         };
-        let mut options = self.options(&request(&missing));
+        let mut options = self.round.options(&request(&missing));
         options.options.retain(|option| home.is(option));
         let mut found = !shortage.surviving.is_empty()
             && self.place(task.job, &request(&missing), &mut options)?.is_some();
         if !found {
-            let mut options = self.options(&request(&whole));
+            let mut options = self.round.options(&request(&whole));
             found = self.place(task.job, &request(&whole), &mut options)?.is_some();
         }
         self.swap_quotas(quotas);
@@ -262,9 +263,9 @@ impl<'a> Forecaster<'a> {
         let shape = resized(&job.plan.shape, groups.map(|at| u32::from(at == sizing.group)));
         let own = allocation.shares.iter().map(|share| share.node);
         let avoided = own.chain(allocation.spares().iter().map(|spare| spare.node)).collect();
-        let usual = PlacementRequest::new(view, &ClassKey::of(job), now_ms).with_needs(view, job);
+        let usual = PlacementRequest::new(view, job, now_ms).with_needs(view, job);
         let mut request = PlacementRequest { shape: &shape, avoided, ..usual };
-        let mut options = self.options(&request);
+        let mut options = self.round.options(&request);
         options.options.retain(|option| self.round.is_home(allocation, option));
         for _ in 0..missing {
             let Some(gang) = self.place(allocation.job, &request, &mut options)? else { break };

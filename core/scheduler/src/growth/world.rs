@@ -51,14 +51,14 @@ pub(super) struct Shortfall {
 
 impl World {
     pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> World {
-        let waiting = classes.keys().map(|class| class.shape);
-        let running = view.flexible.iter().map(|(id, ())| view.allocations[*id].shape);
+        let running = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
+        let jobs = classes.heads().chain(running);
         let mut world = World {
             state: view.clone(),
             latent: BTreeMap::new(),
             stock: BTreeMap::new(),
             room: view.managed_pools.iter().map(|(id, _)| (*id, view.order_room(*id))).collect(),
-            wishes: Wishes::of(waiting.chain(running).map(|id| &**view.shapes.get(id))),
+            wishes: Wishes::of(jobs.flat_map(|id| view.jobs[id].plan.alternatives())),
         };
         for (id, node) in view.nodes.iter() {
             let is_away = node.state == NodeState::Suspect || node.is_away(now_ms);

@@ -27,7 +27,6 @@ impl Linter<'_> {
             view.nodes.iter().find(|(id, node)| {
                 self.could_fit(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *id)
-                    && self.claimed_ahead_by(placement.job, *id).is_none()
                     && lacking.iter().all(|(lacks, _)| lacks != id)
             })
         });

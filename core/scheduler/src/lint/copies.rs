@@ -51,7 +51,6 @@ impl Linter<'_> {
                 && !fills_gpus(*id)
                 && !avoided.contains(id)
                 && !lacking.iter().any(|(lacks, _)| lacks == id)
-                && self.claimed_ahead_by(placement.job, *id).is_none()
                 && self.could_fit(job, &demand, &domain, &view.nodes[*id])
                 && self.fits_now(job, &demand, &domain, *id)
         };

@@ -4,6 +4,7 @@
 use super::{Linter, Rule};
 use crate::repair::turn_of;
 use crate::zones::zone_of;
+use crate::{Hold, HoldKind};
 use std::collections::BTreeSet;
 use yard_common::id::{NodeId, TaskId};
 use yard_core::command::{MoreNodes, Placement};
@@ -40,26 +41,18 @@ impl<'a> Linter<'a> {
                 }
                 None => {}
             }
+            self.activate(|hold| is_of(hold, *task));
         }
         for placement in rest {
             self.report(placement.job, Rule::OutOfOrder);
         }
     }
 
-    /// Whether a repair before this one has a node left, and keeps it.
-    pub(super) fn is_reserved_before(&self, task: TaskId, node: NodeId) -> bool {
-        self.claims.repairs.get(&node).is_some_and(|other| {
-            let repair = self.view.repairs.get(other);
-            turn_of(self.view, *other) < turn_of(self.view, task)
-                && repair.is_some_and(|repair| repair.nodes(0).any(|(left, _)| left == node))
-        })
-    }
-
     /// Whether a node could take a share of a group of a repair, and whether it has room for it.
     fn suits(&self, task: TaskId, (id, group): (NodeId, u8)) -> Option<bool> {
         let (job, node) = (&self.view.jobs[task.job], self.view.nodes.get(id)?);
         let lacks = self.view.lacking(job).iter().any(|(lacks, _)| *lacks == id);
-        if lacks || self.open(id, node, job).is_err() || self.is_reserved_before(task, id) {
+        if lacks || self.open(id, node, job).is_err() {
             return None;
         }
         let demand = self.demand(self.shape(job), group.into(), node.pool);
@@ -107,7 +100,9 @@ impl<'a> Linter<'a> {
         let (shape, view) = (self.shape(job), self.view);
         let [_] = &shape.groups[..] else { return };
         for (node, group) in repair.nodes(0) {
-            let is_kept = self.claims.repairs.get(&node) == Some(&task);
+            let mut own =
+                self.claims.holds.iter().filter(|hold| is_of(hold, task)).flat_map(Hold::nodes);
+            let is_kept = own.any(|held| held == node) || self.held_by(node).is_some();
             if self.suits(task, (node, group)).is_some() && !is_kept {
                 self.report(task.job, Rule::Abandons(node));
             }
@@ -140,9 +135,6 @@ impl<'a> Linter<'a> {
         }
         let mut holding = Holding::default();
         for share in &more.shares {
-            if let Some(ahead) = self.claims.nodes.get(&share.node) {
-                self.report(id, Rule::Overtakes(share.node, *ahead));
-            }
             if share.group != group || !view.suits_gang(allocation, share.node, &share.gpus) {
                 self.report(id, Rule::Unfit(share.node, Unfit::Pool));
             }
@@ -150,4 +142,8 @@ impl<'a> Linter<'a> {
         }
         self.charge_quota(id, job, &holding);
     }
+}
+
+fn is_of(hold: &Hold, task: TaskId) -> bool {
+    hold.job == task.job && hold.kind == HoldKind::Survivors(task.index)
 }

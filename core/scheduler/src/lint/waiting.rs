@@ -4,11 +4,13 @@
 //! to decide the general case means to search.
 
 use super::{Claimant, Linter, Rule};
+use crate::HoldKind;
 use crate::free_nodes::is_schedulable_soon;
 use crate::zones::{Zone, needs_one_zone, zone_of};
 use std::collections::BTreeSet;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_common::id::{JobId, NodeId, PoolId};
+use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::fit::{self, Demand};
 use yard_core::job::Shape;
@@ -24,9 +26,9 @@ pub(super) struct Domain<'a> {
 }
 
 impl<'a> Linter<'a> {
-    /// Checks that nothing that is left would do for a job, and that it keeps what so many of its
-    /// tasks need.
-    pub(super) fn check_waiting(&mut self, id: JobId, job: &Job, tasks: usize) {
+    /// Checks that nothing that is left would do for a job, and that it keeps what its tasks
+    /// need.
+    pub(super) fn check_waiting(&mut self, id: JobId, job: &Job) {
         let shape = self.shape(job);
         let wanted: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
         let keys = State::payers(job).keys();
@@ -38,8 +40,10 @@ impl<'a> Linter<'a> {
             return;
         }
         self.check_quota_claim(id, job);
-        let kept = self.claims.nodes.iter().filter(|(_, by)| **by == id);
-        let kept = kept.filter(|(node, _)| !self.claims.repairs.contains_key(node)).count();
+        let own =
+            self.claims.holds.iter().filter(|it| it.job == id && it.kind == HoldKind::Waiting);
+        let kept: usize = own.map(|hold| hold.shares.len()).sum();
+        let depth = self.view.queues[job.queue].set.policy().backfill_depth as usize;
         let mut quota_needed = Vec::new();
         for domain in self.domains(shape) {
             let groups = 0..shape.groups.len();
@@ -57,7 +61,6 @@ impl<'a> Linter<'a> {
                     .all(|demand| self.could_fit(job, demand, &domain, &self.view.nodes[*id]))
             };
             let left = self.view.nodes.iter().map(|(node, _)| node);
-            let left = left.filter(|node| self.claimed_ahead_by(id, *node).is_none());
             // It waits for another machine than the one where its tasks fail.
             let bad_node = job.bad_node(self.now_ms);
             let left = left.filter(|node| Some(*node) != bad_node);
@@ -79,16 +82,21 @@ impl<'a> Linter<'a> {
             }
             // Nodes that take nothing are not lost to those behind it.
             let open = |node: &NodeId| self.open(*node, &self.view.nodes[*node], job).is_ok();
-            if kept == 0 && left.iter().any(open) {
+            let unheld: Vec<_> =
+                left.into_iter().filter(|it| self.held_by(*it).is_none()).collect();
+            if kept == 0
+                && self.holds.len() < depth
+                && unheld.len() >= wanted
+                && unheld.iter().any(open)
+            {
                 self.report(id, Rule::Keeps(kept));
             }
         }
         if kept > 0 {
             self.claimants.push(Claimant { job: id, quota_needed });
         }
-        let tasks = tasks + super::gang_tasks_in_backoff(job) as usize;
-        let chosen = self.claims.nodes.len() < self.policy.claims_max as usize;
-        if chosen && kept > wanted * tasks {
+        let tasks = job.tasks.counts().of(TaskState::Queued) + super::gang_tasks_in_backoff(job);
+        if kept > wanted * tasks as usize {
             self.report(id, Rule::Keeps(kept));
         }
     }
@@ -221,7 +229,7 @@ impl<'a> Linter<'a> {
         id: NodeId,
     ) -> bool {
         let node = &self.view.nodes[id];
-        let room = self.room(id, node).free;
+        let room = self.unheld(job, id);
         let fitting = node.healthy().filter(|(_, device)| {
             demand.gpus.accepts(device) && domain.model.is_none_or(|model| model == device.model)
         });
@@ -234,6 +242,7 @@ impl<'a> Linter<'a> {
             GpuCount::Part(wanted) => parts.max().is_some_and(|most| most >= wanted),
         };
         self.open(id, node, job).is_ok()
+            && self.view.reserved_against(job, id, self.now_ms).is_none()
             && room.left(&demand.amounts_on(node), demand.exclusive).is_ok()
             && gpus
     }

@@ -7,7 +7,7 @@ use yard_core::command::{Command, Holder, HolderLimit, LimitScope, Placement, Pl
 use yard_core::fit::Unfit;
 use yard_core::job::{Array, JobPlan};
 use yard_core::locality::{Kept, LocalityKey, LocalityKeys};
-use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
+use yard_scheduler::{Budget, Cache, HeldShare, Hold, HoldKind, Planned, Policy, Rule, lint, plan};
 
 /// Three machines with room for all: two gangs, a job with GPUs, a small one behind them.
 fn lab() -> Lab {
@@ -79,13 +79,22 @@ fn a_job_that_is_left_out_is_noticed() {
 fn a_node_that_is_kept_for_another_is_noticed() {
     let lab = lab();
     let mut planned = planned(&lab);
-    let node = planned.plan.placements[3].shares[0].node;
+    let ShareChoice { node, group, gpus } = planned.plan.placements[3].shares[0];
     let found = |planned: &Planned| lint(&lab.state, lab.now_ms, &Policy::default(), planned);
-    planned.claims.nodes.insert(node, JobId(2));
+    let shares =
+        vec![HeldShare { node, group, amounts: lab.state.nodes[node].facts.amounts, gpus }];
+    planned.claims.holds = vec![Hold {
+        job: JobId(2),
+        kind: HoldKind::Waiting,
+        shares,
+        start_ms: None,
+        until_ms: u64::MAX,
+        placements_before: 3,
+    }];
     let overtakes = Rule::Overtakes(node, JobId(2));
     assert!(found(&planned).iter().any(|violation| violation.rule == overtakes));
     // Behind the last job nobody is overtaken.
-    planned.claims.nodes.insert(node, JobId(3));
+    planned.claims.holds[0].job = JobId(3);
     assert!(found(&planned).is_empty());
 }
 

@@ -109,8 +109,8 @@ impl Cluster {
 }
 
 /// Sets of 20 to 240 GiB, some of which many read, and now and then a job for a whole machine.
-fn day(tells: bool) -> Day {
-    let (mut cluster, mut chance) = (Cluster::new(tells), Chance(7));
+fn day(tells: bool, seed: u64) -> Day {
+    let (mut cluster, mut chance) = (Cluster::new(tells), Chance(seed));
     let mut next = 0;
     for minute in 0..MINUTES {
         while let Some(end) = cluster.ends.first().copied().filter(|(at, _)| *at <= minute) {
@@ -138,7 +138,10 @@ fn day(tells: bool) -> Day {
 
 #[test]
 fn a_day_copies_less_and_whole_machines_are_no_rarer() {
-    let (near, blind) = (day(true), day(false));
+    for s in 0..10 {
+        println!("{:?} {:?}", day(true, s), day(false, s));
+    }
+    let (near, blind) = (day(true, 7), day(false, 7));
     println!("near {near:?}\nblind {blind:?}");
     assert!(near.copied_gib * 4 < blind.copied_gib * 3, "{near:?} {blind:?}");
     let mean = |day: &Day, at: usize| day.waited[at] / day.jobs[at].max(1);

@@ -5,6 +5,7 @@
 #[path = "../../../tests/support/mod.rs"]
 mod support;
 
+mod budget;
 mod capabilities;
 mod explain;
 mod lint;

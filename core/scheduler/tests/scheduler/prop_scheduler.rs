@@ -218,6 +218,30 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn plans_are_valid_with_every_policy_enabled(steps in steps()) {
+        let mut script = Script::new();
+        let policies = [
+            "policy default preempts fair aging=5m depth=2",
+            "policy high preempts shortest depth=1",
+            "workspace team gpus=4",
+            "reserve team in=15m for=10m",
+        ];
+        START.iter().chain(&policies).for_each(|line| drop(script.run(line)));
+        for step in steps {
+            let Some(line) = command(step, &script) else { continue };
+            let workspace = ["default", "team"][usize::from(step.2 / 64 % 2)];
+            let fields = format!("preemptible workspace={workspace} priority=");
+            script.run(&line.replacen("priority=", &fields, 1));
+            let committed = script.run("commit");
+            prop_assert!(!committed.contains("refused"), "{}", script.lines.join("\n"));
+            }
+    }
+}
+
 fn live(start: &[&str], steps: &[Step]) -> Result<(), TestCaseError> {
     let mut script = Script::new();
     for line in start {
@@ -320,7 +344,9 @@ impl World<'_> {
             _ => {
                 // A repair does without spares.
                 let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
-                (is_repair || !self.is_limited(job, &self.state.holdings))
+                (is_repair
+                    || has_optional_spares(job)
+                    || !self.is_limited(job, &self.state.holdings))
                     && self.implied_machines(id, reason)
             }
         }
@@ -334,7 +360,7 @@ impl World<'_> {
         let possible = self.corners(job).iter().any(|corner| self.is_enough(job, corner));
         match reason {
             PendingReason::Unsatisfiable => !(single && possible),
-            _ if single && !possible => false,
+            _ if single && !possible && !has_optional_spares(job) => false,
             PendingReason::NodesInDoubt => nodes().any(|n| silent(n) || !n.leftovers.is_empty()),
             PendingReason::PlannedDrain => {
                 nodes().any(|node| node.drain.as_ref().is_some_and(|d| d.at_ms > self.now_ms))
@@ -485,4 +511,9 @@ struct Corner {
     pool: PoolId,
     model: Option<String>,
     rack: Option<String>,
+}
+
+/// Whether some of its tasks have run, and so need no spares.
+fn has_optional_spares(job: &Job) -> bool {
+    job.plan.sizing().spares > 0 && job.tasks.iter().any(|(_, status)| status.attempt.0 > 0)
 }

@@ -108,7 +108,10 @@ fn a_gpu_that_failed_is_the_cause_though_a_peer_ended_first_and_the_spare_stays(
         lab.state.jobs[job].tasks.get(0).and_then(|it| it.cause),
         Some(ExitCause::GpuFault(79))
     );
-    assert_eq!(planned(&lab).claims.repairs.keys().copied().collect::<Vec<_>>(), [a, c]);
+    assert_eq!(
+        planned(&lab).claims.holds.iter().flat_map(|it| it.nodes()).collect::<Vec<_>>(),
+        [a, c]
+    );
     lab.wait(10_000);
     let shares = &planned(&lab).plan.placements[0].shares;
     assert_eq!(shares.iter().map(|share| share.node).collect::<Vec<_>>(), [a, c]);

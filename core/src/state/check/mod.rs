@@ -9,6 +9,7 @@ mod machines;
 mod names;
 mod nodes;
 mod repairs;
+mod sharing;
 mod timers;
 
 use super::State;
@@ -123,6 +124,7 @@ impl State {
         attempts::check(self, &mut findings);
         nodes::check(self, &mut findings);
         repairs::check(self, &mut findings);
+        sharing::check(self, &mut findings);
         timers::check(self, &mut findings);
         names::check(self, &mut findings);
         machines::check(self, &mut findings);

@@ -118,6 +118,7 @@ fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u
         | Timer::Repair(_)
         | Timer::Machine(_)
         | Timer::Shapes(_)
+        | Timer::Sharing
         | Timer::Missing => false,
     })
 }

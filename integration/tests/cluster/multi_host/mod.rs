@@ -11,4 +11,5 @@ mod images;
 mod links;
 mod mpi;
 mod recovery;
+mod scheduling;
 mod trials;

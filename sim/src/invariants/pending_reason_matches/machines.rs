@@ -227,6 +227,10 @@ impl<'a> Records<'a> {
                 .iter()
                 .all(|group| nodes().filter(|node| fits(group, *node)).count() >= nodes_min(group));
         }
-        if maybe && groups.len() > 1 { None } else { Some(false) }
+        if maybe && groups.len() > 1 || super::has_optional_spares(job) {
+            None
+        } else {
+            Some(false)
+        }
     }
 }

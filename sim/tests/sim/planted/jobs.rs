@@ -142,7 +142,7 @@ fn an_explanation_that_forgets_a_plan() -> Found {
     lab.submit(1, |_| ());
     let policy = Policy::default();
     let look = |plan: Plan| {
-        let planned = yard_scheduler::Planned { plan, complete: true, claims: Default::default() };
+        let planned = yard_scheduler::Planned { plan, complete: true, ..Default::default() };
         let (state, now_ms) = (&lab.state, lab.state.now_ms());
         Shown::begun().see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };

@@ -61,7 +61,7 @@ fn a_gang_that_loses_its_nodes() -> Found {
     let (mut shown, policy) = (Shown::begun(), Policy::default());
     let mut see = |state: &State| {
         let (plan, now_ms) = (Plan::default(), state.now_ms());
-        let planned = Planned { plan, complete: false, claims: Default::default() };
+        let planned = Planned { plan, complete: false, ..Default::default() };
         shown.see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
     assert_eq!(see(&lab.state), None);
@@ -207,7 +207,7 @@ fn a_plan_that_passes_a_job_over() -> Found {
     lab.submit(1, |_| ());
     let (mut shown, policy) = (Shown::begun(), Policy::default());
     let mut see = |plan: Plan| {
-        let planned = Planned { plan, complete: true, claims: Default::default() };
+        let planned = Planned { plan, complete: true, ..Default::default() };
         let (state, now_ms) = (&lab.state, lab.state.now_ms());
         shown.see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };

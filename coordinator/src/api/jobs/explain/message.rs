@@ -32,6 +32,10 @@ pub(crate) fn explanation(
         task_index: indices.shown_one(explanation.task.index),
         constraints: explanation.constraints.iter().map(convert).collect(),
         changes: explanation.changes.iter().map(change_message).collect(),
+        start: explanation
+            .start
+            .as_ref()
+            .map(|it| super::policies::estimate(state, it, now_ms, sees)),
         checkpoint: job.and_then(|job| task_checkpoint(job, explanation.task.index)),
         ..v1::Explanation::default()
     };
@@ -54,6 +58,7 @@ fn constraint<'a>(
     sees: &dyn Fn(JobId) -> bool,
 ) -> v1::Constraint {
     let what = match constraint {
+        Constraint::Reserved(all) => return super::policies::reserved(state, all),
         Constraint::Held(reason) => What::Held(reason.to_string()),
         Constraint::Suspended(reason) => What::Suspended(reason.to_string()),
         Constraint::Dependency(jobs) => {
@@ -246,6 +251,9 @@ fn change_message(suggestion: &Change) -> v1::Change {
             change::What::Limit(v1::HigherLimit { what: (*what).to_string(), bound: *bound })
         }
         Change::Release => change::What::Release(true),
+        Change::TimeLimit(ms) => {
+            return v1::Change { text: yard_present::view::start::shorter_limit(*ms), what: None };
+        }
         Change::OpenQueue => change::What::OpenQueue(true),
     };
     v1::Change { text: wording::change(&what), what: Some(what) }

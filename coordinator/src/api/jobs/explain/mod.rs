@@ -4,6 +4,7 @@
 mod failure_report;
 mod findings;
 pub(super) mod message;
+mod policies;
 pub(super) mod pool_waits;
 mod saving;
 mod stderr_tail;
@@ -133,6 +134,7 @@ impl Api {
                 .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
         });
         remarks.extend(notes);
+        remarks.extend(policies::remarks(view, job, task, status));
         remarks.extend(crate::api::services::portal::warnings(&view.state, id, self.env.wall_ms()));
         if job.plan.reports_progress() {
             let details = super::job_details(&view.state, id, job);

@@ -40,7 +40,9 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
     match *wait {
         LossWait::Lease { lease_ms } => {
             let text = format!(
-                "the job restarts on other nodes after a lease of {} expires",
+                "the job restarts on other nodes after a lease of {} expires and the other nodes \
+                 have recorded that on disk; if this takes longer, check their disks, or run \
+                 yard node confirm-dead once the node is off",
                 span(lease_ms)
             );
             (v1::LossWait::Lease, text)

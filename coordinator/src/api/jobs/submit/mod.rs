@@ -39,6 +39,7 @@ use yard_core::state::{Job, Made, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
 use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
+use yard_scheduler::{Explanation, Policy, explain};
 
 /// The name of a job file in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
@@ -176,9 +177,9 @@ impl Api {
     ) -> Result<SubmitResponse, Refusal> {
         let (view, submit) = self.resolve_fresh(who, &read).await?;
         let answer = answer_to(&view.state, view.user, &submit, &read);
-        let warnings = self.simulate_submission(view, submit, answer.warnings).await?;
+        let answer = self.simulate_submission(view, submit, answer).await?;
         let resolved_spec = read.draft.print_resolved(&read.spec);
-        Ok(SubmitResponse { warnings, resolved_spec, ..answer })
+        Ok(SubmitResponse { resolved_spec, ..answer })
     }
 
     async fn accept_job(
@@ -439,25 +440,29 @@ impl Api {
         &self,
         view: View,
         submit: Submit,
-        mut warnings: Vec<Warning>,
-    ) -> Result<Vec<Warning>, Refusal> {
+        mut answer: SubmitResponse,
+    ) -> Result<SubmitResponse, Refusal> {
         let request = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let View { state, user, .. } = view;
-        let Some(leader) = state.leader else { return Ok(warnings) };
+        let (state, user, now_ms) = (view.state.clone(), view.user, view.now_ms());
+        let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
+        let Some(leader) = state.leader else { return Ok(answer) };
         let envelope = Envelope {
             actor: Actor::User(user),
             leader,
-            stamp: state.clock,
+            stamp: self.now(&state),
             request: Some(RequestId::from_u128(request)),
         };
         let permit = self.dry_runs.enter().await?;
-        let work = move || -> io::Result<Result<Option<Warning>, Rejection>> {
+        let work = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
             let _permit = permit;
             let mut trial = state;
             let command = Command::Job(JobCommand::Submit(Box::new(submit)));
             let reply = trial.apply(trial.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
-                Reply::Job(job) => unsatisfiable::dry_run_warning(&trial, job),
+                Reply::Job(job) => {
+                    let first = trial.jobs[job].tasks.range().first;
+                    explain(&trial, trial.now_ms(), &policy, job, first).zip(Some(trial))
+                }
                 _ => None,
             }))
         };
@@ -469,13 +474,16 @@ impl Api {
                 "cannot complete the dry run; see the coordinator's log",
             )
         })?;
-        if let Some(warning) = rehearsed? {
+        let Some((found, trial)) = rehearsed? else { return Ok(answer) };
+        let sees = |job| view.sees_job(job);
+        answer.plan = Some(super::explain::message::explanation(&trial, &found, now_ms, &sees));
+        if let Some(warning) = unsatisfiable::dry_run_warning(&trial, &found) {
             // These hold on whatever machine it comes to run.
             let kept = [GPUS, "checkpoint.dir", "workdir", quota_warning::FIELD];
-            warnings.retain(|one| kept.contains(&one.field.as_str()));
-            warnings.insert(0, warning);
+            answer.warnings.retain(|one| kept.contains(&one.field.as_str()));
+            answer.warnings.insert(0, warning);
         }
-        Ok(warnings)
+        Ok(answer)
     }
 }
 
@@ -499,6 +507,7 @@ fn answer_to(
 ) -> SubmitResponse {
     let mut warnings = warnings_of(state, submit, &read.spec);
     warnings.extend(quota_warning::warning(state, owner, submit));
+    warnings.extend(unsatisfiable::topology_warning(state, submit));
     warnings.extend(vm_paths::missing_workdir(state, submit, &read.spec, read.names_workdir));
     warnings.extend(vm_paths::ephemeral_results(state, submit, &read.spec));
     let (has_image, is_named) = (submit.plan.has_image(), read.names_workdir);

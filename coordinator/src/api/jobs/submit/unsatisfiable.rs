@@ -4,7 +4,7 @@
 use crate::api::jobs::explain::{message, pool_waits::pool_waits};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
-use yard_common::id::{JobId, PoolId};
+use yard_common::id::PoolId;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, PendingReason};
 use yard_core::command::Submit;
@@ -14,12 +14,11 @@ use yard_core::state::{Node, Queue, State};
 use yard_present::view::pool_wait;
 use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
 use yard_proto::v1::Warning;
-use yard_scheduler::{Constraint, GroupNumbers, Incapable, Policy, could_provide, explain};
+use yard_scheduler::{Constraint, Explanation, GroupNumbers, Incapable, could_provide};
 
 /// The scheduler's warning about a job that a dry run has added to `state`.
-pub(super) fn dry_run_warning(state: &State, job: JobId) -> Option<Warning> {
-    let first = state.jobs.get(job)?.tasks.range().first;
-    let found = explain(state, state.now_ms(), &Policy::default(), job, first)?;
+pub(super) fn dry_run_warning(state: &State, found: &Explanation) -> Option<Warning> {
+    let job = found.task.job;
     if found.reason() != Some(PendingReason::Unsatisfiable) {
         return None;
     }
@@ -34,7 +33,7 @@ pub(super) fn dry_run_warning(state: &State, job: JobId) -> Option<Warning> {
         Constraint::Incapable(all) => Some(message::incapable_text(state, all)),
         _ => None,
     });
-    let explanation = message::explanation(state, &found, state.now_ms(), &|_| false);
+    let explanation = message::explanation(state, found, state.now_ms(), &|_| false);
     Some(from_explanation(&explanation, missing))
 }
 
@@ -146,5 +145,16 @@ fn incapable_node(state: &State, queue: &Queue, shape: &Shape, group: &Group) ->
         let mut needs = shape.place.needs.iter().flatten();
         let (name, why) = needs.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
         Some(Incapable { name: name.clone(), why, nodes: vec![id], is_everywhere: false })
+    })
+}
+
+/// Why `place.prefer` would have no effect.
+pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning> {
+    let label = submit.plan.shape.place.prefer.as_ref()?;
+    let is_known = state.nodes.iter().any(|(_, node)| fit::label_of(node, label).is_some());
+    (!is_known).then(|| Warning {
+        field: "place.prefer".into(),
+        message: format!("no node has the label {label}, so the preference has no effect"),
+        fix: "see the topology levels with yard scheduler show".into(),
     })
 }

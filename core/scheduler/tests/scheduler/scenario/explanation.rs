@@ -65,6 +65,7 @@ fn constraint(constraint: &Constraint) -> String {
             format!("{constraint:?}")
         }
         Constraint::Repair(numbers) => repair(numbers),
+        Constraint::Reserved(all) => format!("reserved: {all:?}"),
         Constraint::Position { queue, ahead } => format!("place {} in queue {queue}", ahead + 1),
     }
 }
@@ -119,6 +120,7 @@ fn change(change: &Change) -> String {
             format!("with a limit on {what} of {}", quantity(what, *bound))
         }
         Change::Release => "if released".into(),
+        Change::TimeLimit(ms) => format!("with a time limit of {}m", ms / 60_000),
         Change::OpenQueue => "if its queue were opened".into(),
     }
 }

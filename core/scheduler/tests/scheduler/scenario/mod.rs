@@ -2,6 +2,7 @@
 
 mod explanation;
 mod script;
+mod sharing;
 mod show;
 mod words;
 

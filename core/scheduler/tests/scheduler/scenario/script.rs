@@ -18,6 +18,10 @@
 //! wait 10s    drain NODE in=1h deadline=0s    undrain NODE    lose NODE    return NODE
 //! cancel JOB    hold JOB    release JOB    close QUEUE    open QUEUE
 //! explain JOB [TASK]    jobs    nodes    events
+//! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
+//! workspace NAME weight=2 gpus=8        reserve WORKSPACE nodes=2 in=1h for=4h
+//! submit .. workspace=W [preemptible] | main nodes=2 gpus=a100:8     (with an alternative)
+//! estimate JOB                          unprepared ALLOCATION NODE
 //! ```
 
 use super::show;
@@ -31,7 +35,7 @@ use yard_common::state::NodeState;
 use yard_common::state::TaskState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
-use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Sizing};
+use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Shape, Sizing};
 use yard_core::locality::{Kept, Locality, LocalityKey, LocalityKeys};
 use yard_core::state::Allocation;
 use yard_scheduler::{Budget, Cache, Planned, Policy};
@@ -60,6 +64,12 @@ impl Script {
             "user" => self.user(first),
             "pool" => self.holder(Holder::AddPool(first.into(), PoolChange::default())),
             "queue" => self.queue(first, &words),
+            "policy" => self.queue_policy(first, &words),
+            "workspace" | "reserve" => self.sharing(name, first, &words),
+            "estimate" => return self.estimate(JobId(first.parse().expect("a number"))),
+            "unprepared" => {
+                self.unprepared(AllocationId(first.parse().expect("a number")), words.plain[1])
+            }
             "limit" => self.limit(&words),
             "join" => words.plain.iter().for_each(|name| self.join(name, &words)),
             "submit" => return self.submit(rest),
@@ -172,7 +182,8 @@ impl Script {
     }
 
     fn submit(&mut self, text: &str) -> String {
-        let mut parts = text.split(" / ");
+        let mut shapes = text.split(" | ");
+        let mut parts = shapes.next().unwrap_or_default().split(" / ");
         let head = Words::new(parts.next().unwrap_or_default());
         let mut plan = support::single();
         plan.name = head.plain[0].into();
@@ -181,8 +192,15 @@ impl Script {
             plan.shape.groups = vec![Group { name: "main".into(), ..group(&head) }];
         }
         self.fill(&mut plan, &head);
+        let other = |text| Shape { groups: vec![group(&Words::new(text))], ..plan.shape.clone() };
+        plan.any_of = shapes.map(other).collect();
+        let workspace = self.lab.state.workspaces.find(head.get("workspace").unwrap_or("default"));
         let queue = head.get("queue").map_or(self.lab.queue, |name| self.queue_id(name));
-        let submit = Submit { queue, ..self.lab.submission(plan) };
+        let submit = Submit {
+            queue,
+            workspace: workspace.expect("the workspace exists"),
+            ..self.lab.submission(plan)
+        };
         let (owner, request) = (self.owner(&head), self.lab.request());
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
         match self.lab.apply(Actor::User(owner), Some(request), command).reply {
@@ -208,6 +226,10 @@ impl Script {
             group.nodes_min += spares;
             group.nodes_max += spares;
             plan.sizing = Some(Sizing { group: at, spares, regrow_after_ms });
+            plan.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+        }
+        if words.has("preemptible") {
+            plan.preemptible = Some(true);
             plan.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
         }
         plan.hold = words.has("hold");
@@ -261,6 +283,13 @@ impl Script {
                     let spares = state.allocations[more.allocation].spares();
                     let has = |share: &ShareChoice| spares.iter().any(|it| it.node == share.node);
                     assert!(more.shares.iter().all(has), "{}\n{more:?}", self.lines.join("\n"));
+                }
+                for victim in planned.plan.preemptions().iter().flat_map(|it| &it.victims) {
+                    assert!(
+                        state.allocations[*victim].cause.is_some(),
+                        "{}",
+                        self.lines.join("\n")
+                    );
                 }
                 show::committed(state, &planned, &placements)
             }

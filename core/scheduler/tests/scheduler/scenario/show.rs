@@ -38,18 +38,27 @@ pub(crate) fn plan(state: &State, planned: &Planned) -> String {
         return "nothing\n".into();
     }
     let placements = planned.plan.placements.iter().map(|p| format!("{}\n", placement(state, p)));
-    placements.chain(more_nodes(state, planned)).collect()
+    placements.chain(other_decisions(state, planned)).collect()
 }
 
 fn names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
     nodes.map(|id| &*state.nodes[id].name).collect::<Vec<_>>().join(" ")
 }
 
-fn more_nodes(state: &State, planned: &Planned) -> impl Iterator<Item = String> {
-    planned.plan.more_nodes.iter().flatten().map(|more| {
+fn other_decisions(state: &State, planned: &Planned) -> impl Iterator<Item = String> {
+    let preemptions = planned.plan.preemptions().iter().map(|one| {
+        let victims =
+            one.victims.iter().map(|id| &*state.jobs[state.allocations[*id].job].plan.name);
+        format!(
+            "{} preempts {}\n",
+            state.jobs[one.job].plan.name,
+            victims.collect::<Vec<_>>().join(" ")
+        )
+    });
+    preemptions.chain(planned.plan.more_nodes.iter().flatten().map(|more| {
         let nodes = names(state, more.shares.iter().map(|share| share.node));
         format!("#{} gets {nodes}\n", more.allocation)
-    })
+    }))
 }
 
 /// Which nodes of a new allocation are spares.
@@ -73,7 +82,7 @@ pub(crate) fn committed(
         Ok(id) => format!("#{id}: {}{}\n", placement(state, p), spares(state, *id)),
         Err(why) => format!("refused ({why}): {}\n", placement(state, p)),
     };
-    pairs.map(line).chain(more_nodes(state, planned)).collect()
+    pairs.map(line).chain(other_decisions(state, planned)).collect()
 }
 
 /// Every job with the states of its tasks.

@@ -48,7 +48,7 @@ const DENIED: &[(&str, &str)] = &[
         "HolderService",
         "ConfigurePool CreatePool CreateQueue CreateWorkspace ListLimits ListSettings RemovePool \
          RemoveQueue RemoveWorkspace SetLimit SetPool SetPoolSetup SetQueue SetQueueCapacityOrder \
-         SetSetting",
+         SetSetting SetQueuePolicy SetScheduler SetShare CreateReservation RemoveReservation",
     ),
     ("ImageService", "List ListLogins Pull Remove SetLogin"),
     ("MachineService", "CheckPool Remove"),
@@ -208,6 +208,7 @@ fn lists() -> Vec<Case> {
         case!(Filtered "HolderService/GetQueue" GetQueueRequest { queue: "default".into() }),
         case!(Filtered "HolderService/ListExperiments" ListExperimentsRequest {}),
         case!(Filtered "HolderService/ListPools" ListPoolsRequest {}),
+        case!(Filtered "HolderService/GetScheduling" GetSchedulingRequest {}),
         case!(Filtered "HolderService/ListQueues" ListQueuesRequest {}),
         case!(Filtered "HolderService/ListWorkspaces" ListWorkspacesRequest {}),
         case!(Filtered "JobService/List" ListJobsRequest { history: true }),

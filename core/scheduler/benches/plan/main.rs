@@ -9,7 +9,8 @@
 // A benchmark measures time, which the scheduler itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
 
-#[path = "../../tests/support/mod.rs"]
+mod policies;
+#[path = "../../../tests/support/mod.rs"]
 mod support;
 
 use std::time::Instant;
@@ -29,7 +30,8 @@ const RUNS: usize = 9;
 fn main() {
     // All cases, or one by name.
     let only = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
-    let cases: [(&str, fn()); 5] = [
+    let cases: [(&str, fn()); 6] = [
+        ("policies", policies::measure),
         ("fill", fills_the_plan),
         ("busy", || everything_waits(false)),
         ("unlike", || everything_waits(true)),

@@ -1,0 +1,124 @@
+//! The arguments for scheduling policies.
+
+use clap::{Args, Subcommand, value_parser};
+use yard_common::spec::time::DurationMs;
+
+#[derive(Debug, Args)]
+pub struct PolicyArgs {
+    /// Which jobs may overtake a waiting one that they do not delay [default: easy]
+    #[arg(long, value_name = "MODE", value_parser = ["easy", "shortest-first", "off"])]
+    pub backfill: Option<String>,
+    /// Number of waiting tasks per pool and GPU model that backfill must not delay [default: 16]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1_024))]
+    pub backfill_depth: Option<u32>,
+    /// Order jobs of equal priority by their workspace's and user's usage [default: false]
+    #[arg(long, value_name = "true|false")]
+    pub fair_share: Option<bool>,
+    /// Wait after which a user's oldest job goes first, or none [default: 1d with fair share]
+    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    pub aging: Option<u64>,
+    /// Let this queue's jobs preempt preemptible jobs of any queue [default: false]
+    #[arg(long, value_name = "true|false")]
+    pub preemption: Option<bool>,
+    /// Make this queue's jobs preemptible unless they set preemptible: false [default: false]
+    #[arg(long, value_name = "true|false")]
+    pub preemptible: Option<bool>,
+    /// Run time before this queue's jobs may be preempted, or none [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    pub min_run: Option<u64>,
+    /// Utilization below which a job's GPUs count as idle [default: 5]
+    #[arg(long, value_name = "PERCENT", value_parser = percent)]
+    pub idle_gpu_below: Option<u32>,
+    /// Idle time until a warning, or none [default: half of --idle-gpu-stop]
+    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    pub idle_gpu_warn: Option<u64>,
+    /// Idle time until the job is checkpointed, stopped and held, or none [default: none]
+    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    pub idle_gpu_stop: Option<u64>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ShareCommand {
+    /// List the usage of workspaces and users, in GPUs; 16 CPUs count as one GPU
+    Ls,
+    /// Set a workspace's weight and guaranteed quota
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// Workspace name
+        workspace: String,
+        /// Share relative to other workspaces [default: 1]
+        #[arg(long, group = "change", value_parser = value_parser!(u32).range(1..=10_000))]
+        weight: Option<u32>,
+        /// Number of guaranteed GPUs; 0 removes the guarantee
+        #[arg(long, group = "change")]
+        gpus: Option<u32>,
+        /// Number of guaranteed CPUs; 0 removes the guarantee
+        #[arg(long, group = "change")]
+        cpus: Option<u32>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct ReserveArgs {
+    /// Number of nodes
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    pub nodes: u32,
+    /// Start in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
+    #[arg(long, value_name = "TIME", default_value = "now")]
+    pub from: String,
+    /// Length, such as 4h
+    #[arg(long = "for", value_name = "DURATION")]
+    pub length: DurationMs,
+    /// Workspace whose jobs may use the nodes
+    #[arg(long)]
+    pub workspace: String,
+    /// Pool of the nodes [default: the only pool that has nodes]
+    #[arg(long)]
+    pub pool: Option<String>,
+    /// Label that the nodes must have; repeatable
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub label: Vec<String>,
+    /// Reservation name [default: the workspace and the start]
+    #[arg(long)]
+    pub name: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ReservationCommand {
+    /// List current and future reservations
+    Ls,
+    /// Remove a reservation; running jobs continue
+    Rm {
+        /// Reservation name
+        name: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SchedulerCommand {
+    /// Show the settings that apply to all queues
+    Show,
+    /// Change the settings that apply to all queues
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// Time after which past usage counts half [default: 7d]
+        #[arg(long, group = "change", value_name = "DURATION")]
+        half_life: Option<DurationMs>,
+        /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
+        #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
+        topology: Option<Vec<String>>,
+    },
+}
+
+/// A duration, or 0 for none.
+fn optional_ms(text: &str) -> Result<u64, String> {
+    match text {
+        "none" | "off" | "never" | "0" | "0s" => Ok(0),
+        _ => text.parse().map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
+    }
+}
+
+fn percent(text: &str) -> Result<u32, &'static str> {
+    let number = text.trim_end_matches('%').trim().parse().ok();
+    number.filter(|number| (1..=100).contains(number)).ok_or("write a whole number from 1 to 100")
+}

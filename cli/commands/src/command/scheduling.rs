@@ -1,0 +1,142 @@
+//! Queue policies, fair share, reservations and scheduler settings.
+
+use super::local_time;
+use crate::args::{QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand, ShareCommand};
+use crate::failure::Failure;
+use crate::output::say;
+use crate::session::Session;
+use yard_common::gpu::GPU_PARTS;
+use yard_present::view::scheduling as view;
+use yard_proto::v1;
+use yard_sdk::Error;
+
+async fn read(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
+    Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
+}
+
+fn warn(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|text| say(&format!("warning: {text}")));
+}
+
+/// Applies the scheduling flags of `queue create` and `queue set`, if there are any.
+pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
+    let args = &queue.policy;
+    let backfill = match args.backfill.as_deref() {
+        None => v1::Backfill::Unspecified,
+        Some("off") => v1::Backfill::Off,
+        Some("shortest-first") => v1::Backfill::ShortestFirst,
+        Some(_) => v1::Backfill::Easy,
+    };
+    let policy = v1::QueuePolicy {
+        backfill: backfill.into(),
+        backfill_depth: args.backfill_depth,
+        fair_share: args.fair_share,
+        aging_ms: args.aging,
+        preemption: args.preemption,
+        min_run_ms: args.min_run,
+        idle_gpu_below_percent: args.idle_gpu_below,
+        idle_gpu_warn_ms: args.idle_gpu_warn,
+        idle_gpu_stop_ms: args.idle_gpu_stop,
+    };
+    if policy == v1::QueuePolicy::default() {
+        return Ok(());
+    }
+    let request = v1::SetQueuePolicyRequest {
+        queue: queue.queue.clone(),
+        policy: Some(policy),
+        ..Default::default()
+    };
+    session.client.set_queue_policy(request).await.map_err(|error| {
+        let failure = Failure::from(error);
+        let message = format!("the queue was saved without its policy: {}", failure.message);
+        Failure { message, ..failure }
+    })?;
+    Ok(())
+}
+
+pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u8, Failure> {
+    if let ShareCommand::Set { workspace, weight, gpus, cpus } = command {
+        let request = v1::SetShareRequest {
+            workspace: workspace.clone(),
+            weight: *weight,
+            guaranteed_gpu_parts: gpus.map(|gpus| u64::from(gpus) * u64::from(GPU_PARTS)),
+            guaranteed_cpu_milli: cpus.map(|cpus| u64::from(cpus) * 1_000),
+            ..Default::default()
+        };
+        session.client.set_share(request).await?;
+        say(&format!("share of workspace {workspace} updated"));
+    }
+    let answer = read(session).await?;
+    if let ShareCommand::Ls = command {
+        session.list(&view::shares(&answer.shares))?;
+        warn(answer.more.then(|| "the list of users is truncated".into()));
+    }
+    warn(answer.warnings);
+    Ok(0)
+}
+
+pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8, Failure> {
+    let now = jiff::ZonedDateTime::now();
+    let from = local_time::parse(&args.from, &now).ok_or_else(|| {
+        let fix = "write \"mon 09:00\", \"tomorrow 14:30\", \"2027-01-31 09:00\", +2h or now";
+        Error::invalid(format!("--from {:?} is not a time", args.from), fix)
+    })?;
+    let name = args
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, from.strftime("%m%d-%H%M")));
+    let from_wall_ms = from.timestamp().as_millisecond().max(1).unsigned_abs();
+    let request = v1::CreateReservationRequest {
+        name: name.clone(),
+        workspace: args.workspace.clone(),
+        pool: args.pool.clone().unwrap_or_default(),
+        labels: args.label.clone(),
+        nodes: args.nodes,
+        from_wall_ms: if from == now { 0 } else { from_wall_ms },
+        for_ms: args.length.ms(),
+        ..Default::default()
+    };
+    session.client.create_reservation(request).await?;
+    let mut created = read(session).await?.reservations;
+    created.retain(|reservation| reservation.name == name);
+    super::admin::show_one(session, view::reservations(&created, local_time::format), "")?;
+    warn(created.iter().flat_map(view::reservation_warnings));
+    Ok(0)
+}
+
+pub(super) async fn reservation(
+    session: &Session,
+    command: &ReservationCommand,
+) -> Result<u8, Failure> {
+    match command {
+        ReservationCommand::Ls => {
+            let mut all = read(session).await?.reservations;
+            all.sort_by_key(|reservation| reservation.from_wall_ms);
+            session.list(&view::reservations(&all, local_time::format))?;
+            warn(all.iter().flat_map(view::reservation_warnings));
+        }
+        ReservationCommand::Rm { name } => {
+            let request = v1::RemoveReservationRequest { name: name.clone(), ..Default::default() };
+            session.client.remove_reservation(request).await?;
+            say(&format!("reservation {name} removed"));
+        }
+    }
+    Ok(0)
+}
+
+pub(super) async fn scheduler(
+    session: &Session,
+    command: &SchedulerCommand,
+) -> Result<u8, Failure> {
+    if let SchedulerCommand::Set { half_life, topology } = command {
+        let request = v1::SetSchedulerRequest {
+            half_life_ms: half_life.map(|time| time.ms()),
+            topology: topology.clone().filter(|labels| *labels != ["none"]).unwrap_or_default(),
+            set_topology: topology.is_some(),
+            ..Default::default()
+        };
+        session.client.set_scheduler(request).await?;
+    }
+    session.show(&view::settings(&read(session).await?))?;
+    Ok(0)
+}

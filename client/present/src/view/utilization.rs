@@ -1,0 +1,42 @@
+//! What an attempt requested per node, compared with what it used.
+
+use crate::output::Item;
+use crate::text;
+use serde_json::json;
+use yard_proto::v1;
+
+/// Adds the comparison to a job's details, for the nodes of the attempt's first role.
+pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
+    let Some(share) = attempt.shares.first() else { return };
+    let is_of_role =
+        |rank| attempt.shares.iter().any(|it| it.first_rank == rank && it.group == share.group);
+    let values = |name: &str| -> Vec<f64> {
+        let own = series.iter().filter(|one| one.name == name && is_of_role(one.rank));
+        own.flat_map(|one| &one.points).map(|point| point.value).collect()
+    };
+    let mean =
+        |all: Vec<f64>| (!all.is_empty()).then(|| all.iter().sum::<f64>() / all.len() as f64);
+    let (cpus, gpu_percent) = (mean(values("system/cpus")), mean(values("system/gpu_percent")));
+    let memory = values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
+    let (amounts, gpus) = (share.amounts.unwrap_or_default(), share.gpu_uuids.len() as u64);
+    let parts = [
+        gpu_percent.map(|percent| format!("{percent:.0}% of {}", text::count(gpus, "GPU"))),
+        cpus.map(|used| format!("{used:.2} of {} CPUs", text::cpus(amounts.cpu_milli))),
+        memory.map(|used| {
+            format!("at most {} of {} memory", text::bytes(used), text::bytes(amounts.memory_bytes))
+        }),
+    ];
+    let parts = super::start::some_of(parts.into_iter().flatten());
+    if parts.is_empty() {
+        return;
+    }
+    item.text += &format!("\nused per node in the latest attempt: {parts}\n");
+    item.row.value["utilization"] = json!({
+        "requested_gpus": gpus,
+        "gpu_percent": gpu_percent,
+        "requested_cpus": amounts.cpu_milli as f64 / 1e3,
+        "cpus": cpus,
+        "requested_memory_bytes": amounts.memory_bytes,
+        "memory_bytes": memory,
+    });
+}

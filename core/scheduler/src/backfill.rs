@@ -1,0 +1,191 @@
+//! Holds for waiting tasks, which make EASY backfill (Lifka, 1995): later jobs start only where
+//! they delay none of them.
+//!
+//! If a task waits for attempts without a time limit, its start is unknown. Its hold then applies
+//! from now, and that of the first in line extends to more nodes as it waits.
+
+use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::limits::{HOLD_EXTENSION_MS, HOLD_EXTENSION_NODES_MAX};
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::Round;
+use crate::select::Slot;
+use crate::timeline::{Moment, UNKNOWN_MS};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use yard_common::gpu::GpuGrant;
+use yard_common::id::{JobId, NodeId};
+use yard_core::mutant;
+use yard_core::sharing::Backfill;
+
+/// The result of holding resources for a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Held {
+    /// Every task has a hold.
+    All,
+    /// The backfill depth is reached, or the holds ahead leave too little.
+    Partly,
+    /// A quota will stop the rest once the tasks with holds have started.
+    UpToQuota,
+    /// The job would not start even if all others finished.
+    Useless,
+}
+
+impl Round<'_> {
+    /// Holds resources for so many tasks of a job.
+    pub(crate) fn hold(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+        tasks: u32,
+    ) -> Held {
+        if tasks == 0 {
+            return Held::All;
+        }
+        let mut open: Vec<_> =
+            options.iter().filter(|one| self.could_start(request, one)).collect();
+        if open.is_empty() {
+            return self.hold_until_grown(job, request, options);
+        }
+        let (policy, all) = (self.view.queues[request.payers.queue].set.policy(), open.len());
+        for _ in 0..tasks {
+            open.retain(|one| self.quota_projected.excess(&request.payers, &one.least).is_none());
+            let slots = open.iter().filter_map(|option| {
+                let is_early = self.depth(option) < policy.backfill_depth && !mutant!("no_holds");
+                Some((*option, is_early.then(|| self.earliest(job, request, option))??))
+            });
+            let best = slots.min_by_key(|(_, slot)| slot.moment);
+            let is_held =
+                best.map(|(option, slot)| self.hold_slot(job, request, option, slot)).is_some();
+            if policy.backfill == Backfill::Off {
+                open.iter().for_each(|option| self.hold_everything(job, request, option));
+            }
+            if !is_held {
+                return if open.len() < all { Held::UpToQuota } else { Held::Partly };
+            }
+        }
+        Held::All
+    }
+
+    /// How many tasks have holds in the pool and GPU model of an option.
+    pub(crate) fn depth(&self, option: &PoolOption<'_>) -> u32 {
+        let mut all = self.depths.iter();
+        let own = all.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
+        own.map_or(0, |(_, depth)| *depth)
+    }
+
+    /// The hold that a slot stands for.
+    pub(crate) fn hold_for(&self, job: JobId, request: &PlacementRequest<'_>, slot: Slot) -> Hold {
+        let start_ms = (slot.moment.at_ms < UNKNOWN_MS).then(|| slot.moment.at_ms.max(self.now_ms));
+        let span_ms = (request.release_ms < UNKNOWN_MS).then(|| request.release_ms - self.now_ms);
+        let until_ms = start_ms.zip(span_ms).map_or(u64::MAX, |(at, ms)| at.saturating_add(ms));
+        Hold { start_ms, until_ms, ..Hold::new(job, HoldKind::Waiting, slot.shares) }
+    }
+
+    fn hold_slot(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        slot: Slot,
+    ) {
+        let is_uncertain = slot.moment > Moment::NOW && !self.is_scheduled(slot.moment);
+        let hold = self.hold_for(job, request, slot);
+        let extension = (is_uncertain && self.depth(option) == 0)
+            .then(|| self.extension(&hold, request, option));
+        self.ledger.hold(hold);
+        if let Some(shares) = extension {
+            self.ledger.hold(Hold::new(job, HoldKind::Extension, shares));
+        }
+        self.count_hold(job, request, option);
+    }
+
+    fn count_hold(&mut self, job: JobId, request: &PlacementRequest<'_>, option: &PoolOption<'_>) {
+        *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
+        *self.queue_holds.entry(request.payers.queue).or_default() += 1;
+        self.progress.entry(job).or_default().held += 1;
+        self.claim_quota_share(job, &request.payers, &option.least);
+    }
+
+    /// Shares on further nodes, since the attempts that a hold waits for may never finish.
+    fn extension(
+        &self,
+        hold: &Hold,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> Vec<HeldShare> {
+        let waited_ms = self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted.cluster_ms);
+        let count = (waited_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+        let count = if mutant!("hold_never_extends") { 0 } else { count };
+        let (held, group) = (hold.nodes().collect::<BTreeSet<NodeId>>(), request.group_order[0]);
+        let others = self.by_moment(request, option, group).filter(|(_, id)| !held.contains(id));
+        others.take(count).filter_map(|node| self.share_from(option, group, node)).collect()
+    }
+
+    /// The share of a hold with an unknown start, on a node that has room from a moment on.
+    pub(crate) fn share_from(
+        &self,
+        option: &PoolOption<'_>,
+        group: usize,
+        (moment, id): (Moment, NodeId),
+    ) -> Option<HeldShare> {
+        self.held_share(option, group, id, &self.ledger.room_from(id, moment), false)
+    }
+
+    /// Without backfill, nothing overtakes a job on any node that it could use.
+    fn hold_everything(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) {
+        let groups = 0..option.demands.len();
+        let nodes = groups.flat_map(|group| self.capable_nodes(request, option, group));
+        let is_closed = |id| {
+            self.ledger.is_held(id)
+                && self
+                    .ledger
+                    .room_until(id, self.now_ms + 1)
+                    .is_some_and(|it| it.amounts.cpu_milli == 0)
+        };
+        let whole = nodes.filter(|(id, _)| !is_closed(*id)).map(|(id, node)| HeldShare {
+            node: id,
+            group: 0,
+            amounts: node.facts.amounts,
+            gpus: GpuGrant::whole(node.healthy().map(|(position, _)| position).collect()),
+        });
+        let mut shares: Vec<HeldShare> = whole.collect();
+        shares.sort_unstable_by_key(|share| share.node);
+        self.spend(shares.len() as u64);
+        self.ledger.hold(Hold::new(job, HoldKind::Extension, shares));
+    }
+
+    /// A task that needs more nodes than a managed pool has holds the pool's free nodes, and as
+    /// many busy ones as the pool's maximum makes it depend on. Otherwise jobs behind it would take
+    /// them while its machines boot.
+    fn hold_until_grown(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> Held {
+        let (wanted, group) = (request.shape.nodes_min() as usize, request.group_order[0]);
+        let open = options.iter().filter(|option| {
+            self.could_grow(request, option)
+                && self.quota_projected.excess(&request.payers, &option.least).is_none()
+        });
+        let found = open.map(|option| {
+            let busy = wanted.saturating_sub(self.machines_to_come(option.pool));
+            let nodes = self.by_moment(request, option, group).take(wanted).enumerate();
+            let nodes =
+                nodes.take_while(|(nth, (moment, _))| *nth < busy || *moment == Moment::NOW);
+            let shares = nodes.filter_map(|(_, node)| self.share_from(option, group, node));
+            (option, shares.collect::<Vec<_>>())
+        });
+        let best = found.min_by_key(|(_, shares)| Reverse(shares.len()));
+        let Some((option, shares)) = best else { return Held::Useless };
+        self.ledger.hold(Hold::new(job, HoldKind::Waiting, shares));
+        self.count_hold(job, request, option);
+        Held::Partly
+    }
+}

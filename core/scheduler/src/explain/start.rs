@@ -1,0 +1,112 @@
+//! Where and when a task is expected to start, and what that estimate rests on.
+
+use super::DryRun;
+use crate::hold::{Hold, HoldKind};
+use crate::placement_request::PlacementRequest;
+use crate::round::{Round, StopReason};
+use crate::timeline::UNKNOWN_MS;
+use std::collections::BTreeSet;
+use yard_common::id::{AllocationId, JobId, NodeId};
+use yard_core::command::Placement;
+
+/// The expected start of a task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// When, in `cluster_ms`; none: unknown.
+    pub at_ms: Option<u64>,
+    /// What the estimate rests on.
+    pub basis: Basis,
+    /// Where.
+    pub nodes: Vec<NodeId>,
+    /// The position of its shape among the job's alternatives.
+    pub alternative: u8,
+    /// The attempts that are stopped for any task of its job.
+    pub victims: Vec<AllocationId>,
+}
+
+/// What an estimate rests on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Basis {
+    /// The resources are free.
+    Free,
+    /// It has a hold, and the jobs before it have time limits.
+    TimeLimits,
+    /// It waits for attempts that are being stopped.
+    Preemption,
+    /// It has no hold yet, so the estimate ignores some of the tasks ahead.
+    Behind,
+    /// It has a hold, and waits for these jobs without a time limit.
+    NoTimeLimit(Vec<JobId>),
+}
+
+impl DryRun<'_> {
+    pub(super) fn placement<'r>(&self, round: &'r Round<'_>) -> Option<&'r Placement> {
+        let mut own = round.placements.iter().filter(|placement| placement.job == self.task.job);
+        own.find(|placement| placement.tasks.iter().any(|range| range.contains(self.task.index)))
+    }
+
+    pub(super) fn start(
+        &self,
+        round: &mut Round<'_>,
+        request: &PlacementRequest<'_>,
+        stop: Option<StopReason>,
+    ) -> Option<Start> {
+        let (view, id) = (self.view, self.task.job);
+        let preemptions = view.preemptions_for(id).chain(&round.evictions.decided);
+        let victims = preemptions.filter(|it| it.job == id).flat_map(|it| &it.victims).copied();
+        let victims: Vec<_> = victims.filter(|id| view.allocations.contains(*id)).collect();
+        let switched = round.progress.get(&id).and_then(|progress| progress.alternative);
+        let alternative = switched.or(self.job().plan.chosen).unwrap_or(0);
+        let start = |at_ms, basis, nodes| {
+            Some(Start { at_ms, basis, nodes, alternative, victims: victims.clone() })
+        };
+        if let Some(placement) = self.placement(round) {
+            let nodes = placement.shares.iter().map(|share| share.node).collect();
+            return start(Some(self.now_ms), Basis::Free, nodes);
+        }
+        let options = round.options(request).options;
+        let waits_for_nodes = matches!(stop, None | Some(StopReason::NoRoom | StopReason::Behind));
+        if !waits_for_nodes
+            || view.repairs.contains(&self.task)
+            || !options.iter().any(|option| round.could_start(request, option))
+        {
+            return None;
+        }
+        let Some(hold) = self.own_hold(round) else {
+            let slots = options.iter().filter_map(|option| round.earliest(id, request, option));
+            let first_ms = slots.map(|slot| slot.moment.at_ms.max(self.now_ms)).min();
+            return start(first_ms.filter(|at_ms| *at_ms < UNKNOWN_MS), Basis::Behind, Vec::new());
+        };
+        let nodes = hold.nodes().collect();
+        if hold.kind == HoldKind::Preemption {
+            let stops =
+                victims.iter().map(|id| view.jobs[view.allocations[*id].job].plan.stop_ms());
+            return start(Some(self.now_ms + stops.max().unwrap_or(0)), Basis::Preemption, nodes);
+        }
+        match hold.start_ms {
+            Some(at_ms) => start(Some(at_ms), Basis::TimeLimits, nodes),
+            None => start(None, Basis::NoTimeLimit(self.unlimited_jobs(round, hold)), nodes),
+        }
+    }
+
+    /// A job's holds are for its waiting tasks in order.
+    fn own_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
+        let runs = self.job().tasks.queued().map(|(run, _)| run);
+        let before = runs.map(|run| run.end().min(self.task.index).saturating_sub(run.first));
+        let own = round.placements.iter().filter(|placement| placement.job == self.task.job);
+        let placed: u32 = own.flat_map(|placement| &placement.tasks).map(|run| run.len).sum();
+        let mut holds = round.ledger.holds.iter().filter(|hold| {
+            hold.job == self.task.job
+                && !hold.shares.is_empty()
+                && matches!(hold.kind, HoldKind::Waiting | HoldKind::Preemption)
+        });
+        holds.nth(before.sum::<u32>().saturating_sub(placed) as usize)
+    }
+
+    fn unlimited_jobs(&self, round: &Round<'_>, hold: &Hold) -> Vec<JobId> {
+        let releases = hold.nodes().flat_map(|node| round.ledger.releases(node));
+        let unknown = releases.filter(|release| release.moment.at_ms == UNKNOWN_MS);
+        let jobs = unknown.filter_map(|it| Some(self.view.allocations.get(it.allocation)?.job));
+        jobs.collect::<BTreeSet<_>>().into_iter().take(super::numbers::JOBS_MAX).collect()
+    }
+}

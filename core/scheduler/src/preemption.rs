@@ -1,0 +1,275 @@
+//! Preemption: when a task may look for victims, and the holds that outlive the round.
+
+use crate::gpus::NodeOffer;
+use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::Round;
+use crate::select::Clearing;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use yard_common::id::{AllocationId, JobId, PoolId, WorkspaceId};
+use yard_core::command::ShareChoice;
+use yard_core::fit::{Demand, FreeResources};
+use yard_core::limits::PREEMPTIONS_MAX;
+use yard_core::mutant;
+use yard_core::sharing::{Preemption, Standing};
+use yard_core::state::{Holding, HoldingKey, State};
+
+/// The running attempts of preemptible jobs. Part of the cache.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VictimIndex {
+    /// Sorted by the time since which their work is unsaved.
+    running: BTreeMap<Standing, BTreeSet<(u64, AllocationId)>>,
+    stopping: BTreeSet<AllocationId>,
+}
+
+impl VictimIndex {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub(crate) fn insert(&mut self, view: &State, id: AllocationId) {
+        let Some(allocation) = view.allocations.get(id) else { return };
+        let job = &view.jobs[allocation.job];
+        if allocation.cause.is_some() {
+            self.stopping.insert(id);
+        } else if view.is_preemptible(job) {
+            let alike = self.running.entry(job.standing()).or_default();
+            alike.insert((allocation.unsaved_since_ms(), id));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, view: &State, id: AllocationId) {
+        let Some(allocation) = view.allocations.get(id) else { return };
+        let standing = view.jobs[allocation.job].standing();
+        self.stopping.remove(&id);
+        let Some(alike) = self.running.get_mut(&standing) else { return };
+        alike.remove(&(allocation.unsaved_since_ms(), id));
+        if alike.is_empty() {
+            self.running.remove(&standing);
+        }
+    }
+}
+
+/// What entitles a task to preempt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rights {
+    standing: Standing,
+    is_guaranteed: bool,
+}
+
+/// The preemptions of one round.
+#[derive(Default)]
+pub(crate) struct Evictions {
+    pub(crate) decided: Vec<Preemption>,
+    pub(crate) victims: BTreeSet<AllocationId>,
+    /// How many nodes the searches have priced.
+    pub(crate) nodes_priced: Cell<usize>,
+    /// When the next attempt that a task could preempt reaches its minimum run time.
+    pub(crate) next_ms: Cell<Option<u64>>,
+    /// What the stopping attempts of each workspace hold.
+    leaving: BTreeMap<WorkspaceId, Holding>,
+    /// Whether any running attempt is exposed to these rights.
+    has_victims: BTreeMap<Rights, bool>,
+    /// The new machines that tasks wait for instead of preempting.
+    awaited: BTreeMap<PoolId, usize>,
+}
+
+impl Evictions {
+    fn count_leaving(&mut self, view: &State, id: AllocationId) {
+        let allocation = &view.allocations[id];
+        let sum = self.leaving.entry(view.jobs[allocation.job].workspace).or_default();
+        *sum = sum.plus(&allocation.holding());
+    }
+}
+
+impl Round<'_> {
+    /// Starts the tasks whose victims have stopped, and holds the resources of the others.
+    pub(crate) fn resume_preemptions(&mut self) {
+        let view = self.view;
+        self.cache.victims.stopping.iter().for_each(|id| self.evictions.count_leaving(view, *id));
+        let stored = || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
+        // All holds first, so that no task takes what was freed for a later one.
+        let holds: Vec<_> = stored().map(|one| self.ledger.hold(self.stored_hold(one))).collect();
+        for (preemption, hold) in stored().zip(holds) {
+            let (id, job) = (preemption.job, &view.jobs[preemption.job]);
+            let shares = self.ledger.roll_back(hold);
+            if self.backlog(id).startable() == 0 {
+                continue;
+            }
+            let shape = self.next_shape(id);
+            let mut request =
+                PlacementRequest::of(view, job, &shape, self.now_ms).with_needs(view, job);
+            request.preferred = shares.iter().map(|share| (share.node, share.group)).collect();
+            let mut options = self.options(&request);
+            if let Some(gang) = self.choose(&request, &mut options) {
+                self.start(id, &request, &options.options[gang.option], gang);
+            } else {
+                self.hold_freed(id, &request, shares);
+            }
+        }
+    }
+
+    fn stored_hold(&self, preemption: &Preemption) -> Hold {
+        let shape = &self.view.jobs[preemption.job].plan.shape;
+        let usable = preemption.shares.iter().filter(|share| self.ledger.is_open(share.node));
+        let shares = usable.map(|&ShareChoice { node, group, gpus }| {
+            let record = &self.view.nodes[node];
+            let demand =
+                Demand::of(shape, &shape.groups[usize::from(group)], &self.view.pools[record.pool]);
+            HeldShare { node, group, amounts: demand.amounts_on(record), gpus }
+        });
+        Hold::new(preemption.job, HoldKind::Preemption, shares.collect())
+    }
+
+    fn hold_freed(&mut self, job: JobId, request: &PlacementRequest<'_>, shares: Vec<HeldShare>) {
+        self.claim_quota_share(job, &request.payers, &holding_of(&shares));
+        self.ledger.hold(Hold::new(job, HoldKind::Preemption, shares));
+        self.progress.entry(job).or_default().held += 1;
+    }
+
+    /// Chooses victims for one task of a job. Returns whether the task now has a hold.
+    pub(crate) fn preempt(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> bool {
+        let Some(Clearing { victims, shares, .. }) = self.find_victims(job, request, options)
+        else {
+            return false;
+        };
+        if !victims.is_empty() {
+            victims.iter().for_each(|id| self.evictions.count_leaving(self.view, *id));
+            self.evictions.victims.extend(&victims);
+            let choice = |&HeldShare { node, group, gpus, .. }| ShareChoice { node, group, gpus };
+            let switches = self.progress.get(&job).is_some_and(|it| it.alternative.is_some());
+            let revision = self.view.jobs[job].revision + u32::from(switches);
+            let shares = shares.iter().map(choice).collect();
+            self.evictions.decided.push(Preemption {
+                job,
+                revision,
+                shares,
+                victims,
+                until_ms: None,
+            });
+        }
+        self.hold_freed(job, request, shares);
+        true
+    }
+
+    /// The cheapest clearing in any pool that quotas allow.
+    pub(crate) fn find_victims(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> Option<Clearing> {
+        let standing =
+            Standing { uses_gpus: request.shape.uses_gpus(), ..self.view.jobs[job].standing() };
+        let found = options.iter().filter_map(|option| {
+            let is_possible = self.has_victims(standing, &option.least)
+                && self.quota_projected.excess(&request.payers, &option.least).is_none()
+                && self.could_start(request, option);
+            let rights = is_possible.then(|| self.rights(standing, &option.least))?;
+            let clearing = self.clearing(request, option, rights)?;
+            // Whole nodes may be more than the job has asked for.
+            let actual = self.rights(standing, &holding_of(&clearing.shares));
+            let clearing =
+                if actual == rights { clearing } else { self.clearing(request, option, actual)? };
+            let excess =
+                self.quota_projected.excess(&request.payers, &holding_of(&clearing.shares));
+            excess.is_none().then_some(clearing)
+        });
+        found.min_by_key(|clearing| clearing.loss)
+    }
+
+    /// For how many of so many tasks managed pools are about to provide machines.
+    pub(crate) fn tasks_awaiting_machines(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+        tasks: u32,
+    ) -> u32 {
+        let (mut left, hardest) = (tasks as usize, request.group_order[0]);
+        for option in options {
+            if left == 0 || !self.could_grow(request, option) {
+                continue;
+            }
+            let free = self.candidates(request, option, hardest);
+            let free = free.filter(|id| self.has_room(request, option, hardest, *id)).count();
+            let per_machine = self
+                .capable_nodes(request, option, hardest)
+                .min_by_key(|(id, _)| *id)
+                .map_or(1, |(_, node)| {
+                    let room = FreeResources::when_empty(node);
+                    NodeOffer { node, room: Some(&room) }.places_at(option, hardest).max(1) as usize
+                });
+            let missing = (request.shape.nodes_min() as usize).saturating_sub(free).max(1);
+            let to_come = self.machines_to_come(option.pool);
+            let awaited = self.evictions.awaited.entry(option.pool).or_default();
+            let served = left.min(to_come.saturating_sub(*awaited) / missing * per_machine);
+            *awaited += served * missing / per_machine;
+            left -= served;
+        }
+        tasks - left as u32
+    }
+
+    fn rights(&self, standing: Standing, more: &Holding) -> Rights {
+        let total = self.quota_projected.get(HoldingKey::Workspace(standing.workspace)).plus(more);
+        let entitlement = self.view.sharing.entitlement(standing.workspace);
+        let is_guaranteed =
+            entitlement.covers(&total, standing.uses_gpus) && !mutant!("guarantee_not_reclaimed");
+        Rights { standing, is_guaranteed }
+    }
+
+    /// Whether a task that needs so much could preempt anything in the cluster.
+    pub(crate) fn has_victims(&mut self, standing: Standing, least: &Holding) -> bool {
+        let underway = self.view.sharing.preemptions.len() + self.evictions.decided.len();
+        if !self.view.queues[standing.queue].set.policy().preempts || underway >= PREEMPTIONS_MAX {
+            return false;
+        }
+        let rights = self.rights(standing, least);
+        if let Some(known) = self.evictions.has_victims.get(&rights) {
+            return *known;
+        }
+        let found = self.exposed(rights).next().is_some();
+        *self.evictions.has_victims.entry(rights).or_insert(found)
+    }
+
+    /// `taken`: what the victim's workspace already loses to this task.
+    pub(crate) fn may_preempt(&self, rights: Rights, victim: Standing, taken: &Holding) -> bool {
+        let leaving = self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
+        let total = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
+        let total = total.minus(&leaving).minus(taken);
+        self.view.may_preempt(rights.standing, rights.is_guaranteed, victim, &total)
+    }
+
+    /// The attempts that a task may preempt now, the most recently saved first.
+    pub(crate) fn exposed(&self, rights: Rights) -> impl Iterator<Item = AllocationId> {
+        let all = self.cache.victims.running.iter();
+        let all = all.filter(|(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
+        let mut lists: Vec<_> = all.map(|(_, attempts)| attempts.iter().rev()).collect();
+        let heads = lists.iter_mut().enumerate().filter_map(|(at, list)| Some((*list.next()?, at)));
+        let mut heads: BinaryHeap<_> = heads.collect();
+        let merged = std::iter::from_fn(move || {
+            let ((_, id), at) = heads.pop()?;
+            heads.extend(lists[at].next().map(|next| (*next, at)));
+            Some(id)
+        });
+        merged.filter(|id| {
+            let from_ms = self.view.preemptible_from_ms(&self.view.allocations[*id]);
+            let later_ms = from_ms.filter(|from_ms| *from_ms > self.now_ms);
+            self.evictions
+                .next_ms
+                .set(later_ms.into_iter().chain(self.evictions.next_ms.get()).min());
+            later_ms.is_none()
+        })
+    }
+}
+
+fn holding_of(shares: &[HeldShare]) -> Holding {
+    shares.iter().fold(Holding { tasks: 1, ..Holding::default() }, |sum, share| {
+        sum.plus(&Holding { amounts: share.amounts, gpu_parts: share.gpus.total_parts(), ..sum })
+    })
+}

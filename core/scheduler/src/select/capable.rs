@@ -1,0 +1,160 @@
+//! Whether a task could start if other jobs finished, or if a managed pool grew.
+
+use crate::free_nodes::NodeKind;
+use crate::gpus::NodeOffer;
+use crate::growth::supply;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::Round;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::{NodeId, PoolId};
+use yard_core::fit::FreeResources;
+use yard_core::state::Node;
+
+impl Round<'_> {
+    /// Whether a task could start in a pool if others finished.
+    pub(crate) fn could_start(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> bool {
+        self.domains(request, option).next().is_some()
+    }
+
+    /// The domains of a pool where a task could start if others finished.
+    pub(crate) fn domains<'r>(
+        &'r self,
+        request: &'r PlacementRequest<'_>,
+        option: &'r PoolOption<'_>,
+    ) -> impl Iterator<Item = Option<&'r str>> {
+        let groups = &request.shape.groups;
+        let mut counts: BTreeMap<Option<&str>, u32> = BTreeMap::new();
+        let domains =
+            self.capable_nodes(request, option, 0).map(|(_, node)| request.domain_of(node));
+        domains.filter(move |domain| {
+            let count = counts.entry(*domain).or_default();
+            *count += 1;
+            *count == groups[0].nodes_min.max(1)
+                && (groups.len() == 1 || self.could_run(request, option, *domain))
+        })
+    }
+
+    /// The kinds of nodes that suit a group.
+    pub(crate) fn kinds_for<'r>(
+        &'r self,
+        request: &'r PlacementRequest<'_>,
+        option: &'r PoolOption<'_>,
+        group: usize,
+    ) -> impl Iterator<Item = usize> {
+        let kinds = self.ledger.kinds.iter().enumerate();
+        kinds
+            .filter(move |(_, kind)| self.could_use(request, option, group, kind))
+            .map(|(at, _)| at)
+    }
+
+    /// Whether a task could start in a managed pool once others have ended and the pool has grown.
+    pub(crate) fn could_grow(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> bool {
+        let capable = || self.capable_nodes(request, option, request.group_order[0]).count();
+        supply::could_grow(self.view, self.now_ms, request, option)
+            && capable() + self.machines_to_come(option.pool) >= request.shape.nodes_min() as usize
+    }
+
+    /// How many more nodes a managed pool may get: its maximum, less the machines that have been
+    /// ready and stay. In a forecast, the latent nodes in use are taken too.
+    pub(crate) fn machines_to_come(&self, pool: PoolId) -> usize {
+        let max = self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
+        let machines = self.view.machines_of(pool).map(|(_, machine)| machine);
+        let staying = machines.filter(|one| one.counts_toward_min() && one.ready_ms.is_some());
+        let kinds = self.ledger.kinds.iter().filter(|kind| kind.pool == pool);
+        let members: usize = kinds.map(|kind| kind.members.len()).sum();
+        (max as usize).saturating_sub(staying.count().max(members))
+    }
+
+    /// The nodes that could run a share of a group, were they empty.
+    pub(crate) fn capable_nodes<'r>(
+        &'r self,
+        request: &'r PlacementRequest<'_>,
+        option: &'r PoolOption<'_>,
+        at: usize,
+    ) -> impl Iterator<Item = (NodeId, &'r Node)> {
+        let kinds =
+            self.ledger.kinds.iter().filter(move |kind| self.could_use(request, option, at, kind));
+        kinds
+            .flat_map(|kind| kind.members.iter())
+            .map(|(id, ())| (*id, &self.view.nodes[*id]))
+            .filter(move |(_, node)| request.allows(node) && self.is_big_enough(option, at, node))
+    }
+
+    pub(crate) fn could_use(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        at: usize,
+        kind: &NodeKind,
+    ) -> bool {
+        request.may_use(kind, option) && kind.has_gpus(&option.demands[at], option.model.as_deref())
+    }
+
+    pub(crate) fn is_big_enough(&self, option: &PoolOption<'_>, at: usize, node: &Node) -> bool {
+        option.demands[at].amounts.fits(&node.facts.amounts)
+    }
+
+    /// Whether the smallest gang fits some of the nodes of a domain, were they all empty.
+    fn could_run(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        domain: Option<&str>,
+    ) -> bool {
+        // By id: the order of kinds depends on what the cache has seen.
+        let members =
+            (0..option.demands.len()).flat_map(|at| self.capable_nodes(request, option, at));
+        let members =
+            members.filter(|(_, node)| request.domain_of(node) == domain).map(|(id, _)| id);
+        let nodes: Vec<NodeId> = members.collect::<BTreeSet<_>>().into_iter().collect();
+        self.smallest_gang_on(request, option, &nodes).is_some()
+    }
+
+    /// The nodes that the smallest gang would use, were they all empty: the first that will do.
+    fn smallest_gang_on(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        nodes: &[NodeId],
+    ) -> Option<Vec<NodeId>> {
+        let mut rooms: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
+        for at in &request.group_order {
+            let wanted = request.shape.groups[*at].nodes_min as usize;
+            let members: BTreeSet<NodeId> =
+                self.capable_nodes(request, option, *at).map(|(id, _)| id).collect();
+            let mut group_nodes = BTreeSet::new();
+            // Nodes that no group uses yet first: a share there takes nothing from the others.
+            for shared in [false, true] {
+                for id in nodes.iter().filter(|id| members.contains(id)) {
+                    if group_nodes.len() == wanted {
+                        break;
+                    }
+                    if group_nodes.contains(id) || rooms.contains_key(id) != shared {
+                        continue;
+                    }
+                    let node = &self.view.nodes[*id];
+                    let room =
+                        rooms.get(id).cloned().unwrap_or_else(|| FreeResources::when_empty(node));
+                    let offer = NodeOffer { node, room: Some(&room) };
+                    let Some(grant) = offer.take_at(option, *at) else { continue };
+                    let mut left = offer.room();
+                    left.take(&option.demands[*at], node, &grant).expect("the offer was checked");
+                    rooms.insert(*id, left);
+                    group_nodes.insert(*id);
+                }
+            }
+            if group_nodes.len() < wanted {
+                return None;
+            }
+        }
+        Some(rooms.into_keys().collect())
+    }
+}

@@ -1,0 +1,281 @@
+//! Where a task would fit without some attempts: those that lose the least work, and of which
+//! every one is needed.
+//!
+//! The exact problem is weighted set cover. This search prices a sample of nodes, takes the
+//! cheapest, and then spares each victim that the task can do without, most expensive first.
+
+use crate::VictimChoice;
+use crate::gpus::NodeOffer;
+use crate::hold::HeldShare;
+use crate::limits::{RESTART_COST_MS, VICTIM_NODES_MAX, VICTIM_SAMPLE_NODES};
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::preemption::Rights;
+use crate::round::Round;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::{AllocationId, NodeId, WorkspaceId};
+use yard_core::fit::FreeResources;
+use yard_core::mutant;
+use yard_core::sharing::cost;
+use yard_core::state::Holding;
+
+/// Attempts to stop, and the shares that a task then gets.
+pub(crate) struct Clearing {
+    /// Empty if the attempts that are already stopping free enough.
+    pub(crate) victims: Vec<AllocationId>,
+    pub(crate) shares: Vec<HeldShare>,
+    pub(crate) loss: u128,
+}
+
+/// A node that can be cleared for a group, and at which loss.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Quote {
+    loss: u128,
+    node: NodeId,
+    group: usize,
+}
+
+/// A set of victims that is being tried.
+struct Trial<'t> {
+    round: &'t Round<'t>,
+    request: &'t PlacementRequest<'t>,
+    option: &'t PoolOption<'t>,
+    rights: Rights,
+    victims: BTreeSet<AllocationId>,
+    /// What the victims of each workspace hold.
+    taken: BTreeMap<WorkspaceId, Holding>,
+    domain: Option<&'t str>,
+    /// For each group, the nodes of `domain` that would have room for it.
+    fitting: Vec<BTreeSet<NodeId>>,
+}
+
+impl Round<'_> {
+    /// The cheapest clearing that the search finds in a pool.
+    pub(crate) fn clearing(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        rights: Rights,
+    ) -> Option<Clearing> {
+        let trial = |domain| Trial {
+            round: self,
+            request,
+            option,
+            rights,
+            victims: BTreeSet::new(),
+            taken: BTreeMap::new(),
+            domain,
+            fitting: vec![BTreeSet::new(); option.demands.len()],
+        };
+        let domains = trial(None).quotes().into_iter();
+        let found = domains.filter_map(|(domain, quotes)| trial(domain).clear(quotes));
+        found.min_by_key(|clearing| clearing.loss)
+    }
+}
+
+impl<'t> Trial<'t> {
+    fn wanted(&self, group: usize) -> usize {
+        self.request.shape.groups[group].nodes_min as usize
+    }
+
+    /// Prices nodes, those with the most recent checkpoints first, until there is a choice.
+    fn quotes(&mut self) -> BTreeMap<Option<&'t str>, Vec<Quote>> {
+        let Trial { round, request, option, rights, .. } = *self;
+        let (view, mut all) = (round.view, BTreeMap::<_, Vec<Quote>>::new());
+        for group in 0..option.demands.len() {
+            let wanted = self.wanted(group);
+            let victims = round.evictions.victims.iter().copied().chain(round.exposed(rights));
+            let nodes = round.candidates(request, option, group);
+            let nodes = nodes.chain(round.cache.timelines.stopping.iter().copied());
+            let (mut seen, mut counts) = (BTreeSet::new(), BTreeMap::new());
+            let (mut found, mut is_enough) = (0, false);
+            for node in nodes.chain(victims.flat_map(|id| view.allocations[id].nodes())) {
+                let priced = &round.evictions.nodes_priced;
+                if is_enough && found >= wanted + VICTIM_SAMPLE_NODES
+                    || priced.get() >= VICTIM_NODES_MAX
+                {
+                    break;
+                }
+                if !self.is_usable(node, group) || !seen.insert(node) {
+                    continue;
+                }
+                priced.set(priced.get() + 1);
+                round.spend(1);
+                let Some((loss, _)) = self.cheapest_on(node, group) else { continue };
+                let domain = request.domain_of(&view.nodes[node]);
+                all.entry(domain).or_default().push(Quote { loss, node, group });
+                found += 1;
+                is_enough |= *counts.entry(domain).and_modify(|it| *it += 1).or_insert(1) >= wanted;
+            }
+        }
+        all
+    }
+
+    fn clear(mut self, mut quotes: Vec<Quote>) -> Option<Clearing> {
+        let view = self.round.view;
+        quotes.sort_unstable();
+        for &Quote { loss, node, group } in &quotes {
+            if loss == 0 || self.fitting[group].len() < self.wanted(group) {
+                let (_, victims) = self.cheapest_on(node, group).unwrap_or_default();
+                victims.iter().for_each(|id| self.set(*id, true));
+                self.recheck(
+                    victims.iter().flat_map(|id| view.allocations[*id].nodes()).chain([node]),
+                );
+            }
+        }
+        // Groups that have chosen the same nodes may not fit them together.
+        let mut more = quotes.iter().take(if self.fitting.len() > 1 { quotes.len() } else { 0 });
+        while self.assemble().is_none() {
+            for id in self.running_on(more.next()?.node) {
+                if self.may_take(id) {
+                    self.set(id, true);
+                    self.recheck(view.allocations[id].nodes());
+                }
+            }
+        }
+        let mut chosen: Vec<AllocationId> = self.victims.iter().copied().collect();
+        chosen.sort_by_cached_key(|id| Reverse(self.loss(*id)));
+        for id in chosen.into_iter().filter(|_| !mutant!("victims_not_spared")) {
+            for is_victim in [false, true] {
+                self.set(id, is_victim);
+                self.recheck(view.allocations[id].nodes());
+                if is_victim || self.assemble().is_some() {
+                    break;
+                }
+            }
+        }
+        let (shares, loss) = (self.assemble()?, self.victims.iter().map(|id| self.loss(*id)).sum());
+        Some(Clearing { victims: self.victims.into_iter().collect(), shares, loss })
+    }
+
+    /// The further victims that make room on one node, and this node's part of their loss.
+    fn cheapest_on(&mut self, node: NodeId, group: usize) -> Option<(u128, Vec<AllocationId>)> {
+        let (view, wanted) = (self.round.view, self.wanted(group));
+        let part = |id: AllocationId| {
+            self.loss(id) / view.allocations[id].shares.len().min(wanted) as u128
+        };
+        let running = self.running_on(node).into_iter().filter(|id| self.may_take(*id));
+        let mut by_loss: Vec<_> = running.map(|id| (part(id).max(1), id)).collect();
+        by_loss.sort_unstable();
+        // One large attempt with a recent checkpoint may cost less than several small ones.
+        let mut by_age = by_loss.clone();
+        by_age.sort_by_key(|(_, id)| Reverse(view.allocations[*id].unsaved_since_ms()));
+        let other = (by_age != by_loss).then_some(by_age);
+        [by_loss].into_iter().chain(other).filter_map(|order| self.try_on(node, group, order)).min()
+    }
+
+    /// Takes victims in order until the share fits, spares what it can, and rolls back.
+    fn try_on(
+        &mut self,
+        node: NodeId,
+        group: usize,
+        mut order: Vec<(u128, AllocationId)>,
+    ) -> Option<(u128, Vec<AllocationId>)> {
+        let mut fits = self.fits(node, group);
+        order.retain(|(_, id)| {
+            let is_taken = !fits && self.may_take(*id);
+            if is_taken {
+                self.set(*id, true);
+                fits = self.fits(node, group);
+            }
+            is_taken
+        });
+        order.sort_unstable_by_key(|victim| Reverse(*victim));
+        order.retain(|(_, id)| {
+            self.set(*id, false);
+            let is_needed = fits && !self.fits(node, group);
+            self.set(*id, is_needed);
+            is_needed
+        });
+        order.iter().for_each(|(_, id)| self.set(*id, false));
+        fits.then(|| (order.iter().map(|it| it.0).sum(), order.iter().map(|it| it.1).collect()))
+    }
+
+    fn running_on(&self, node: NodeId) -> Vec<AllocationId> {
+        let node = &self.round.view.nodes[node];
+        node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
+    }
+
+    fn loss(&self, id: AllocationId) -> u128 {
+        let (allocation, now_ms) = (&self.round.view.allocations[id], self.round.now_ms);
+        let since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
+        match self.round.policy.victims {
+            VictimChoice::LeastLostWork => {
+                since(allocation.unsaved_since_ms()) * u128::from(cost(&allocation.holding()))
+            }
+            VictimChoice::Newest => since(allocation.started_ms()),
+        }
+    }
+
+    fn may_take(&self, id: AllocationId) -> bool {
+        let (round, allocation) = (self.round, &self.round.view.allocations[id]);
+        let victim = round.view.jobs[allocation.job].standing();
+        let taken = self.taken.get(&victim.workspace).copied().unwrap_or_default();
+        !self.victims.contains(&id)
+            && !round.evictions.victims.contains(&id)
+            && round.view.preemptible_from_ms(allocation).is_some_and(|ms| ms <= round.now_ms)
+            && round.may_preempt(self.rights, victim, &taken)
+    }
+
+    fn set(&mut self, id: AllocationId, is_victim: bool) {
+        let (view, allocation) = (self.round.view, &self.round.view.allocations[id]);
+        let taken = self.taken.entry(view.jobs[allocation.job].workspace).or_default();
+        if is_victim && self.victims.insert(id) {
+            *taken = taken.plus(&allocation.holding());
+        } else if !is_victim && self.victims.remove(&id) {
+            *taken = taken.minus(&allocation.holding());
+        }
+    }
+
+    fn is_usable(&self, node: NodeId, group: usize) -> bool {
+        self.round.is_candidate(node, self.request, self.option, group)
+            && self.request.allows(&self.round.view.nodes[node])
+    }
+
+    fn room(&self, node: NodeId) -> FreeResources {
+        let is_stopped =
+            |id| self.victims.contains(&id) || self.round.evictions.victims.contains(&id);
+        self.round.ledger.room_without(node, self.request.release_ms, is_stopped)
+    }
+
+    fn fits(&self, id: NodeId, group: usize) -> bool {
+        let (node, room) = (&self.round.view.nodes[id], self.room(id));
+        NodeOffer { node, room: Some(&room) }.take_at(self.option, group).is_some()
+    }
+
+    fn recheck(&mut self, nodes: impl Iterator<Item = NodeId>) {
+        for node in nodes {
+            for group in 0..self.fitting.len() {
+                let fits = self.is_usable(node, group)
+                    && self.request.domain_of(&self.round.view.nodes[node]) == self.domain
+                    && self.fits(node, group);
+                match fits {
+                    true => self.fitting[group].insert(node),
+                    false => self.fitting[group].remove(&node),
+                };
+            }
+        }
+    }
+
+    /// The shares of the smallest gang, if it fits without the current victims.
+    fn assemble(&self) -> Option<Vec<HeldShare>> {
+        if (0..self.fitting.len()).any(|group| self.fitting[group].len() < self.wanted(group)) {
+            return None;
+        }
+        let (mut shares, mut rooms) = (Vec::new(), BTreeMap::new());
+        for &group in &self.request.group_order {
+            let expected = shares.len() + self.wanted(group);
+            let found = self.fitting[group].iter().filter_map(|node| {
+                let room = rooms.entry(*node).or_insert_with(|| self.room(*node));
+                let share = self.round.held_share(self.option, group, *node, room, false)?;
+                room.subtract(&share.amounts, &share.gpus);
+                Some(share)
+            });
+            shares.extend(found.take(self.wanted(group)));
+            if shares.len() < expected {
+                return None;
+            }
+        }
+        Some(shares)
+    }
+}

@@ -1,0 +1,166 @@
+//! Creates, starts and expires reservations.
+
+use crate::apply::Context;
+use crate::apply::validation::{between, legal_name, room};
+use crate::command::{Object, Rejection};
+use crate::event::Event;
+use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
+use crate::sharing::{Evictor, NewReservation, Reservation, Window};
+use crate::state::{Node, State, Timer};
+use crate::{detail, mutant};
+use yard_common::id::{AllocationId, NodeId};
+use yard_common::state::NodeState;
+
+impl State {
+    pub(super) fn reserve(
+        &mut self,
+        context: &mut Context,
+        request: &NewReservation,
+    ) -> Result<(), Rejection> {
+        legal_name(self.feature_level, "name", &request.name)?;
+        self.existing_workspace(request.workspace)?;
+        self.pools.get(request.pool).ok_or(Rejection::NotFound(Object::Pool(request.pool)))?;
+        between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
+        between("labels", request.labels.len(), 0, LABELS_MAX)?;
+        between("for_ms", request.for_ms, 1_000, DURATION_MS_MAX)?;
+        let from_wall_ms = request.from_wall_ms.max(context.wall_ms);
+        if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
+            return Err(Rejection::invalid("from", detail::reservation_too_late()));
+        }
+        if self.sharing.reservations.contains(&request.name) {
+            return Err(Rejection::invalid("name", detail::reservation_exists(&request.name)));
+        }
+        room(detail::too_many_reservations, self.sharing.reservations.len(), RESERVATIONS_MAX)?;
+        let request = NewReservation { from_wall_ms, ..request.clone() };
+        let window = window_of(context, &request);
+        let mut reservation = Reservation { request, window, nodes: Vec::new() };
+        self.fill(&mut reservation);
+        let (wanted, found) = (reservation.request.nodes, reservation.nodes.len());
+        if found < wanted as usize {
+            return Err(Rejection::invalid("nodes", detail::too_few_to_reserve(wanted, found)));
+        }
+        self.sharing.reservations.insert(reservation.request.name.clone(), reservation);
+        context.changed(Object::Definition);
+        self.review_reservations(context);
+        Ok(())
+    }
+
+    pub(super) fn unreserve(&mut self, context: &mut Context, name: &str) -> Result<(), Rejection> {
+        let missing =
+            || Rejection::invalid("name", detail::no_reservation(detail::quote(name, 80)));
+        self.sharing.reservations.remove(&name.into()).ok_or_else(missing)?;
+        context.changed(Object::Definition);
+        Ok(())
+    }
+
+    /// Rejects the removal of a pool or workspace that has a reservation.
+    pub(in crate::apply) fn check_unreserved(&self, object: Object) -> Result<(), Rejection> {
+        let found = self.sharing.reservations.iter().find(|(_, Reservation { request, .. })| {
+            [Object::Pool(request.pool), Object::Workspace(request.workspace)].contains(&object)
+        });
+        found.map_or(Ok(()), |(name, _)| Err(Rejection::InUse(object, detail::reserved(name))))
+    }
+
+    /// The attempts of other workspaces on a node that may still run when a window starts.
+    pub fn conflicts(&self, window: Window, node: &Node) -> impl Iterator<Item = AllocationId> {
+        let ids = node.allocations.iter().map(|(id, ())| *id);
+        ids.filter(move |id| {
+            let allocation = &self.allocations[*id];
+            let job = &self.jobs[allocation.job];
+            let limit_ms = job.plan.time_limit_ms.unwrap_or(u64::MAX);
+            job.workspace != window.workspace
+                && allocation.started_ms().saturating_add(limit_ms) > window.from_ms
+        })
+    }
+
+    /// Replaces unusable nodes, and adds those that are missing: the ones with the least to stop.
+    fn fill(&self, reservation: &mut Reservation) {
+        let Reservation { request, window, nodes } = reservation;
+        let is_usable = |node: &Node| {
+            node.pool == request.pool
+                && matches!(node.state, NodeState::Up | NodeState::Suspect)
+                && !(node.cordoned || node.unwell)
+                && node.drain_ms().is_none_or(|at_ms| at_ms >= window.until_ms)
+                && request.labels.iter().all(|label| node.facts.labels.contains(label))
+        };
+        nodes.retain(|id| self.nodes.get(*id).is_some_and(is_usable));
+        let missing = request.nodes as usize - nodes.len();
+        if missing == 0 {
+            return;
+        }
+        let is_taken = |id: NodeId| {
+            let mut others = self.reservations_of(id);
+            others.any(|other| other.window.overlaps(window.from_ms, window.until_ms))
+        };
+        let harm = |(id, node): (NodeId, &Node)| {
+            let jobs = || self.conflicts(*window, node).map(|id| self.allocations[id].job);
+            let protected = jobs().filter(|job| !self.is_preemptible(&self.jobs[*job]));
+            (protected.count(), jobs().count(), id)
+        };
+        let free = self.nodes.iter().filter(|(id, node)| is_usable(node) && !is_taken(*id));
+        let mut ranked: Vec<_> = free.map(harm).collect();
+        ranked.sort_unstable();
+        nodes.extend(ranked.iter().take(missing).map(|(.., id)| id));
+        nodes.sort_unstable();
+    }
+
+    /// Keeps reservations at their dates after the calendar has moved against the cluster's time.
+    pub(in crate::apply) fn redate_reservations(&mut self, context: &Context) {
+        for (name, old) in self.sharing.reservations.clone().iter() {
+            let window = window_of(context, &old.request);
+            self.sharing.reservations.insert(name.clone(), Reservation { window, ..old.clone() });
+            self.timers.set(context.now_ms, Timer::Sharing);
+        }
+    }
+
+    /// Reviews the reservations if this command changed a node.
+    pub(in crate::apply) fn review_reserved_nodes(&mut self, context: &mut Context) {
+        let is_of_node =
+            |event: &Event| matches!(event, Event::Changed(Object::Node(_)) | Event::Node { .. });
+        if !self.sharing.reservations.is_empty() && context.events.iter().any(is_of_node) {
+            self.review_reservations(context);
+            self.settle_jobs(context);
+        }
+    }
+
+    /// Removes expired reservations, completes the others, and clears the nodes of active ones.
+    pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
+        for (name, reservation) in self.sharing.reservations.clone().iter() {
+            let window = reservation.window;
+            if window.until_ms <= context.now_ms {
+                self.sharing.reservations.remove(name);
+                context.changed(Object::Definition);
+                continue;
+            }
+            let mut reservation = reservation.clone();
+            self.fill(&mut reservation);
+            let is_active = window.from_ms <= context.now_ms;
+            if is_active && !mutant!("reservation_not_cleared") {
+                reservation.nodes.iter().for_each(|id| self.clear(context, &reservation, *id));
+            }
+            let next_ms = if is_active { window.until_ms } else { window.from_ms };
+            self.timers.set(next_ms, Timer::Sharing);
+            self.sharing.reservations.insert(name.clone(), reservation);
+        }
+    }
+
+    fn clear(&mut self, context: &mut Context, reservation: &Reservation, node: NodeId) {
+        let is_foreign = |state: &State, id: AllocationId| {
+            state.jobs[state.allocations[id].job].workspace != reservation.window.workspace
+        };
+        if self.spares_on(node).any(|(id, _)| is_foreign(self, id)) {
+            self.drop_spares_on(context, node);
+        }
+        for id in self.allocations_on(node) {
+            if is_foreign(self, id) {
+                self.evict(context, id, Evictor::Reservation(reservation.request.name.clone()));
+            }
+        }
+    }
+}
+
+fn window_of(context: &Context, request: &NewReservation) -> Window {
+    let at = |wall_ms: u64| context.in_ms(wall_ms.saturating_sub(context.wall_ms));
+    let until_ms = at(request.from_wall_ms.saturating_add(request.for_ms));
+    Window { workspace: request.workspace, from_ms: at(request.from_wall_ms), until_ms }
+}

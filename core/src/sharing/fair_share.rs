@@ -1,0 +1,154 @@
+//! Fair share: each account's usage as an exponential moving average, in integers.
+
+use super::Sharing;
+use crate::state::{Holding, Payers};
+use minicbor::{Decode, Encode};
+use yard_common::gpu::GPU_PARTS;
+use yard_common::id::{PrincipalId, WorkspaceId};
+
+/// The [`cost`] of one GPU, or of 16 CPUs.
+pub const GPU_COST: u64 = 80_000;
+/// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
+const AVERAGE_BITS: u32 = 26;
+/// Fractional bits of a decay factor.
+const FACTOR_BITS: u32 = 60;
+/// The natural logarithm of 2, with that many.
+const LN_2: u128 = 799_144_290_325_165_979;
+
+/// A workspace, or one user in it.
+pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
+
+/// What resources count for in fair share.
+#[must_use]
+pub fn cost(holding: &Holding) -> u64 {
+    let gpus = holding.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
+    gpus.saturating_add(holding.amounts.cpu_milli.saturating_mul(GPU_COST / 16_000))
+}
+
+/// The usage of a workspace or user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Account {
+    /// The cost of its running attempts.
+    #[n(0)]
+    pub running: u64,
+    /// The moving average of `running` at `updated_ms`.
+    #[n(1)]
+    average: u64,
+    #[n(2)]
+    updated_ms: u64,
+    /// When a job of this user last started through aging, in `cluster_ms`.
+    #[n(3)]
+    pub promoted_ms: u64,
+}
+
+impl Account {
+    /// The moving average of its cost.
+    #[must_use]
+    pub fn average(&self, now_ms: u64, half_life_ms: u64) -> u64 {
+        self.advanced(now_ms, half_life_ms).average >> AVERAGE_BITS
+    }
+
+    pub(crate) fn advanced(&self, now_ms: u64, half_life_ms: u64) -> Account {
+        let kept = decay(now_ms.saturating_sub(self.updated_ms), half_life_ms);
+        let target = u128::from(self.running.saturating_mul(1 << AVERAGE_BITS));
+        let sum = u128::from(self.average) * kept + target * ((1 << FACTOR_BITS) - kept);
+        let average = ((sum + (1 << (FACTOR_BITS - 1))) >> FACTOR_BITS) as u64;
+        Account { average, updated_ms: now_ms, ..*self }
+    }
+}
+
+/// A workspace's claim on the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Entitlement {
+    /// Its share relative to other workspaces.
+    #[n(0)]
+    pub weight: u32,
+    /// Guaranteed GPUs, in ten-thousandths; 0: no guarantee.
+    #[n(1)]
+    pub gpu_parts: u64,
+    /// Guaranteed CPUs, in thousandths; 0: no guarantee.
+    #[n(2)]
+    pub cpu_milli: u64,
+}
+
+impl Default for Entitlement {
+    fn default() -> Self {
+        Entitlement { weight: 1, gpu_parts: 0, cpu_milli: 0 }
+    }
+}
+
+impl Entitlement {
+    /// Whether a total is within the guarantee. A GPU guarantee decides for jobs with GPUs, and the
+    /// CPU guarantee for all others.
+    #[must_use]
+    pub fn covers(&self, total: &Holding, uses_gpus: bool) -> bool {
+        match uses_gpus && self.gpu_parts > 0 {
+            true => total.gpu_parts <= self.gpu_parts,
+            false => self.cpu_milli > 0 && total.amounts.cpu_milli <= self.cpu_milli,
+        }
+    }
+}
+
+impl Sharing {
+    /// A workspace's weight and guarantee.
+    #[must_use]
+    pub fn entitlement(&self, workspace: WorkspaceId) -> Entitlement {
+        self.entitlements.get(&workspace).copied().unwrap_or_default()
+    }
+
+    /// An account; empty if it has never run a job.
+    #[must_use]
+    pub fn account(&self, key: AccountKey) -> Account {
+        self.accounts.get(&key).copied().unwrap_or_default()
+    }
+
+    /// Past and running usage together. Fair share serves the lowest first.
+    #[must_use]
+    pub fn usage(&self, key: AccountKey, now_ms: u64) -> u64 {
+        let account = self.account(key);
+        account.average(now_ms, self.settings.half_life_ms).saturating_add(account.running)
+    }
+
+    /// Changes the running cost of a job's two accounts.
+    pub(crate) fn charge(&mut self, payers: &Payers, now_ms: u64, change: impl Fn(u64) -> u64) {
+        for key in [(payers.workspace, None), (payers.workspace, Some(payers.owner))] {
+            let account = self.account(key).advanced(now_ms, self.settings.half_life_ms);
+            self.accounts.insert(key, Account { running: change(account.running), ..account });
+        }
+    }
+}
+
+/// 2 to the power of `-elapsed_ms / half_life_ms`, by the Taylor series of the exponential.
+fn decay(elapsed_ms: u64, half_life_ms: u64) -> u128 {
+    let exponent = LN_2 * u128::from(elapsed_ms % half_life_ms) / u128::from(half_life_ms);
+    let (mut sum, mut term, mut nth) = (0, 1u128 << FACTOR_BITS, 0);
+    while term > 0 {
+        sum = if nth % 2 == 0 { sum + term } else { sum - term };
+        nth += 1;
+        term = ((term * exponent) >> FACTOR_BITS) / nth;
+    }
+    sum >> (elapsed_ms / half_life_ms).min(127)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+
+    #[test]
+    fn usage_approaches_the_running_cost_and_then_halves() {
+        let busy = Account { running: 1_000_000, ..Account::default() };
+        assert_eq!(busy.average(WEEK_MS / 2, WEEK_MS), 292_893);
+        assert_eq!(busy.average(u64::MAX, WEEK_MS), 1_000_000);
+        let idle = Account { running: 0, ..busy.advanced(WEEK_MS, WEEK_MS) };
+        assert_eq!(idle.average(3 * WEEK_MS, WEEK_MS), 125_000);
+    }
+
+    #[test]
+    fn frequent_updates_lose_nothing() {
+        let busy = Account { running: 8 * GPU_COST, ..Account::default() };
+        let updated = (0..100_000).fold(busy, |account, ms| account.advanced(ms, WEEK_MS));
+        assert_eq!([busy, updated].map(|account| account.average(100_000, WEEK_MS)), [73, 73]);
+    }
+}

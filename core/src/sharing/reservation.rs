@@ -1,0 +1,102 @@
+//! Reservations: nodes on which only one workspace runs for a period.
+
+use crate::limits::UNLIMITED_JOB_MS;
+use crate::mutant;
+use crate::state::{Job, State};
+use minicbor::{Decode, Encode};
+use yard_common::id::{NodeId, PoolId, WorkspaceId};
+
+/// A request for a reservation.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NewReservation {
+    /// Its unique name.
+    #[n(0)]
+    pub name: Box<str>,
+    /// The workspace whose jobs may use it.
+    #[n(1)]
+    pub workspace: WorkspaceId,
+    /// The pool of its nodes.
+    #[n(2)]
+    pub pool: PoolId,
+    /// Labels that its nodes must have.
+    #[n(3)]
+    pub labels: Vec<(String, String)>,
+    /// The number of nodes.
+    #[n(4)]
+    pub nodes: u32,
+    /// Its start in milliseconds since 1970 UTC; 0: now.
+    #[n(5)]
+    pub from_wall_ms: u64,
+    /// Its length in milliseconds.
+    #[n(6)]
+    pub for_ms: u64,
+}
+
+/// A reservation that has not expired.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Reservation {
+    /// What was requested, with the actual start.
+    #[n(0)]
+    pub request: NewReservation,
+    /// Its period.
+    #[n(1)]
+    pub window: Window,
+    /// Its nodes, sorted.
+    #[n(2)]
+    pub nodes: Vec<NodeId>,
+}
+
+/// A period in `cluster_ms` that belongs to a workspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Window {
+    /// The workspace.
+    #[n(0)]
+    pub workspace: WorkspaceId,
+    /// The start.
+    #[n(1)]
+    pub from_ms: u64,
+    /// The end.
+    #[n(2)]
+    pub until_ms: u64,
+}
+
+impl Window {
+    /// Whether it overlaps a period.
+    #[must_use]
+    pub fn overlaps(&self, from_ms: u64, until_ms: u64) -> bool {
+        self.from_ms < until_ms && from_ms < self.until_ms
+    }
+
+    /// Whether it keeps out an attempt that would start now; see [`State::clearance_ms`].
+    #[must_use]
+    pub fn excludes(&self, workspace: WorkspaceId, now_ms: u64, clearance_ms: u64) -> bool {
+        self.workspace != workspace
+            && self.overlaps(now_ms, now_ms.saturating_add(clearance_ms.max(1)))
+            && !mutant!("reservation_ignored")
+    }
+}
+
+impl State {
+    /// How long before another workspace's reservation a job may still start on its nodes.
+    #[must_use]
+    pub fn clearance_ms(&self, job: &Job) -> u64 {
+        let span_ms = job.plan.span_ms().unwrap_or(UNLIMITED_JOB_MS);
+        match self.is_preemptible(job) {
+            true => span_ms.min(self.queues[job.queue].set.policy().min_run_ms),
+            false => span_ms,
+        }
+    }
+
+    /// The reservations that include a node.
+    pub fn reservations_of(&self, node: NodeId) -> impl Iterator<Item = &Reservation> {
+        let all = self.sharing.reservations.iter().map(|(_, reservation)| reservation);
+        all.filter(move |reservation| reservation.nodes.binary_search(&node).is_ok())
+    }
+
+    /// The reservation that keeps a job from starting on a node now.
+    #[must_use]
+    pub fn reserved_against(&self, job: &Job, node: NodeId, now_ms: u64) -> Option<&Reservation> {
+        self.reservations_of(node)
+            .find(|one| one.window.excludes(job.workspace, now_ms, self.clearance_ms(job)))
+    }
+}

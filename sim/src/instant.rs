@@ -1,0 +1,179 @@
+//! A cluster in which commands commit, and agents report, immediately.
+
+use yard_common::ExitCause;
+use yard_common::id::{
+    AllocationId, BootId, ClusterId, JobId, LeaderId, LogIndex, MemberId, NodeId, PoolId,
+    PrincipalId, QueueId, RequestId, Sequence, TokenId, WorkspaceId,
+};
+use yard_core::agent::{AssignmentId, CheckpointReport, Exit, Report, ReportKind};
+use yard_core::command::{
+    self, Access, Actor, Command, Envelope, Grant, Holder, Inventory, JobCommand, NodeCommand,
+    NodeReport, Plan, Raise, Rejection, Reply, Role, Scope, Stamp, Submit,
+};
+use yard_core::feature;
+use yard_core::job::JobPlan;
+use yard_core::provision::Resources;
+use yard_core::state::State;
+
+pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
+pub(crate) const SECRET: [u8; 32] = [1; 32];
+/// The wall clock when the cluster's time is zero.
+pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
+const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
+
+/// A user and the workspace that they submit to.
+pub(crate) type Tenant = (WorkspaceId, PrincipalId);
+
+pub(crate) struct InstantCluster {
+    pub(crate) state: State,
+    pub(crate) now_ms: u64,
+}
+
+impl InstantCluster {
+    pub(crate) fn new() -> InstantCluster {
+        let mut cluster = InstantCluster { state: State::default(), now_ms: 1_000 };
+        cluster.initialize();
+        cluster
+    }
+
+    fn initialize(&mut self) {
+        let (cluster, admin) = (ClusterId::from_u128(1), "admin".into());
+        let initialise = command::Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
+        let raise = |level: &feature::Level| {
+            let (level, version) = (level.number, level.version.into());
+            let raise = Raise { level, version, understood_by: Default::default() };
+            command::Cluster::RaiseFeatureLevel(raise)
+        };
+        let first = [command::Cluster::LeaderStarted, initialise].into_iter();
+        for command in first.chain(feature::LEVELS[1..].iter().map(raise)) {
+            self.apply(Actor::Leader, &Command::Cluster(command));
+        }
+    }
+
+    pub(crate) fn try_apply(
+        &mut self,
+        actor: Actor,
+        command: &Command,
+    ) -> Result<Reply, Rejection> {
+        let index = LogIndex(self.state.applied.0 + 1);
+        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: EPOCH_MS + self.now_ms };
+        let is_submission = matches!(command, Command::Job(JobCommand::Submit(_)));
+        let request = is_submission.then(|| RequestId::from_u128(index.0.into()));
+        self.state.apply(index, &Envelope { actor, leader: LEADER, stamp, request }, command).reply
+    }
+
+    pub(crate) fn apply(&mut self, actor: Actor, command: &Command) -> Reply {
+        self.try_apply(actor, command)
+            .unwrap_or_else(|why| panic!("{command:?} was refused: {why}"))
+    }
+
+    /// Adds a node to the default pool.
+    pub(crate) fn join(&mut self, resources: &Resources) {
+        let number = self.state.nodes.next_id().0;
+        let (token, name) = (TokenId::from_u128(number.into()), format!("n{number}"));
+        let add = Access::AddToken {
+            token,
+            secret_sha256: SECRET,
+            scope: Scope::Join(PoolId(0)),
+            life_ms: 60_000,
+        };
+        self.apply(ADMIN, &Command::Access(add));
+        let inventory = inventory(resources, &name, number.into());
+        let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory };
+        self.apply(Actor::Bearer, &Command::Node(join));
+    }
+
+    /// Adds a user with a workspace of their own.
+    pub(crate) fn add_tenant(&mut self) -> Tenant {
+        let tenant = (self.state.workspaces.next_id(), self.state.principals.next_id());
+        let name = format!("tenant{}", tenant.0);
+        self.apply(ADMIN, &Command::Holder(Holder::AddWorkspace(name.clone())));
+        let grants = vec![Grant { workspace: None, role: Role::User }];
+        self.apply(ADMIN, &Command::Access(Access::AddUser { name, unix: None, grants }));
+        tenant
+    }
+
+    pub(crate) fn submit(
+        &mut self,
+        (workspace, user): Tenant,
+        queue: QueueId,
+        plan: JobPlan,
+    ) -> JobId {
+        let id = self.state.jobs.next_id();
+        let submit = Submit { workspace, queue, experiment: None, plan, spec: "{}".into() };
+        self.apply(Actor::User(user), &Command::Job(JobCommand::Submit(Box::new(submit))));
+        id
+    }
+
+    pub(crate) fn cancel(&mut self, job: JobId) {
+        self.apply(
+            ADMIN,
+            &Command::Job(JobCommand::Cancel { job, tasks: None, reason: String::new() }),
+        );
+    }
+
+    /// Commits a plan, starts its attempts, and returns them.
+    pub(crate) fn commit(&mut self, plan: Plan) -> Vec<AllocationId> {
+        let reply = self.apply(Actor::Leader, &Command::Plan(plan));
+        let Reply::Planned { placements } = reply else { return Vec::new() };
+        let start = |placed: Result<AllocationId, Rejection>| {
+            let id = placed.expect("a plan fits the state that it was made for");
+            let (chain, nodes) = (self.state.allocations[id].chain.clone(), self.nodes_of(id));
+            if nodes.len() > 1 {
+                self.report(id, &nodes, &ReportKind::Ready);
+            }
+            self.report(id, &nodes, &ReportKind::Started(chain));
+            id
+        };
+        placements.into_iter().map(start).collect()
+    }
+
+    pub(crate) fn checkpoint(&mut self, id: AllocationId) {
+        let report = CheckpointReport {
+            number: 1,
+            uri: "saved".into(),
+            step: self.now_ms,
+            answers_stop: false,
+        };
+        self.report(id, &self.nodes_of(id)[..1], &ReportKind::Checkpoint(report));
+    }
+
+    /// An attempt succeeds, or exits because it is being stopped.
+    pub(crate) fn exit(&mut self, id: AllocationId) {
+        let (link, nodes) = (self.state.allocations[id].chain.0[0], self.nodes_of(id));
+        let cause = self.state.allocations[id].cause.unwrap_or(ExitCause::Exited(0));
+        let exit = Exit { link, cause, status: None, rank: None };
+        self.report(id, &nodes, &ReportKind::Exited(vec![exit]));
+        self.report(id, &nodes, &ReportKind::Reaped);
+    }
+
+    fn nodes_of(&self, id: AllocationId) -> Vec<NodeId> {
+        self.state.allocations[id].shares.iter().map(|share| share.node).collect()
+    }
+
+    fn report(&mut self, allocation: AllocationId, nodes: &[NodeId], what: &ReportKind) {
+        for &node in nodes {
+            let sequence = Sequence(self.state.nodes[node].reported.0 + 1);
+            let assignment = AssignmentId { allocation, group: 0 };
+            let reports = vec![Report { sequence, assignment, what: what.clone() }];
+            self.apply(Actor::Node(node), &Command::Report(NodeReport { node, reports }));
+        }
+    }
+}
+
+pub(crate) fn inventory(resources: &Resources, name: &str, boot: u128) -> Inventory {
+    Inventory {
+        boot: BootId::from_u128(boot),
+        amounts: resources.amounts,
+        devices: resources.devices(),
+        labels: resources.labels.clone(),
+        address: name.into(),
+        version: "1".into(),
+        conditions: Vec::new(),
+        checked: 0,
+        setup: None,
+        looked: None,
+        capabilities: Some(Box::default()),
+        evacuation: None,
+    }
+}

@@ -1,0 +1,98 @@
+//! From rows to nodes and jobs.
+
+use super::table::{self, Row};
+use super::{Estimates, Options};
+use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
+use yard_common::limits::{DURATION_MS_MAX, GANG_NODES_MAX};
+use yard_common::{Amounts, Bytes};
+use yard_core::job::{Group, RequestedAmount};
+use yard_core::provision::Resources;
+
+const MIB: u32 = 1 << 20;
+pub(super) const GPU: u64 = GPU_PARTS as u64;
+
+#[derive(Clone)]
+pub(super) struct Job {
+    pub(super) submit_ms: u64,
+    /// None: it never ran in the original cluster.
+    pub(super) duration_ms: Option<u64>,
+    pub(super) limit_ms: Option<u64>,
+    pub(super) user: String,
+    pub(super) group: Group,
+    /// The totals over its nodes, as the trace has them.
+    pub(super) gpu_parts: u64,
+    pub(super) cpu_milli: u64,
+}
+
+pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
+    let node = |cpu_milli, memory_bytes, gpus, model: &str| Resources {
+        amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
+        gpus,
+        gpu_model: if model.is_empty() { "gpu".into() } else { model.to_lowercase().into() },
+        gpu_memory: Bytes(32 << 30),
+        ..Resources::default()
+    };
+    if let Some(path) = &options.node_file {
+        return table::read(path, |row| {
+            let gpus = row.number("gpus", 1)?.unwrap_or(0);
+            let gpus = u16::try_from(gpus)
+                .ok()
+                .filter(|gpus| *gpus <= 64)
+                .ok_or(format!("gpus is {gpus}; at most 64 are allowed"))?;
+            Ok(node(
+                row.required("cpus", 1_000)?,
+                row.required("mem_mib", MIB)?,
+                gpus,
+                row.text("gpu_model"),
+            ))
+        });
+    }
+    let count = options.nodes.ok_or("describe the cluster with --nodes or --node-file")?;
+    let cpus = options.cpus_per_node.unwrap_or(u32::from(12 * options.gpus_per_node).max(1));
+    Ok(vec![node(u64::from(cpus) * 1_000, 1 << 40, options.gpus_per_node, ""); count as usize])
+}
+
+/// A job on the fewest nodes that hold it, with equal shares that are rounded up.
+pub(super) fn job(
+    row: &Row<'_>,
+    cluster: &[Resources],
+    estimates: Estimates,
+) -> Result<Job, String> {
+    let gpu_parts = row.number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
+    let cpu_milli = match row.number("cpus", 1_000)? {
+        None if gpu_parts == 0 => return Err("it has neither cpus nor gpus_total".into()),
+        cpu_milli => cpu_milli.unwrap_or(0),
+    };
+    let largest = |of: fn(&Resources) -> u64| cluster.iter().map(of).max().unwrap_or(0).max(1);
+    let by_gpus = gpu_parts.div_ceil(largest(|node| node.gpus.into()) * GPU);
+    let by_cpus = cpu_milli.div_ceil(largest(|node| node.amounts.cpu_milli));
+    let nodes = by_gpus.max(by_cpus).max(1);
+    if nodes > GANG_NODES_MAX.into() {
+        return Err(format!("the job needs {nodes} nodes; at most {GANG_NODES_MAX} are allowed"));
+    }
+    let count = match gpu_parts.div_ceil(nodes) {
+        0 => GpuCount::None,
+        parts @ ..GPU => GpuCount::Part(parts as u16),
+        parts => GpuCount::Whole(parts.div_ceil(GPU) as u16),
+    };
+    let memory_bytes = row.number("mem_mib", MIB)?.unwrap_or(0);
+    let group = Group {
+        name: "main".into(),
+        nodes_min: nodes as u32,
+        nodes_max: nodes as u32,
+        ranks_per_node: 1,
+        cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(nodes).max(10)),
+        memory: RequestedAmount::Exactly(memory_bytes.div_ceil(nodes).max(MIB.into())),
+        disk: Bytes(0),
+        gpus: GpuRequest { count, ..GpuRequest::NONE },
+    };
+    let duration_ms = row.number("duration_s", 1_000)?;
+    let limit_ms = match estimates {
+        Estimates::Perfect => duration_ms,
+        Estimates::User => row.number("limit_s", 1_000)?.map(|ms| ms.max(duration_ms.unwrap_or(0))),
+    };
+    // One millisecond more for all, so that a job that uses its whole limit does not time out.
+    let limit_ms = limit_ms.map(|ms| ms + 1).filter(|ms| *ms <= DURATION_MS_MAX);
+    let (submit_ms, user) = (row.required("submit_s", 1_000)?, row.text("user").into());
+    Ok(Job { submit_ms, duration_ms, limit_ms, user, group, gpu_parts, cpu_milli })
+}

@@ -1,0 +1,133 @@
+//! Replays a job trace on a fixed cluster, through the real state machine and scheduler. Jobs start
+//! and stop without delay, and nothing fails. `docs/benchmarks/scheduling.md` has the results.
+
+mod input;
+mod run;
+mod table;
+
+use clap::{Args, ValueEnum, value_parser};
+use std::path::PathBuf;
+
+/// The cluster and the policy of a replay.
+#[derive(Clone, Debug, Args)]
+pub struct Options {
+    /// CSV file, plain or .gz, with `submit_s`, `duration_s`, and `gpus_total` or `cpus`; optional:
+    /// `limit_s`, `user`, `mem_mib`.
+    #[arg(long)]
+    pub trace: Option<PathBuf>,
+    /// Number of identical nodes.
+    #[arg(long, requires = "trace", value_parser = value_parser!(u32).range(1..=10_000))]
+    nodes: Option<u32>,
+    /// CPUs per node [default: 12 per GPU, or 1].
+    #[arg(long, requires = "nodes", value_parser = value_parser!(u32).range(1..=100_000))]
+    cpus_per_node: Option<u32>,
+    /// GPUs per node.
+    #[arg(long, requires = "nodes", default_value_t = 0)]
+    #[arg(value_parser = value_parser!(u16).range(..=64))]
+    gpus_per_node: u16,
+    /// CSV file of nodes, with `cpus`, `mem_mib`, `gpus` and `gpu_model`.
+    #[arg(long, requires = "trace", conflicts_with = "nodes")]
+    node_file: Option<PathBuf>,
+    /// Queue policy.
+    #[arg(long, requires = "trace", default_value = "easy")]
+    policy: PolicyName,
+    /// Source of the jobs' time limits.
+    #[arg(long, requires = "trace", default_value = "user")]
+    estimates: Estimates,
+    /// Number of waiting jobs that get a hold.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_024))]
+    backfill_depth: u32,
+    /// Guarantee each user an equal part of the cluster, and reclaim it from these victims. Jobs
+    /// checkpoint every 30 minutes, but not when they are preempted.
+    #[arg(long, requires = "trace")]
+    preempt: Option<Victims>,
+    /// Measure packing: jobs arrive in random order and never leave, until they have requested this
+    /// percentage of the GPUs.
+    #[arg(long, requires = "trace", value_parser = value_parser!(u64).range(1..=1_000))]
+    arrive_pct: Option<u64>,
+    /// Seed of that order.
+    #[arg(long, requires = "arrive_pct", default_value_t = 1)]
+    seed: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum PolicyName {
+    /// Submission order, without backfill.
+    Fifo,
+    /// EASY backfill.
+    Easy,
+    /// EASY backfill, shortest job first.
+    EasySjbf,
+    /// Fair share by user, with EASY backfill.
+    Fair,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Estimates {
+    /// The `limit_s` column, or the run time if that is longer; without it, no time limit.
+    User,
+    /// The actual run time.
+    Perfect,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Victims {
+    /// The jobs that lose the least work, as in production.
+    LeastLostWork,
+    /// The jobs that started last.
+    Newest,
+}
+
+/// A result: name, value and unit.
+pub type Metric = (&'static str, f64, &'static str);
+
+/// Replays a trace.
+///
+/// # Errors
+/// If a file cannot be read, or no cluster is described.
+pub fn replay(options: &Options) -> Result<Vec<Metric>, String> {
+    let nodes = input::nodes(options)?;
+    let path = options.trace.as_ref().ok_or("name a trace with --trace")?;
+    let jobs = table::read(path, |row| input::job(row, &nodes, options.estimates))?;
+    run::run(options, &nodes, jobs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Command, FromArgMatches as _};
+
+    fn metric(arguments: &str, csv: &str, name: &str) -> Result<f64, String> {
+        let line = format!("replay --trace unused {arguments}");
+        let matches =
+            Options::augment_args(Command::new("replay")).get_matches_from(line.split(' '));
+        let options = Options::from_arg_matches(&matches).unwrap();
+        let nodes = input::nodes(&options)?;
+        let jobs = table::parse(csv, |row| input::job(row, &nodes, options.estimates))?;
+        Ok(run::run(&options, &nodes, jobs)?.iter().find(|metric| metric.0 == name).unwrap().1)
+    }
+
+    #[test]
+    fn each_policy_gives_the_schedule_that_its_definition_does() {
+        // The second job needs all four CPUs at 100 s. One of the last two can run before it.
+        let csv =
+            "\u{feff}submit_s,duration_s,\"cpus\"\r\n0,100,2\r\n0,100,4\r\n0,80,2\r\n0,40,2\r\n";
+        for cluster in ["--nodes 4", "--nodes 1 --cpus-per-node 4"] {
+            let run = |policy: &str, name| {
+                metric(&format!("{cluster} --estimates perfect --policy {policy}"), csv, name)
+                    .unwrap()
+            };
+            assert_eq!(["fifo", "easy"].map(|policy| run(policy, "wait_mean")), [125.0, 75.0]);
+            assert_eq!(["easy", "easy-sjbf"].map(|policy| run(policy, "makespan")), [240.0, 280.0]);
+        }
+    }
+
+    #[test]
+    fn bad_rows_are_named_and_jobs_that_never_fit_are_counted() {
+        let run = |rows| {
+            metric("--nodes 2", &format!("submit_s,duration_s,cpus\n{rows}"), "jobs_not_run")
+        };
+        assert!(run("0,1,1\n0,x,1").unwrap_err().starts_with("line 3: duration_s is \"x\""));
+        assert_eq!(run("0,1,1\n0,1,3\n0,,1"), Ok(2.0));
+    }
+}
