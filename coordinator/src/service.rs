@@ -645,8 +645,8 @@ mod tests {
     use super::*;
     use std::cell::Cell;
     use std::io::ErrorKind;
-    use yard_common::spec::{Feature, JobSpec};
     use yard_common::spec::run::Launch;
+    use yard_common::spec::{Feature, JobSpec};
     use yard_core::job::{self, Context};
     use yard_core::launch::launcher;
 

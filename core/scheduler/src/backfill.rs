@@ -5,6 +5,7 @@
 //! from now, and that of the first in line extends to more nodes as it waits.
 
 use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::limits::RESERVATION_ENDS_MAX;
 use crate::limits::{HOLD_EXTENSION_MS, HOLD_EXTENSION_NODES_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
@@ -14,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
+use yard_core::limits::UNLIMITED_JOB_MS;
 use yard_core::mutant;
 use yard_core::sharing::Backfill;
 
@@ -45,7 +47,10 @@ impl Round<'_> {
         let mut open: Vec<_> =
             options.iter().filter(|one| self.could_start(request, one)).collect();
         if open.is_empty() {
-            return self.hold_until_grown(job, request, options);
+            return match self.hold_until_grown(job, request, options) {
+                Held::Useless => self.hold_after_reservations(job, request, options),
+                held => held,
+            };
         }
         let (policy, all) = (self.view.queues[request.payers.queue].set.policy(), open.len());
         for _ in 0..tasks {
@@ -187,5 +192,54 @@ impl Round<'_> {
         self.ledger.hold(Hold::new(job, HoldKind::Waiting, shares));
         self.count_hold(job, request, option);
         Held::Partly
+    }
+
+    /// Holds the unreserved nodes of a task that also needs reserved ones. A reservation with a
+    /// distant end causes no hold, which would keep out all jobs without a time limit until then.
+    fn hold_after_reservations(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> Held {
+        let depth = self.view.queues[request.payers.queue].set.policy().backfill_depth;
+        for option in options {
+            if self.depth(option) >= depth
+                || self.quota_projected.excess(&request.payers, &option.least).is_some()
+            {
+                continue;
+            }
+            let found = self.after_reservations(job, request, option);
+            let found = found.filter(|(end_ms, _)| *end_ms <= self.now_ms + UNLIMITED_JOB_MS);
+            let Some((end_ms, mut slot)) = found else { continue };
+            slot.shares.retain(|share| {
+                self.view.reservations_of(share.node).all(|it| it.window.from_ms >= end_ms)
+            });
+            let hold = self.hold_for(job, request, slot);
+            self.ledger.hold(Hold { start_ms: hold.start_ms.or(Some(end_ms)), ..hold });
+            *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
+            *self.queue_holds.entry(request.payers.queue).or_default() += 1;
+            return Held::Partly;
+        }
+        Held::Useless
+    }
+
+    /// The first end of a reservation that leaves a task enough nodes, and its slot after that.
+    pub(crate) fn after_reservations(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> Option<(u64, Slot)> {
+        let (view, record) = (self.view, &self.view.jobs[job]);
+        let all = view.sharing.reservations.iter().filter(|(_, it)| it.request.pool == option.pool);
+        let ends: BTreeSet<u64> = all.map(|(_, it)| it.window.until_ms.max(self.now_ms)).collect();
+        ends.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_ms| {
+            let later = PlacementRequest::of(view, record, request.shape, end_ms);
+            let later = later.with_needs(view, record);
+            let slot =
+                self.could_start(&later, option).then(|| self.earliest(job, &later, option))??;
+            Some((end_ms, Slot { moment: slot.moment.max(Moment::at(end_ms)), ..slot }))
+        })
     }
 }

@@ -239,7 +239,12 @@ pub fn explain(
         let dry_run = DryRun { view, now_ms, policy, task: task_id };
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
-        start.clone_from(&result.start);
+        start = result.start.clone().map(|usual| dry_run.after_min_run(&usual).unwrap_or(usual));
+        let switched = result
+            .start
+            .as_ref()
+            .and_then(|it| what_if::with_alternative(&dry_run, it.alternative));
+        let dry_run = DryRun { view: switched.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
             constraints = dry_run.constraints(&result, outlook);
             changes = dry_run.changes(&result);

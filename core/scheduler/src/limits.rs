@@ -25,3 +25,6 @@ pub(crate) const LOCALITY_LARGE_BYTES: u64 = 16 << 30;
 /// Nodes that have a thing and are looked at for a job that needs it. Where more have it, each job
 /// looks at others.
 pub(crate) const LOCALITY_LOOKS_MAX: usize = 64;
+
+/// How many ends of reservations are tried as the start of a task that they block.
+pub(crate) const RESERVATION_ENDS_MAX: usize = 8;

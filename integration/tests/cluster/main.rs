@@ -62,6 +62,7 @@ mod repair;
 mod restore;
 mod restore_checkpoints;
 mod run;
+mod scheduling;
 mod sdk;
 mod search;
 mod secrets;

@@ -49,13 +49,19 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             };
             session.client.create_queue(request).await?;
             prefer(session, args).await?;
-            super::scheduling::set_policy(session, args).await?;
+            if let Err(failure) = super::scheduling::set_policy(session, args).await {
+                let request =
+                    v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
+                session.client.remove_queue(request).await?;
+                return Err(failure);
+            }
             say(&format!("queue {} created", args.queue));
         }
         QueueCommand::Set { queue: args, limits, each_user } => {
             let queue = get_queue(session, &args.queue).await?;
             let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
             let settings = queue_settings(present.clone(), args)?;
+            super::scheduling::set_policy(session, args).await?;
             // Who changes bounds alone need not be asked for the rest.
             if settings != present || !limits::is_named(limits) {
                 let (queue, settings) = (name.clone(), Some(settings));
@@ -63,7 +69,6 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 session.client.set_queue(request).await?;
             }
             prefer(session, args).await?;
-            super::scheduling::set_policy(session, args).await?;
             let (what, limit) = match each_user {
                 true => (What::EachOwnerInQueue(name), queue.limit_each_owner),
                 false => (What::Queue(name), queue.limit),
@@ -186,7 +191,6 @@ fn queue_settings(
         job_priority_max: args.job_priority_max.unwrap_or(present.job_priority_max),
         time_limit_default_ms: limit(default.as_deref(), present.time_limit_default_ms)?,
         time_limit_max_ms: limit(max.as_deref(), present.time_limit_max_ms)?,
-        // Nothing is preempted in this version, so there is no flag for it.
         preemptible: args.policy.preemptible.unwrap_or(present.preemptible),
     })
 }

@@ -46,11 +46,7 @@ pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(
         policy: Some(policy),
         ..Default::default()
     };
-    session.client.set_queue_policy(request).await.map_err(|error| {
-        let failure = Failure::from(error);
-        let message = format!("the queue was saved without its policy: {}", failure.message);
-        Failure { message, ..failure }
-    })?;
+    session.client.set_queue_policy(request).await?;
     Ok(())
 }
 
@@ -137,6 +133,11 @@ pub(super) async fn scheduler(
         };
         session.client.set_scheduler(request).await?;
     }
-    session.show(&view::settings(&read(session).await?))?;
+    let answer = read(session).await?;
+    session.show(&view::settings(&answer))?;
+    if let SchedulerCommand::Set { topology: Some(_), .. } = command {
+        let unused = answer.topology.iter().filter(|level| level.nodes == 0);
+        warn(unused.map(|it| format!("no node has a label with the key {:?}", it.label)));
+    }
     Ok(0)
 }

@@ -21,7 +21,13 @@ pub(crate) async fn prepare(
     global: &Global,
     source: &SubmissionArgs,
 ) -> Result<PreparedJob, Failure> {
-    check(global, read(source)?).await
+    let prepared = check(global, read(source)?).await?;
+    let flags = &source.fields;
+    let sizes = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
+    if !prepared.spec.any_of.is_empty() && sizes.iter().any(|flag| flag.is_some()) {
+        say("warning: --nodes, --gpus, --cpus and --memory do not apply to the entries of any_of");
+    }
+    Ok(prepared)
 }
 
 /// The first half of [`prepare`].
@@ -103,6 +109,9 @@ pub(crate) async fn plan(
     let too_old =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
     session.show(&view::start::plan(prepared.spec.name(), answer.plan.ok_or_else(too_old)?))?;
+    if prepared.spec.array.is_some() || prepared.spec.sweep.is_some() {
+        say("note: the start and the nodes are those of the first task; others may start later");
+    }
     Ok(0)
 }
 

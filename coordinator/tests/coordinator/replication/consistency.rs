@@ -31,7 +31,9 @@ async fn with_odd_ones(odd: &[u64], as_user: &'static str) -> (Net, Vec<Member>)
     add(&members[0], "first").await;
     // Each entry moves the rolling digest on by a record. It must not stand at the odd one, which
     // would leave nothing for the scan to find.
-    members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
+    for _ in 0..2 {
+        members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
+    }
     for odd in odd {
         net.change(MemberId(*odd), "right", as_user);
     }

@@ -65,12 +65,22 @@ impl DryRun<'_> {
             return start(Some(self.now_ms), Basis::Free, nodes);
         }
         let options = round.options(request).options;
-        let waits_for_nodes = matches!(stop, None | Some(StopReason::NoRoom | StopReason::Behind));
-        if !waits_for_nodes
-            || view.repairs.contains(&self.task)
-            || !options.iter().any(|option| round.could_start(request, option))
-        {
+        let waits_for_nodes = matches!(
+            stop,
+            None | Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes)
+        );
+        if !waits_for_nodes || view.repairs.contains(&self.task) {
             return None;
+        }
+        if !options.iter().any(|option| round.could_start(request, option)) {
+            while let Some(own) =
+                round.ledger.holds.iter().position(|it| it.job == id && !it.shares.is_empty())
+            {
+                round.ledger.roll_back(own);
+            }
+            let slots = options.iter().filter_map(|it| round.after_reservations(id, request, it));
+            let first_ms = slots.map(|(_, slot)| slot.moment.at_ms).min()?;
+            return start((first_ms < UNKNOWN_MS).then_some(first_ms), Basis::Behind, Vec::new());
         }
         let Some(hold) = self.own_hold(round) else {
             let slots = options.iter().filter_map(|option| round.earliest(id, request, option));
@@ -87,6 +97,22 @@ impl DryRun<'_> {
             Some(at_ms) => start(Some(at_ms), Basis::TimeLimits, nodes),
             None => start(None, Basis::NoTimeLimit(self.unlimited_jobs(round, hold)), nodes),
         }
+    }
+
+    /// An earlier start by preempting attempts that are still in their minimum run time.
+    pub(super) fn after_min_run(&self, usual: &Start) -> Option<Start> {
+        let view = self.view;
+        if !view.queues[self.job().queue].set.policy().preempts
+            || matches!(usual.basis, Basis::Free | Basis::Preemption)
+        {
+            return None;
+        }
+        let times = view.allocations.iter().filter_map(|(_, it)| view.preemptible_from_ms(it));
+        let useful = self.now_ms + 1..usual.at_ms.unwrap_or(u64::MAX);
+        let mut times: BTreeSet<u64> = times.filter(|at_ms| useful.contains(at_ms)).collect();
+        [times.pop_first(), times.pop_last()].into_iter().flatten().find_map(|now_ms| {
+            DryRun { now_ms, ..*self }.run().start.filter(|it| it.basis == Basis::Preemption)
+        })
     }
 
     /// A job's holds are for its waiting tasks in order.

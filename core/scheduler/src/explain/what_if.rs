@@ -132,3 +132,12 @@ pub(super) fn with_limit(view: &State, scope: LimitScope, what: &str, bound: u64
     world.holdings.set_limit(scope, Some(limit));
     world
 }
+
+/// The state after the job has switched to an alternative; none: it has that shape already.
+pub(super) fn with_alternative(dry_run: &DryRun<'_>, position: u8) -> Option<State> {
+    let old = Some(&dry_run.job().plan).filter(|plan| plan.chosen.unwrap_or(0) != position)?;
+    let shape = old.alternatives().nth(position.into())?;
+    let mut world = with_shape(dry_run, shape);
+    world.jobs[dry_run.task.job].plan.make_mut().shape = shape.clone();
+    Some(world)
+}

@@ -57,12 +57,14 @@ pub(super) fn reserved(state: &State, all: &[(Box<str>, u32)]) -> v1::Constraint
 
 pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStatus) -> Vec<String> {
     let (state, mut all) = (&view.state, Vec::new());
-    if let Some(eviction) = job.eviction.as_ref().filter(|it| it.task == task) {
-        all.push(match &eviction.by {
-            Evictor::Job(id) if view.sees_job(*id) => format!("last preempted for job {id}"),
-            Evictor::Job(_) => "last preempted for a job of another workspace".into(),
-            Evictor::Reservation(_) => "last preempted for another workspace's reservation".into(),
-        });
+    if let Some(eviction) = &job.eviction {
+        let subject = if eviction.task == task { "" } else { "the array was " };
+        let cause = match &eviction.by {
+            Evictor::Job(id) if view.sees_job(*id) => format!("job {id}"),
+            Evictor::Job(_) => "a job of another workspace".into(),
+            Evictor::Reservation(_) => "another workspace's reservation".into(),
+        };
+        all.push(format!("{subject}last preempted for {cause}"));
     }
     let attempt = status.phase.allocation().and_then(|id| state.allocations.get(id));
     if let Some(position) = attempt.and(job.plan.chosen).filter(|position| *position > 0) {
@@ -82,7 +84,7 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
     let plan = &job.plan;
     let end_ms =
         attempt.map(|it| it.started_ms().saturating_add(plan.time_limit_ms.unwrap_or(u64::MAX)));
-    let nodes = attempt.into_iter().flat_map(Allocation::nodes);
+    let nodes = attempt.into_iter().filter(|it| it.cause.is_none()).flat_map(Allocation::nodes);
     let ahead = nodes
         .flat_map(|node| state.reservations_of(node))
         .filter(|it| it.window.workspace != job.workspace && Some(it.window.from_ms) < end_ms);

@@ -479,7 +479,7 @@ impl Api {
         answer.plan = Some(super::explain::message::explanation(&trial, &found, now_ms, &sees));
         if let Some(warning) = unsatisfiable::dry_run_warning(&trial, &found) {
             // These hold on whatever machine it comes to run.
-            let kept = [GPUS, "checkpoint.dir", "workdir", quota_warning::FIELD];
+            let kept = [GPUS, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
             answer.warnings.retain(|one| kept.contains(&one.field.as_str()));
             answer.warnings.insert(0, warning);
         }

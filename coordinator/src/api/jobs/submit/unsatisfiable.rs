@@ -148,13 +148,29 @@ fn incapable_node(state: &State, queue: &Queue, shape: &Shape, group: &Group) ->
     })
 }
 
-/// Why `place.prefer` would have no effect.
+/// Why `place.within` cannot be met, or `place.prefer` would have no effect.
 pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning> {
-    let label = submit.plan.shape.place.prefer.as_ref()?;
-    let is_known = state.nodes.iter().any(|(_, node)| fit::label_of(node, label).is_some());
-    (!is_known).then(|| Warning {
-        field: "place.prefer".into(),
-        message: format!("no node has the label {label}, so the preference has no effect"),
-        fix: "see the topology levels with yard scheduler show".into(),
+    let shape = &submit.plan.shape;
+    let largest_domain = |label: &str| {
+        let mut sizes: BTreeMap<&str, u32> = BTreeMap::new();
+        for value in state.nodes.iter().filter_map(|(_, node)| fit::label_of(node, label)) {
+            *sizes.entry(value).or_default() += 1;
+        }
+        sizes.into_values().max().unwrap_or(0)
+    };
+    let fix = || "see the topology levels with yard scheduler show".into();
+    let within = shape.place.within.as_ref().and_then(|label| {
+        let wanted = shape.groups.iter().map(|group| group.nodes_min).max()?;
+        let message = match largest_domain(label) {
+            0 => format!("no node has the label {label}"),
+            most if most >= wanted => return None,
+            most => format!("the job needs {wanted} nodes, but the largest {label} has {most}"),
+        };
+        Some(Warning { field: "place.within".into(), message, fix: fix() })
+    });
+    within.or_else(|| {
+        let label = shape.place.prefer.as_ref().filter(|label| largest_domain(label) == 0)?;
+        let message = format!("no node has the label {label}, so the preference has no effect");
+        Some(Warning { field: "place.prefer".into(), message, fix: fix() })
     })
 }
