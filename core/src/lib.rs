@@ -39,7 +39,7 @@
 //! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
 //! - `limits`: the limits that this crate enforces.
 //!
-//! `core/scheduler/`, `core/autoscaler/` and `core/health/` are separate crates.
+//! `core/scheduler/`, `core/autoscaler/`, `core/lease/` and `core/health/` are separate crates.
 //!
 //! `core/tests/` has example-based tests, and properties checked against simple reference
 //! implementations. `core/benches/` measures single-threaded throughput.

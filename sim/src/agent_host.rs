@@ -10,8 +10,9 @@ use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_common::state::AssignmentState;
 use yard_core::agent::{Action, Agent, AssignmentId, Change, Desired, Found, Input, Order};
 use yard_core::command::Inventory;
-use yard_core::lease::{Ack, LeaseHolder, LeaseState, LeaseTimes, Poll, Receipt};
+use yard_core::lease::{Ack, LeaseTimes, Poll, Receipt};
 use yard_core::stall::StallReport;
+use yard_lease::{LeaseHolder, LeaseState};
 
 /// Period of renewals.
 const RENEW_US: Us = 750 * MS;

@@ -24,7 +24,7 @@ const fn mutant(name: &'static str, breaks: &'static str, caught_by: &'static st
 /// All of them. The weaker rules for leases are rejected by the exhaustive check of the core
 /// (`core/tests/suite/lease_model`), which reaches what takes thousands of seeds here.
 pub const MUTANTS: &[Mutant] = &[
-    mutant("ack_one_enough", "a holder counts on the answer of one member", "no_overlap_strict"),
+    mutant("ack_one_enough", "a holder counts on the answer of one member", "strict_cut"),
     mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
     mutant("arbiters_not_asked", "nodes are given up that may win polls", "fenced_cut"),
     mutant("attempt_reused", "a retry has the number of the attempt before", "attempts_rise"),

@@ -22,7 +22,8 @@ use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_core::agent::Lease;
-use yard_core::lease::{Ack, LeaseHolder, LeaseTimes, Poll, Refusal, Renewal, Terms};
+use yard_core::lease::{Ack, LeaseTimes, Poll, Refusal, Renewal, Terms};
+use yard_lease::LeaseHolder;
 use yard_runtime::shutdown::{CancellationToken, Tasks};
 use yard_runtime::tls::ClientTls;
 

@@ -200,9 +200,9 @@ record! {
         exclude_nodes: Vec<NodeName> = Vec::new(),
         /// The only nodes that the job may use, at most 1,024. An empty list allows all nodes.
         only_nodes: Vec<NodeName> = Vec::new(),
-        /// Reserved for a topology level, such as `rack`, that the whole gang must fit into.
+        /// Node label of a topology level, such as `rack`, that the whole gang must fit into.
         within: Option<Name> = None,
-        /// Reserved for a topology level that the gang should fit into if possible.
+        /// Node label of a topology level that the gang should fit into if possible.
         prefer: Option<Name> = None,
     }
 }

@@ -58,7 +58,7 @@ record! {
         after: After = After::NONE,
         /// Whether the job is held until you run `yard release`.
         hold: bool = false,
-        /// Reserved for allowing other jobs to preempt this job.
+        /// Whether other jobs may preempt this job. If it is not set, the queue decides.
         preemptible: Option<bool> = None,
         /// Number of nodes, from 1 to 10,000, which all start together. A range makes the job
         /// elastic.
@@ -81,7 +81,7 @@ record! {
         /// How long an elastic job waits for a replacement node before it shrinks, and how long an
         /// attempt runs before it may restart to grow. At most `1h`.
         regrow_after: DurationMs = REGROW_AFTER,
-        /// Reserved for alternatives to `nodes` and `resources`, in order of preference.
+        /// Alternatives to `nodes` and `resources`, in order of preference.
         any_of: Vec<Alternative> = Vec::new(),
         /// Launcher that starts the ranks and sets the framework's environment variables.
         launch: Launch = Launch::Plain,

@@ -13,8 +13,7 @@ const INTRODUCTION: &str = "\
 This page lists every field of a job file. For examples and for the formats of durations and sizes,
 see the [job file guide](../job-file.md). `yard schema` prints the same fields as YAML.
 
-In a field name, `[]` stands for an item of a list, and `NAME` for a key that you choose. Reserved
-fields are [not supported yet](../job-file.md#reserved-fields).
+In a field name, `[]` stands for an item of a list, and `NAME` for a key that you choose.
 ";
 
 const TABLE_HEADER: &str = "\n| Field | Type | Default | Description |\n|---|---|---|---|\n";

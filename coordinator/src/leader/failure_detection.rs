@@ -14,8 +14,8 @@ use yard_common::id::{LeaderId, MemberId};
 use yard_convert::node_name;
 use yard_convert::wire::{Sweep, Swept};
 use yard_core::command::{Actor, Command, NodeCommand};
-use yard_core::lease::{FailureDetector, Verdict};
 use yard_core::state::State;
+use yard_lease::{FailureDetector, Verdict};
 
 /// Period of the questions.
 const PERIOD: Duration = Duration::from_millis(500);

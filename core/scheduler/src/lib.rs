@@ -3,7 +3,7 @@
 //! [`plan`] is a pure function of a view of the state. It changes nothing: what it returns becomes
 //! real only when the plan is committed, and apply checks each placement again.
 //!
-//! - **A round** (`round`) gives jobs their turns (`turn`) in one order of precedence (`order`). The
+//! - **A round** (`round`) gives jobs their turns (`turn`) in order of precedence (`order`). The
 //!   node selector (`select`) answers where a task fits: now, earliest, or without some victims.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).

@@ -321,7 +321,7 @@ impl Round<'_> {
         }
     }
 
-    /// A repair that waits holds shares of the nodes that it lacks, as any task that is first in line.
+    /// A repair that waits holds shares of the nodes that it lacks, like the first task in line.
     pub(crate) fn hold_replacements(&mut self, task: TaskId) {
         let Some(shortage @ Shortage { home: Some(home), .. }) = self.shortages.get(&task) else {
             return;

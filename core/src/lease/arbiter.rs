@@ -173,7 +173,8 @@ fn check_promises(given_up: &[NodeLease]) -> Result<(), String> {
 }
 
 /// Whether promises include one for this lease.
-pub(super) fn covers(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
+#[must_use]
+pub fn covers(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
     promises.iter().any(|&(other, up_to)| other == node && up_to >= lease)
 }
 

@@ -68,13 +68,15 @@ impl State {
     }
 
     /// Whether ranks on a node may run on for as long as its arbiters vouch for it.
-    pub(super) fn outlives_lease(&self, node: &Node) -> bool {
+    #[must_use]
+    pub fn outlives_lease(&self, node: &Node) -> bool {
         self.isolations_on(node).any(|isolation| isolation.class != IsolationClass::Strict)
     }
 
     /// Whether the eviction limit is for a node: it has work that a healed network would find
     /// running, and none that follows its lease.
-    pub(super) fn is_evicted_slowly(&self, node: &Node) -> bool {
+    #[must_use]
+    pub fn is_evicted_slowly(&self, node: &Node) -> bool {
         let is_strict = |isolation: Isolation| isolation.class == IsolationClass::Strict;
         !node.allocations.is_empty() && !self.isolations_on(node).any(is_strict)
     }
@@ -82,7 +84,8 @@ impl State {
     /// How long after the end of its lease a node is waited for, as jobs there have longer ones.
     /// Counted from the shortest lease, since that of its pool may have been another when they
     /// started; and so that a fast clock here outlasts a slow one there.
-    pub(super) fn patience_ms(&self, node: &Node) -> u64 {
+    #[must_use]
+    pub fn patience_ms(&self, node: &Node) -> u64 {
         let extras = self.isolations_on(node).map(|isolation| isolation.extra_ms(LEASE_MS_MIN));
         let extra_ms = extras.max().unwrap_or(0);
         extra_ms + (extra_ms * 3 * DRIFT_PPM).div_ceil(1_000_000)

@@ -84,7 +84,7 @@ pub struct PromiseRecord {
 }
 
 /// A member's promise to the leader, made durable before it was sent. Only
-/// [`LeaseGrantor`](super::LeaseGrantor) makes one; the decoding of the wire rebuilds it.
+/// `yard_lease::LeaseGrantor` makes one; the decoding of the wire rebuilds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Promise {
     /// Who promised.

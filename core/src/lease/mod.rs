@@ -75,44 +75,34 @@
 //! # What callers must do
 //!
 //! 1. Read the boot clock (it runs on in a suspended machine) right before each call, and tell the
-//!    grantor that it lives ([`LeaseGrantor::lives`]).
+//!    grantor that it lives (`LeaseGrantor::lives`).
 //! 2. Kill at the deadline from outside of the agent: the shim holds it, and looks at it again
 //!    after a rank was forked and before it runs.
-//! 3. Sync [`Intent::record`] before [`LeaseGrantor::confirm`], and give all records to
-//!    [`LeaseGrantor::restore`] before the first renewal after a restart.
+//! 3. Sync `Intent::record` before `LeaseGrantor::confirm`, and give all records to
+//!    `LeaseGrantor::restore` before the first renewal after a restart.
 //! 4. Tell the grantor of each membership entry as it is appended, and of memberships and leases
 //!    as they are applied, in log order.
-//! 5. Commit what [`FailureDetector::judge`] says; let apply ask [`Lost::next_lease`] and
+//! 5. Commit what `FailureDetector::judge` says; let apply ask [`Lost::next_lease`] and
 //!    [`Lift::next_lease`].
 //!
 //! `tests/lease_model` checks the rules in every state of small clusters,
 //! `tests/lease_random` under random schedules, and both that each weaker rule fails.
+//!
+//! The holder, the grantor and the failure detector are in the crate `yard-lease`.
 
 pub mod arbiter;
 pub mod eviction_limit;
-pub mod failure_detector;
-pub mod grantor;
-pub mod holder;
 mod isolation;
-pub mod loss_vote;
 pub mod membership;
 pub mod message;
-mod outvoting;
 pub mod roll;
 pub mod times;
 mod unheard;
 
 pub use arbiter::{Contact, NodeLease, Poll, Question, Receipt, Terms};
 pub use eviction_limit::{EvictionLimit, EvictionLimitRule};
-pub use failure_detector::{FailureDetector, HELD_MS, Verdict};
-pub use grantor::{Intent, Judgement, LeaseGrantor};
-pub use holder::{LeaseHolder, LeaseState};
-pub use loss_vote::{LossVote, Outcome, is_suspect};
 pub use membership::{Membership, MembershipId};
 pub use message::{Ack, LeaseVote, Lift, Lost, Promise, PromiseRecord, Refusal, Renewal};
 pub use roll::{RollId, Rolls};
 pub use times::{Deadline, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, TimesError};
 pub use unheard::LossWait;
-
-#[cfg(test)]
-mod tests;

@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** a node that may run work counts by the present roll or by the one before. The
 //! leader calls the next one only when all such nodes have written the present one down
-//! ([`FailureDetector`](super::FailureDetector)), and gives a node up only as both allow. A node
+//! (`yard_lease::FailureDetector`), and gives a node up only as both allow. A node
 //! that was lost, or drained and empty, receives the present roll before its next work.
 
 use crate::command::capability;
@@ -134,7 +134,8 @@ impl State {
 
     /// Whether a node is drained and empty, and so may be shut down at any moment. From feature
     /// level 11 on, it is no arbiter, and no roll waits for it.
-    pub(super) fn is_out_of_service(&self, node: &Node) -> bool {
+    #[must_use]
+    pub fn is_out_of_service(&self, node: &Node) -> bool {
         self.feature_level >= feature::PROVISIONING
             && node.drain_ms().is_some_and(|at_ms| at_ms <= self.now_ms())
             && node.is_idle()
@@ -142,7 +143,8 @@ impl State {
 
     /// Whether a node is expected to become unreachable. It is then no sign of a network failure,
     /// and does not count toward the eviction limit.
-    pub(super) fn is_leaving(&self, node: &Node) -> bool {
+    #[must_use]
+    pub fn is_leaving(&self, node: &Node) -> bool {
         self.is_out_of_service(node)
             || self.machine_of(node).is_some_and(|machine| {
                 machine.phase >= MachinePhase::Deleting || node.is_taken(self.now_ms())

@@ -47,7 +47,7 @@ pub enum Backfill {
 /// When idle GPUs are reported and reclaimed. Times are in milliseconds; 0: never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IdleGpus {
-    /// An attempt is idle while each of its GPUs has less utilization than this.
+    /// An attempt is idle while the mean utilization of its GPUs is below this on each node.
     #[n(0)]
     pub below_percent: u32,
     /// The idle time until the warning.

@@ -6,8 +6,8 @@ use clap::Command;
 pub(super) const GROUPS: [(&str, &str); 6] = [
     (
         "Run jobs",
-        "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint report \
-         exec forward notebook ssh rm",
+        "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint \
+         report exec forward notebook ssh rm",
     ),
     ("Inspect jobs", "ui ls show why logs top metrics results diff experiment tensorboard events"),
     ("Manage data", "files mount fileserver secret image"),

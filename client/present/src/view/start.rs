@@ -68,7 +68,10 @@ pub(super) fn lines(start: &v1::StartEstimate) -> String {
 
 /// An estimate for programs.
 pub(super) fn value(start: &v1::StartEstimate) -> Value {
-    let victim = |it: &v1::Victim| json!({ "job_id": it.job_id, "task_index": it.task_index, "unsaved_ms": it.unsaved_ms });
+    let victim = |it: &v1::Victim| {
+        let v1::Victim { job_id, task_index, unsaved_ms } = it;
+        json!({ "job_id": job_id, "task_index": task_index, "unsaved_ms": unsaved_ms })
+    };
     json!({
         "in_ms": start.in_ms,
         "basis": text::start_basis(start.basis),

@@ -4,7 +4,7 @@ use super::oracle::{Asked, Oracle};
 use super::world::{Acks, Applied, CONFIGS, Entry, Local, MEMBERS, Weakening, World};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
-use yard_core::lease::Outcome;
+use yard_lease::Outcome;
 
 /// A state of the whole world.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,9 +9,10 @@ use super::told::Told;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::{
-    Ack, Deadline, Intent, Judgement, LeaseGrantor, LeaseHolder, LeaseTimes, Lift, LossVote, Lost,
-    Membership, MembershipId, Outcome, Promise, PromiseRecord, Renewal,
+    Ack, Deadline, LeaseTimes, Lift, Lost, Membership, MembershipId, Promise, PromiseRecord,
+    Renewal,
 };
+use yard_lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote, Outcome};
 
 const NODE: NodeId = NodeId(3);
 const KILL_MS: u64 = 200;

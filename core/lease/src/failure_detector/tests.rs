@@ -1,10 +1,11 @@
 //! What follows from silence and promises, case by case.
 
 use super::*;
-use crate::command::{Access, Actor, Cluster, Command, Envelope, Inventory, Scope, Stamp};
-use crate::lease::{Judgement, LeaseGrantor, LeaseHolder, LeaseTimes, Lost, Promise};
+use crate::{Judgement, LeaseGrantor, LeaseHolder};
 use yard_common::Amounts;
 use yard_common::id::{BootId, ClusterId, LeaderId, LogIndex, PoolId, PrincipalId, TokenId};
+use yard_core::command::{Access, Actor, Cluster, Command, Envelope, Inventory, Scope, Stamp};
+use yard_core::lease::{LeaseTimes, Lost, Promise};
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 const NODE: NodeId = NodeId(0);

@@ -1,9 +1,9 @@
 //! The vote of the members on whether a silent node is lost.
 
-use super::membership::{Membership, MembershipId};
-use super::message::{Lift, Lost, Promise};
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
+use yard_core::lease::membership::{Membership, MembershipId};
+use yard_core::lease::message::{Lift, Lost, Promise};
 
 /// Silence after which a node counts as suspect, in milliseconds. Preparations may begin; they
 /// must be free of effects, since the node may be well.

@@ -1,18 +1,18 @@
 //! The failure detector of a leader: votes on all silent nodes, and the commands that follow from
 //! them.
 
-use super::loss_vote::SUSPECT_MS;
-use super::outvoting::Outvoting;
-use super::{
-    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, LossVote, Lost, Membership, NodeLease,
-    Outcome, Receipt, is_suspect,
-};
-use crate::command::{Cluster, NodeCommand};
-use crate::mutant;
-use crate::state::{Node, State};
+use crate::loss_vote::SUSPECT_MS;
+use crate::outvoting::Outvoting;
+use crate::{LossVote, Outcome, is_suspect};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
+use yard_core::command::{Cluster, NodeCommand};
+use yard_core::lease::{
+    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, Lost, Membership, NodeLease, Receipt,
+};
+use yard_core::mutant;
+use yard_core::state::{Node, State};
 
 /// How long an agent's word about its lease counts, in milliseconds.
 pub const HELD_MS: u64 = 5_000;

@@ -1,11 +1,11 @@
 //! The lease grantor of a member: which renewals it answers, and which leases it may promise away.
 
-use super::loss_vote::SUSPECT_MS;
-use super::membership::{Membership, MembershipId};
-use super::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
-use super::times::LeaseTimes;
+use crate::loss_vote::SUSPECT_MS;
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
+use yard_core::lease::membership::{Membership, MembershipId};
+use yard_core::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
+use yard_core::lease::times::LeaseTimes;
 
 /// A member that did not say for longer that it lives, in milliseconds, stood still: its process
 /// was stopped, its machine suspended, or its processors taken away.

@@ -1,15 +1,15 @@
-//! The leader's side of [arbiters](super::arbiter): whose promises a loss needs, and when the next
-//! roll may be called.
+//! The leader's side of [arbiters](yard_core::lease::arbiter): whose promises a loss needs, and
+//! when the next roll may be called.
 
-use super::arbiter::{NodeLease, Receipt, covers};
-use crate::command::Cluster;
-use crate::feature;
-use crate::limits::ARBITER_PROMISES_MAX;
-use crate::mutant;
-use crate::state::{Node, State};
 use std::collections::BTreeMap;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
+use yard_core::command::Cluster;
+use yard_core::feature;
+use yard_core::lease::arbiter::{NodeLease, Receipt, covers};
+use yard_core::limits::ARBITER_PROMISES_MAX;
+use yard_core::mutant;
+use yard_core::state::{Node, State};
 
 /// The time between two rolls for each node of the fleet, in milliseconds: every one of them writes
 /// a new roll to its disk.
@@ -17,7 +17,7 @@ const ROLL_MS_PER_NODE: u64 = 5;
 
 /// What arbiters have written down, as far as they told this leader.
 #[derive(Debug, Default)]
-pub(super) struct Outvoting {
+pub(crate) struct Outvoting {
     /// The last word of each. A promise is asked for until its node is lost, so it is in there.
     receipts: BTreeMap<NodeId, Receipt>,
     /// Before this no roll is called, by the leader's boot clock.
@@ -26,16 +26,16 @@ pub(super) struct Outvoting {
 
 impl Outvoting {
     /// Forgets nodes that are gone.
-    pub(super) fn prepare(&mut self, state: &State) {
+    pub(crate) fn prepare(&mut self, state: &State) {
         self.receipts.retain(|id, _| state.nodes.get(*id).is_some());
     }
 
-    pub(super) fn on_receipt(&mut self, by: NodeId, receipt: Receipt) {
+    pub(crate) fn on_receipt(&mut self, by: NodeId, receipt: Receipt) {
         self.receipts.insert(by, receipt);
     }
 
     /// Adds a lease to what each arbiter of its node is to promise away.
-    pub(super) fn ask(state: &State, lease: NodeLease, of: &mut BTreeMap<NodeId, Vec<NodeLease>>) {
+    pub(crate) fn ask(state: &State, lease: NodeLease, of: &mut BTreeMap<NodeId, Vec<NodeLease>>) {
         for arbiter in state.rolls.arbiters_of(lease.0).flatten() {
             let asked = of.entry(arbiter).or_default();
             if !asked.contains(&lease) && asked.len() < ARBITER_PROMISES_MAX {
@@ -45,14 +45,14 @@ impl Outvoting {
     }
 
     /// Whether the node can win no further poll under this lease, by whichever roll it counts.
-    pub(super) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
+    pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         state.rolls.outvote(lease.0, |arbiter| {
             self.receipts.get(&arbiter).is_some_and(|receipt| covers(&receipt.given_up, lease))
         })
     }
 
     /// The command for the next roll, if one is due. It takes two to be rid of an old one.
-    pub(super) fn next_roll(&mut self, state: &State, now_ms: u64) -> Option<Cluster> {
+    pub(crate) fn next_roll(&mut self, state: &State, now_ms: u64) -> Option<Cluster> {
         if state.feature_level < feature::RECOVERY || now_ms < self.roll_at_ms {
             return None;
         }

@@ -1,13 +1,13 @@
 //! The lease holder of a node: until when it may count on its lease.
 
-use super::arbiter::{Poll, Terms};
-use super::membership::Membership;
-use super::message::{Ack, Renewal};
-use super::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
-use crate::agent::Lease;
-use crate::mutant;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{LeaseId, MemberId, NodeId};
+use yard_core::agent::Lease;
+use yard_core::lease::arbiter::{Poll, Terms};
+use yard_core::lease::membership::Membership;
+use yard_core::lease::message::{Ack, Renewal};
+use yard_core::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
+use yard_core::mutant;
 
 /// Memberships that are counted side by side. Answers of one round may name three while a change
 /// runs through: old, joint, new.

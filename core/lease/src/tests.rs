@@ -1,9 +1,10 @@
 //! The lease holder and the grantor, case by case.
 
-use super::holder::MEMBERSHIPS_KEPT_MAX;
 use super::*;
+use crate::holder::MEMBERSHIPS_KEPT_MAX;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
+use yard_core::lease::*;
 
 const NODE: NodeId = NodeId(5);
 const LEASE: LeaseId = LeaseId(2);
