@@ -3,6 +3,8 @@
 //!
 //! [`yard_core::lease`] describes the protocol, and has its messages and its replicated state.
 
+#![forbid(unsafe_code)]
+
 pub mod failure_detector;
 pub mod grantor;
 pub mod holder;
