@@ -29,7 +29,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
-/// What has to occur in any [`COVERAGE_SEEDS`] schedules.
+/// What has to occur in any `COVERAGE_SEEDS` schedules.
 pub const COVERAGE: &[&str] = &[
     "azure",
     "ec2",
