@@ -57,7 +57,8 @@ def test_each_user_has_only_their_own_permissions(guest):
         sign_in(guest, "ann")
         cookies = guest.context.cookies()
         guest.get_by_role("button", name="Sign out").click()
-        guest.wait_for_url("**/login")
+        # A live update may find the session gone and reload the page before the redirect arrives.
+        expect(guest.locator("h1")).to_have_text("Sign in to Trainyard")
         guest.context.add_cookies(cookies)
         assert guest.goto(url).status == 401
 
