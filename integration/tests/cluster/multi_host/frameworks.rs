@@ -32,7 +32,9 @@ else:
     own, others = (leader, []) if is_first else (None, [leader])
 
 server = socket.create_server(place(own)) if own else None
-for other in others:
+# Now and then, Linux keeps no TIME_WAIT entry for a connection that is closed immediately.
+CONNECTIONS = 8
+for other in others * CONNECTIONS:
     for _ in range(300):
         try:
             socket.create_connection(place(other), 10).close()
@@ -41,7 +43,7 @@ for other in others:
             time.sleep(0.1)
     else:
         sys.exit(f"{other} does not listen")
-for _ in range(int(os.environ["YARD_WORLD_SIZE"]) - 1 if server else 0):
+for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server else 0):
     server.accept()
 print("met on", place(own or leader)[0].rsplit(".", 1)[0])
 "#;
@@ -53,7 +55,7 @@ fn said(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
          command: {command}\n"
     );
     let ran = hosts.run(&job).timeout(JOB_TIMEOUT).ok();
-    // However short their connection is, ranks that have met get no warning.
+    // However short their connections are, ranks that have met get no warning.
     assert!(!(ran.out.contains("met on") && ran.err.contains("never connected")), "{ran}");
     let mut lines: Vec<String> = ran.out.lines().map(str::to_string).collect();
     lines.sort_unstable();
