@@ -51,6 +51,8 @@ pub(crate) struct NodeKind {
     pub(crate) reserved: Vec<Window>,
     /// Healthy GPUs, their identities blanked.
     pub(crate) gpus: Vec<GpuDevice>,
+    /// See [`NodeKind::gpu_runs`].
+    pub(crate) runs: Vec<(GpuDevice, usize)>,
     /// Nodes that run tasks: those in `open`, and those that are away for some minutes at most.
     pub(crate) members: Ordered<NodeId, ()>,
     /// Nodes that take tasks now, by what is free and not held.
@@ -69,10 +71,15 @@ impl NodeKind {
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
             GpuCount::Part(_) => 1,
         };
-        let fits = |device: &&GpuDevice| {
+        let fits = |(device, _): &(&GpuDevice, usize)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         };
-        self.gpus.iter().filter(fits).count() >= wanted
+        self.gpu_runs().filter(fits).map(|(_, count)| count).sum::<usize>() >= wanted
+    }
+
+    /// Its GPUs, equal neighbors as one with their count.
+    pub(crate) fn gpu_runs(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
+        self.runs.iter().map(|(device, count)| (device, *count))
     }
 
     /// Whether an attempt that ends then, if ever, may run here.
@@ -85,16 +92,21 @@ impl NodeKind {
     }
 
     fn is_of(&self, node: &Node, zone: &Zone, reserved: &[Window]) -> bool {
-        let alike = |(a, b): (&GpuDevice, &GpuDevice)| {
-            (&a.model, a.memory, a.mig) == (&b.model, b.memory, b.mig)
-        };
         self.pool == node.pool
             && self.zone == *zone
             && self.drain_ms == node.drain_ms()
             && self.reserved == reserved
             && node.healthy().count() == self.gpus.len()
-            && self.gpus.iter().zip(node.healthy().map(|(_, device)| device)).all(alike)
+            && self
+                .gpus
+                .iter()
+                .zip(node.healthy().map(|(_, device)| device))
+                .all(|(a, b)| is_alike(a, b))
     }
+}
+
+fn is_alike(a: &GpuDevice, b: &GpuDevice) -> bool {
+    (&a.model, a.memory, a.mig) == (&b.model, b.memory, b.mig)
 }
 
 /// Where a node is kept.
@@ -149,12 +161,14 @@ impl NodeSlots {
             return kind;
         }
         let blank = |device: &GpuDevice| GpuDevice { uuid: String::new(), ..device.clone() };
+        let gpus: Vec<_> = node.healthy().map(|(_, device)| blank(device)).collect();
         let kind = NodeKind {
             pool: node.pool,
             zone,
             drain_ms: node.drain_ms(),
             reserved,
-            gpus: node.healthy().map(|(_, device)| blank(device)).collect(),
+            runs: gpus.chunk_by(is_alike).map(|run| (run[0].clone(), run.len())).collect(),
+            gpus,
             members: Ordered::default(),
             open: Ordered::default(),
         };

@@ -2,9 +2,13 @@
 //!
 //! Whatever stops the first job of a class stops all of them, so the whole class leaves the round
 //! at once. A hundred thousand pending jobs are usually a few hundred classes.
+//!
+//! Classes that differ only in their length form a **family**. Once one of them does not fit, a
+//! round passes over the longer ones without giving each a turn.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use yard_common::id::{JobId, PrincipalId, QueueId, ShapeId, WorkspaceId};
 use yard_common::state::TaskState;
 use yard_core::sharing::Standing;
@@ -28,9 +32,20 @@ pub(crate) struct ClassKey {
     pub(crate) variant: u64,
     pub(crate) priority: i32,
     pub(crate) preemptible: Option<bool>,
-    /// Both are `u64::MAX` without a time limit.
-    pub(crate) time_limit_ms: u64,
+    pub(crate) length: Length,
+}
+
+/// How long a job may run. Both are `u64::MAX` without a time limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Length {
     pub(crate) span_ms: u64,
+    time_limit_ms: u64,
+}
+
+impl Length {
+    pub(crate) fn is_at_least(self, other: Length) -> bool {
+        self.span_ms >= other.span_ms && self.time_limit_ms >= other.time_limit_ms
+    }
 }
 
 impl ClassKey {
@@ -45,9 +60,15 @@ impl ClassKey {
             variant: if is_unique { !id.0 } else { plan.alternatives_hash() },
             priority,
             preemptible: plan.preemptible,
-            time_limit_ms: plan.time_limit_ms.unwrap_or(u64::MAX),
-            span_ms: plan.span_ms().unwrap_or(u64::MAX),
+            length: Length {
+                span_ms: plan.span_ms().unwrap_or(u64::MAX),
+                time_limit_ms: plan.time_limit_ms.unwrap_or(u64::MAX),
+            },
         }
+    }
+
+    fn family(&self) -> ClassKey {
+        ClassKey { length: Length::default(), ..*self }
     }
 
     pub(crate) fn payers(&self) -> Payers {
@@ -72,12 +93,36 @@ fn is_pending(job: &Job) -> bool {
     counts.of(TaskState::Queued) > 0 || counts.of(TaskState::Backoff) > 0 && job.plan.is_gang()
 }
 
+/// Classes that differ only in their length. Never empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Family {
+    classes: BTreeMap<Length, BTreeSet<JobId>>,
+    /// The first job of each class.
+    pub(crate) heads: BTreeMap<JobId, Length>,
+}
+
+impl Family {
+    /// The first job of each class, shortest first.
+    pub(crate) fn by_length(&self, from: Bound<Length>) -> impl Iterator<Item = (JobId, Length)> {
+        let classes = self.classes.range((from, Bound::Unbounded));
+        classes.filter_map(|(length, jobs)| Some((*jobs.first()?, *length)))
+    }
+}
+
+/// The first class of a family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Head {
+    pub(crate) class: ClassKey,
+    /// Whether further classes of the family follow it.
+    pub(crate) has_more: bool,
+}
+
 /// All classes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobClasses {
-    classes: BTreeMap<ClassKey, BTreeSet<JobId>>,
-    /// The first job of each class, lane by lane.
-    pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<Position, ClassKey>>,
+    families: BTreeMap<ClassKey, Family>,
+    /// The first job of each family, lane by lane.
+    pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<Position, Head>>,
 }
 
 impl JobClasses {
@@ -100,16 +145,20 @@ impl JobClasses {
 
     /// The job that follows another in its class.
     pub(crate) fn next(&self, key: &ClassKey, job: JobId) -> Option<JobId> {
-        self.classes.get(key)?.range(JobId(job.0 + 1)..).next().copied()
+        self.family(key)?.classes.get(&key.length)?.range(JobId(job.0 + 1)..).next().copied()
     }
 
     pub(crate) fn is_head(&self, key: &ClassKey, job: JobId) -> bool {
-        self.classes.get(key).and_then(BTreeSet::first) == Some(&job)
+        self.family(key).is_some_and(|family| family.heads.contains_key(&job))
+    }
+
+    pub(crate) fn family(&self, key: &ClassKey) -> Option<&Family> {
+        self.families.get(&key.family())
     }
 
     /// The first job of each class.
     pub(crate) fn heads(&self) -> impl Iterator<Item = JobId> {
-        self.classes.values().filter_map(|class| class.first().copied())
+        self.families.values().flat_map(|family| family.heads.keys().copied())
     }
 
     /// Moves a job that may have changed to its class.
@@ -125,15 +174,25 @@ impl JobClasses {
     }
 
     fn change(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
-        let class = self.classes.entry(key).or_default();
+        let Family { classes, heads } = self.families.entry(key.family()).or_default();
         let lane = self.lanes.entry(key.lane).or_default();
+        if let Some((first, _)) = heads.first_key_value() {
+            lane.remove(&key.position(*first));
+        }
+        let class = classes.entry(key.length).or_default();
         if let Some(head) = class.first() {
-            lane.remove(&key.position(*head));
+            heads.remove(head);
         }
         change(class);
         match class.first() {
-            Some(head) => _ = lane.insert(key.position(*head), key),
-            None => _ = self.classes.remove(&key),
+            Some(head) => _ = heads.insert(*head, key.length),
+            None => _ = classes.remove(&key.length),
+        }
+        if let Some((&first, &length)) = heads.first_key_value() {
+            let head = Head { class: ClassKey { length, ..key }, has_more: heads.len() > 1 };
+            lane.insert(key.position(first), head);
+        } else {
+            self.families.remove(&key.family());
         }
         if lane.is_empty() {
             self.lanes.remove(&key.lane);

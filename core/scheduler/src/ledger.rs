@@ -4,6 +4,7 @@
 //! as the attempt may run.
 
 use crate::cache::Cache;
+use crate::candidates::MinimumFree;
 use crate::free_nodes::{FreeKey, NodeKind, takes_tasks};
 use crate::hold::{HeldShare, Hold};
 use crate::node_map::NodeMap;
@@ -26,7 +27,7 @@ pub(crate) struct Entry {
     pub(crate) room: FreeResources,
     /// How many more allocations it accepts.
     pub(crate) slots_left: usize,
-    /// The releases of this round's placements.
+    /// The releases of this round's placements, in order.
     placed: Vec<Release>,
     held: Vec<Held>,
     /// For the start of each hold, in order: what an attempt may take that runs beyond it.
@@ -141,6 +142,22 @@ impl<'a> Ledger<'a> {
         self.cache.timelines.releases(id).iter().chain(placed)
     }
 
+    /// When a node has so much free in total, if its holds are ignored.
+    pub(crate) fn released_by(&self, id: NodeId, need: MinimumFree) -> Moment {
+        let Some((_, mut free)) = self.free_on(id) else { return Moment::LAST };
+        let mut running = self.cache.timelines.releases(id).iter().peekable();
+        let mut placed = self.get(id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
+        let mut moment = Moment::NOW;
+        while !need.fits(&free) {
+            let is_first = |one: &&Release| placed.peek().is_none_or(|it| one.moment <= it.moment);
+            let Some(next) = running.next_if(is_first).or_else(|| placed.next()) else { break };
+            free.gpu_parts += next.gpus.total_parts();
+            free.cpu_milli += next.amounts.cpu_milli;
+            moment = next.moment;
+        }
+        moment
+    }
+
     /// The moments at which [`Ledger::room_from`] grows, in order.
     pub(crate) fn moments(&self, id: NodeId) -> Vec<Moment> {
         let held = self.get(id).into_iter().flat_map(|entry| &entry.held);
@@ -201,17 +218,14 @@ impl<'a> Ledger<'a> {
             let amounts = demand.amounts_on(node);
             self.change(id, |entry| {
                 entry.room.take(demand, node, &gpus).expect("the gang was checked");
+                let at = entry.placed.partition_point(|other| other.moment <= moment);
                 // Groups of one gang may share a node.
-                if entry.placed.last().is_none_or(|last| last.allocation != allocation) {
+                if entry.placed[..at].last().is_none_or(|last| last.allocation != allocation) {
                     entry.slots_left -= slots;
                 }
-                entry.placed.push(Release {
-                    moment,
-                    allocation,
-                    is_stopping: false,
-                    amounts,
-                    gpus,
-                });
+                entry
+                    .placed
+                    .insert(at, Release { moment, allocation, is_stopping: false, amounts, gpus });
             });
             for domain in cache.topology.domains_of(id).into_iter().flatten() {
                 self.taken[domain].0 += gpus.total_parts();

@@ -2,9 +2,10 @@
 //!
 //! Each placement adds to its accounts, so the next turn is chosen only after the previous one.
 
-use crate::job_classes::{ClassKey, JobClasses, LaneKey, Position};
+use crate::job_classes::{ClassKey, Head, JobClasses, LaneKey, Length, Position};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
+use std::ops::Bound;
 use yard_common::Amounts;
 use yard_common::id::JobId;
 use yard_core::mutant;
@@ -64,16 +65,42 @@ pub(crate) struct Turn {
 struct Lane<'a> {
     key: LaneKey,
     is_fair: bool,
-    /// The classes that have had no turn.
-    heads: btree_map::Iter<'a, Position, ClassKey>,
-    /// Jobs of classes that were put back.
-    rest: BTreeMap<Position, ClassKey>,
+    /// The families that have had no turn: the first, and the others.
+    head: Option<(&'a Position, &'a Head)>,
+    heads: btree_map::Iter<'a, Position, Head>,
+    /// Further classes of the other families, and jobs of classes that were put back.
+    rest: BTreeMap<Position, Head>,
 }
 
 impl Lane<'_> {
-    fn first(&self) -> Option<(Position, ClassKey)> {
-        let both = self.heads.clone().take(1).chain(self.rest.first_key_value());
-        both.min_by_key(|(position, _)| **position).map(|(position, class)| (*position, *class))
+    fn first(&self) -> Option<(&Position, &Head)> {
+        self.head.into_iter().chain(self.rest.first_key_value()).min_by_key(|(at, _)| **at)
+    }
+
+    fn pop(&mut self) -> Option<Head> {
+        let (&position, &first) = self.first()?;
+        if self.head.is_some_and(|(head, _)| *head == position) {
+            self.head = self.heads.next();
+        }
+        self.rest.remove(&position);
+        Some(first)
+    }
+}
+
+/// The classes of a family that have had no turn.
+#[derive(Clone, Copy)]
+struct Remainder {
+    /// The class before them.
+    class: ClassKey,
+    /// Their first jobs all come after this one.
+    after: JobId,
+    /// Classes of this length or more get no turn.
+    too_long: Option<Length>,
+}
+
+impl Remainder {
+    fn includes(&self, (job, length): (JobId, Length)) -> bool {
+        job > self.after && self.too_long.is_none_or(|limit| !length.is_at_least(limit))
     }
 }
 
@@ -87,7 +114,9 @@ pub(crate) struct Order<'a> {
     /// The lane of the last turn, which is not in the ranking.
     current: Option<usize>,
     /// Promoted and deferred jobs.
-    others: BTreeMap<Precedence, ClassKey>,
+    others: BTreeMap<Precedence, (ClassKey, Option<Remainder>)>,
+    /// What is left of the last turn's family.
+    remainder: Option<Remainder>,
     /// The users whose promotion is used up.
     promoted: BTreeSet<AccountKey>,
     usage: BTreeMap<AccountKey, u64>,
@@ -115,6 +144,7 @@ impl<'a> Order<'a> {
             ranking: BinaryHeap::new(),
             current: None,
             others: BTreeMap::new(),
+            remainder: None,
             promoted: BTreeSet::new(),
             usage: BTreeMap::new(),
             guaranteed: keys.map(|key| (key, view.holdings.get(key))).collect(),
@@ -131,8 +161,10 @@ impl<'a> Order<'a> {
                 order.usage.entry(account).or_insert_with(|| view.sharing.usage(account, now_ms));
             }
             let own = watched.iter().filter(|(_, class)| class.lane == *key);
-            let rest = own.map(|(id, class)| (class.position(*id), *class)).collect();
-            order.lanes.push(Lane { key: *key, is_fair, heads: heads.iter(), rest });
+            let rest =
+                own.map(|&(id, class)| (class.position(id), Head { class, has_more: false }));
+            let (rest, mut later) = (rest.collect(), heads.iter());
+            order.lanes.push(Lane { key: *key, is_fair, head: later.next(), heads: later, rest });
             order.rank(order.lanes.len() - 1);
             order.promote(key, heads, now_ms);
         }
@@ -140,28 +172,73 @@ impl<'a> Order<'a> {
     }
 
     /// Aging: once in each period, a user's oldest job that has waited so long goes first.
-    fn promote(&mut self, lane: &LaneKey, heads: &BTreeMap<Position, ClassKey>, now_ms: u64) {
+    fn promote(&mut self, lane: &LaneKey, heads: &BTreeMap<Position, Head>, now_ms: u64) {
         let period_ms = self.view.queues[lane.queue].set.policy().promotes_after_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
         let last_ms = self.view.sharing.account(accounts(lane)[1]).promoted_ms;
-        for ((_, job), class) in heads {
-            let due_ms = self.view.jobs[*job].submitted.cluster_ms.max(last_ms) + period_ms;
-            if due_ms <= now_ms {
-                self.push_other(*job, *class, Tier::Promoted);
-            } else {
-                self.next_promotion_ms = Some(due_ms.min(self.next_promotion_ms.unwrap_or(due_ms)));
+        let (view, classes) = (self.view, self.classes);
+        let due_ms = |job: JobId| view.jobs[job].submitted.cluster_ms.max(last_ms) + period_ms;
+        // Job ids rise with the time of submission.
+        let Some(first_ms) = heads.keys().map(|(_, job)| *job).min().map(due_ms) else { return };
+        if first_ms > now_ms {
+            return self.wake_at(first_ms);
+        }
+        for Head { class, .. } in heads.values() {
+            for (&job, &length) in classes.family(class).iter().flat_map(|family| &family.heads) {
+                if due_ms(job) > now_ms {
+                    self.wake_at(due_ms(job));
+                    break;
+                }
+                self.push_other(job, ClassKey { length, ..*class }, Tier::Promoted, None);
             }
         }
     }
 
-    fn push_other(&mut self, job: JobId, class: ClassKey, tier: Tier) {
+    fn wake_at(&mut self, at_ms: u64) {
+        self.next_promotion_ms = Some(at_ms.min(self.next_promotion_ms.unwrap_or(at_ms)));
+    }
+
+    fn push_other(&mut self, job: JobId, class: ClassKey, tier: Tier, more: Option<Remainder>) {
         let precedence =
             Precedence { tier, priority: Reverse(0), ..Precedence::fixed(self.view, job) };
-        self.others.insert(precedence, class);
+        let (_, remainder) = self.others.entry(precedence).or_insert((class, None));
+        *remainder = remainder.or(more);
+    }
+
+    /// Queues the next class of the last turn's family.
+    fn continue_family(&mut self) -> Option<()> {
+        let left = self.remainder.take()?;
+        let Some(lane) = self.current else {
+            return self.defer_family(left, Bound::Excluded(left.class.length));
+        };
+        let heads = self.classes.family(&left.class)?.heads.range(left.after..);
+        let (job, length) =
+            heads.map(|(job, length)| (*job, *length)).find(|it| left.includes(*it))?;
+        let class = ClassKey { length, ..left.class };
+        self.lanes[lane].rest.insert(class.position(job), Head { class, has_more: true });
+        Some(())
+    }
+
+    fn defer_family(&mut self, left: Remainder, from: Bound<Length>) -> Option<()> {
+        let (job, length) =
+            self.classes.family(&left.class)?.by_length(from).find(|it| left.includes(*it))?;
+        let class = ClassKey { length, ..left.class };
+        self.push_other(
+            job,
+            class,
+            Tier::Deferred(length.span_ms),
+            Some(Remainder { class, ..left }),
+        );
+        Some(())
+    }
+
+    /// Gives no turn to the classes of the last turn's family that are at least so long.
+    pub(crate) fn skip_from(&mut self, length: Length) {
+        self.remainder = self.remainder.map(|left| Remainder { too_long: Some(length), ..left });
     }
 
     fn precedence(&self, lane: usize) -> Option<Precedence> {
-        let ((priority, job), _) = self.lanes[lane].first()?;
+        let (&(priority, job), _) = self.lanes[lane].first()?;
         let Lane { key, is_fair, .. } = self.lanes[lane];
         let entitlement = self.view.sharing.entitlement(key.workspace);
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
@@ -187,6 +264,7 @@ impl<'a> Order<'a> {
 
     /// The next turn. Its class leaves the round unless it is put back.
     pub(crate) fn pop(&mut self) -> Option<Turn> {
+        self.continue_family();
         if let Some(lane) = self.current.take() {
             self.rank(lane);
         }
@@ -194,7 +272,8 @@ impl<'a> Order<'a> {
             let first = self.ranking.peek().map(|Reverse((precedence, _))| *precedence);
             let other = self.others.first_entry();
             if let Some(other) = other.filter(|it| first.is_none_or(|first| *it.key() < first)) {
-                let (Precedence { job, tier, .. }, class) = other.remove_entry();
+                let (Precedence { job, tier, .. }, (class, remainder)) = other.remove_entry();
+                self.remainder = remainder;
                 let is_single = tier == Tier::Promoted;
                 if is_single && self.promoted.contains(&accounts(&class.lane)[1]) {
                     continue;
@@ -208,11 +287,8 @@ impl<'a> Order<'a> {
             }
             self.current = Some(at);
             let (lane, Precedence { job, tier, .. }) = (&mut self.lanes[at], precedence);
-            let (position, class) = lane.first()?;
-            if lane.heads.clone().next().is_some_and(|(head, _)| *head == position) {
-                lane.heads.next();
-            }
-            lane.rest.remove(&position);
+            let Head { class, has_more } = lane.pop()?;
+            self.remainder = has_more.then_some(Remainder { class, after: job, too_long: None });
             let is_single = (lane.is_fair || tier == Tier::Guaranteed) && !self.ranking.is_empty();
             return Some(Turn { job, class, tier, is_single });
         }
@@ -222,11 +298,12 @@ impl<'a> Order<'a> {
     pub(crate) fn repeat(&mut self, turn: Turn) {
         match (self.current, turn.tier) {
             (Some(at), _) => {
-                _ = self.lanes[at].rest.insert(turn.class.position(turn.job), turn.class)
+                let head = Head { class: turn.class, has_more: false };
+                self.lanes[at].rest.insert(turn.class.position(turn.job), head);
             }
             // Its regular turn is still to come.
             (None, Tier::Promoted) => {}
-            (None, tier) => self.push_other(turn.job, turn.class, tier),
+            (None, tier) => self.push_other(turn.job, turn.class, tier, None),
         }
     }
 
@@ -237,9 +314,12 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// Moves a class behind all others of its queue's priority, shortest first.
+    /// Moves the rest of a family behind all others of its queue's priority, shortest first.
     pub(crate) fn defer(&mut self, turn: Turn) {
-        self.push_other(turn.job, turn.class, Tier::Deferred(turn.class.span_ms));
+        self.push_other(turn.job, turn.class, Tier::Deferred(turn.class.length.span_ms), None);
+        if let Some(left) = self.remainder.take() {
+            self.defer_family(left, Bound::Unbounded);
+        }
     }
 
     /// Uses up the promotion of a turn's owner for this round.

@@ -236,7 +236,8 @@ impl<'a> PlacementRequest<'a> {
             return named.iter().filter(suits_all).cloned().map(Some).collect();
         }
         let present = kinds.iter().filter(|kind| !kind.members.is_empty());
-        let present = present.flat_map(|kind| kind.gpus.iter().map(|device| device.model.as_str()));
+        let present =
+            present.flat_map(|kind| kind.gpu_runs().map(|(device, _)| device.model.as_str()));
         let shapes = self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable = shapes.filter(|shape| shape.gpus > 0).map(|shape| &*shape.gpu_model);
         let present: BTreeSet<&str> = present.chain(orderable).collect();

@@ -18,8 +18,8 @@ use yard_core::state::{Holding, HoldingKey, State};
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
-    /// Sorted by the time since which their work is unsaved.
-    running: BTreeMap<Standing, BTreeSet<(u64, AllocationId)>>,
+    /// Sorted by the time since which their work is unsaved. The last value is their start.
+    running: BTreeMap<Standing, BTreeSet<(u64, AllocationId, u64)>>,
     stopping: BTreeSet<AllocationId>,
 }
 
@@ -35,7 +35,7 @@ impl VictimIndex {
             self.stopping.insert(id);
         } else if view.is_preemptible(job) {
             let alike = self.running.entry(job.standing()).or_default();
-            alike.insert((allocation.unsaved_since_ms(), id));
+            alike.insert((allocation.unsaved_since_ms(), id, allocation.started_ms()));
         }
     }
 
@@ -44,7 +44,7 @@ impl VictimIndex {
         let standing = view.jobs[allocation.job].standing();
         self.stopping.remove(&id);
         let Some(alike) = self.running.get_mut(&standing) else { return };
-        alike.remove(&(allocation.unsaved_since_ms(), id));
+        alike.remove(&(allocation.unsaved_since_ms(), id, allocation.started_ms()));
         if alike.is_empty() {
             self.running.remove(&standing);
         }
@@ -56,6 +56,8 @@ impl VictimIndex {
 pub(crate) struct Rights {
     standing: Standing,
     is_guaranteed: bool,
+    /// Whether its own workspace is excluded.
+    spares_own: bool,
 }
 
 /// The preemptions of one round.
@@ -177,11 +179,44 @@ impl Round<'_> {
             let actual = self.rights(standing, &holding_of(&clearing.shares));
             let clearing =
                 if actual == rights { clearing } else { self.clearing(request, option, actual)? };
+            let clearing = match self.could_cycle(job, standing, &clearing) {
+                true => self.clearing(request, option, Rights { spares_own: true, ..actual })?,
+                false => clearing,
+            };
             let excess =
                 self.quota_projected.excess(&request.payers, &holding_of(&clearing.shares));
             excess.is_none().then_some(clearing)
         });
         found.min_by_key(|clearing| clearing.loss)
+    }
+
+    /// Whether a job would replace guaranteed work of its workspace by borrowed work, while a job
+    /// waits that may preempt it for that. The first victim would then reclaim the guarantee, and
+    /// the three would preempt each other forever.
+    fn could_cycle(&self, job: JobId, own: Standing, clearing: &Clearing) -> bool {
+        let (view, none) = (self.view, Holding::default());
+        let victims = clearing.victims.iter().map(|id| &view.allocations[*id]);
+        let mut victims = victims.filter(|it| view.jobs[it.job].workspace == own.workspace);
+        let leaving = self.evictions.leaving.get(&own.workspace).unwrap_or(&none);
+        let running = self.quota_used.get(HoldingKey::Workspace(own.workspace)).minus(leaving);
+        let left = victims.clone().fold(running, |sum, victim| sum.minus(&victim.holding()));
+        let after = left.plus(&holding_of(&clearing.shares));
+        let entitlement = view.sharing.entitlement(own.workspace);
+        let lanes = self.cache.job_classes.lanes.values();
+        let waiting = lanes.filter_map(|heads| Some(heads.values().next()?.class.standing()));
+        view.is_preemptible(&view.jobs[job])
+            && victims.any(|victim| {
+                entitlement.covers(
+                    &left.plus(&victim.holding()),
+                    view.jobs[victim.job].standing().uses_gpus,
+                )
+            })
+            && waiting.filter(|other| other.workspace != own.workspace).any(|other| {
+                let used = view.holdings.get(HoldingKey::Workspace(other.workspace));
+                let may_reclaim =
+                    view.sharing.entitlement(other.workspace).covers(&used, other.uses_gpus);
+                view.may_preempt(other, may_reclaim, own, &after)
+            })
     }
 
     /// For how many of so many tasks managed pools are about to provide machines.
@@ -220,7 +255,7 @@ impl Round<'_> {
         let entitlement = self.view.sharing.entitlement(standing.workspace);
         let is_guaranteed =
             entitlement.covers(&total, standing.uses_gpus) && !mutant!("guarantee_not_reclaimed");
-        Rights { standing, is_guaranteed }
+        Rights { standing, is_guaranteed, spares_own: false }
     }
 
     /// Whether a task that needs so much could preempt anything in the cluster.
@@ -233,7 +268,7 @@ impl Round<'_> {
         if let Some(known) = self.evictions.has_victims.get(&rights) {
             return *known;
         }
-        let found = self.exposed(rights).next().is_some();
+        let found = self.exposed_lists(rights).any(|(_, mut list)| list.next().is_some());
         *self.evictions.has_victims.entry(rights).or_insert(found)
     }
 
@@ -242,28 +277,45 @@ impl Round<'_> {
         let leaving = self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
         let total = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
         let total = total.minus(&leaving).minus(taken);
-        self.view.may_preempt(rights.standing, rights.is_guaranteed, victim, &total)
+        !(rights.spares_own && victim.workspace == rights.standing.workspace)
+            && self.view.may_preempt(rights.standing, rights.is_guaranteed, victim, &total)
     }
 
-    /// The attempts that a task may preempt now, the most recently saved first.
+    /// The attempts that a task may preempt now, the most recently saved first. For a task with
+    /// GPUs, those without come last.
     pub(crate) fn exposed(&self, rights: Rights) -> impl Iterator<Item = AllocationId> {
-        let all = self.cache.victims.running.iter();
-        let all = all.filter(|(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
-        let mut lists: Vec<_> = all.map(|(_, attempts)| attempts.iter().rev()).collect();
-        let heads = lists.iter_mut().enumerate().filter_map(|(at, list)| Some((*list.next()?, at)));
-        let mut heads: BinaryHeap<_> = heads.collect();
-        let merged = std::iter::from_fn(move || {
-            let ((_, id), at) = heads.pop()?;
-            heads.extend(lists[at].next().map(|next| (*next, at)));
+        let (is_useful, mut lists): (Vec<_>, Vec<_>) = self
+            .exposed_lists(rights)
+            .map(|(victim, list)| (victim.uses_gpus || !rights.standing.uses_gpus, list))
+            .unzip();
+        let count = lists.len();
+        let mut head = move |at: usize| Some((is_useful[at], lists[at].next()?, at));
+        let mut heads: BinaryHeap<_> = (0..count).filter_map(&mut head).collect();
+        std::iter::from_fn(move || {
+            let (_, (_, id), at) = heads.pop()?;
+            heads.extend(head(at));
             Some(id)
-        });
-        merged.filter(|id| {
-            let from_ms = self.view.preemptible_from_ms(&self.view.allocations[*id]);
-            let later_ms = from_ms.filter(|from_ms| *from_ms > self.now_ms);
-            self.evictions
-                .next_ms
-                .set(later_ms.into_iter().chain(self.evictions.next_ms.get()).min());
-            later_ms.is_none()
+        })
+    }
+
+    /// The same for each standing, with the time since which their work is unsaved.
+    fn exposed_lists(
+        &self,
+        rights: Rights,
+    ) -> impl Iterator<Item = (Standing, impl Iterator<Item = (u64, AllocationId)>)> {
+        let all = self.cache.victims.running.iter();
+        let all =
+            all.filter(move |(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
+        all.map(move |(victim, attempts)| {
+            let min_run_ms = self.view.queues[victim.queue].set.policy().min_run_ms;
+            let next_ms = &self.evictions.next_ms;
+            let ready = attempts.iter().rev().filter(move |(.., started_ms)| {
+                let later_ms =
+                    Some(started_ms.saturating_add(min_run_ms)).filter(|ms| *ms > self.now_ms);
+                next_ms.set(later_ms.into_iter().chain(next_ms.get()).min());
+                later_ms.is_none() || mutant!("min_run_ignored")
+            });
+            (*victim, ready.map(|&(unsaved_ms, id, _)| (unsaved_ms, id)))
         })
     }
 }

@@ -5,7 +5,6 @@ use crate::job_classes::ClassKey;
 use crate::placement_request::{OverQuota, PlacementRequest};
 use crate::round::{Round, StopReason};
 use yard_common::id::JobId;
-use yard_core::command::LimitScope;
 use yard_core::mutant;
 use yard_core::state::{Holding, HoldingKey, Payers};
 
@@ -13,6 +12,13 @@ impl Round<'_> {
     /// Whether any quota applies to a job.
     pub(crate) fn has_quota(&self, payers: &Payers) -> bool {
         payers.keys().iter().any(|(_, scope, _)| self.quota_used.limit(*scope).is_some())
+    }
+
+    /// Whether a quota applies to a job, and no job ahead has claimed it.
+    pub(crate) fn has_unclaimed_quota(&self, payers: &Payers) -> bool {
+        payers.keys().iter().any(|(key, scope, _)| {
+            self.quota_used.limit(*scope).is_some() && !self.quota_claims.contains_key(key)
+        })
     }
 
     /// Keeps what a task needs of all limits that it counts for.
@@ -59,14 +65,10 @@ impl Round<'_> {
     /// A job that finds no nodes to keep is not looked at, but a limit may stop it as well. What is
     /// left of that is kept for it like for any other.
     pub(crate) fn claim_quota_only(&mut self, id: JobId, class: &ClassKey) {
-        let (job, payers) = (&self.view.jobs[id], class.payers());
-        let is_open = |(key, scope, _): &(HoldingKey, LimitScope, _)| {
-            self.quota_used_or_claimed.limit(*scope).is_some()
-                && !self.quota_claims.contains_key(key)
-        };
-        if !payers.keys().iter().any(is_open) {
+        if !self.has_unclaimed_quota(&class.payers()) {
             return;
         }
+        let job = &self.view.jobs[id];
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
         let is_throttled = running_max.is_some_and(|max| job.allocations >= max);
         if is_throttled {

@@ -1,7 +1,7 @@
 //! A scheduling round: preempting jobs, repairs, and then every pending job get their turns.
 
 use crate::cache::Cache;
-use crate::job_classes::ClassKey;
+use crate::job_classes::{ClassKey, Length};
 use crate::ledger::Ledger;
 use crate::order::{Order, Tier, Turn};
 use crate::placement_request::{PlacementRequest, PoolOptions};
@@ -100,8 +100,8 @@ pub(crate) struct Round<'a> {
     budget_left: Cell<u64>,
     /// The classes whose turn changed nothing.
     passed: Vec<ClassKey>,
-    /// The time limit and span of a job that neither fit nor got a hold. Longer ones cannot either.
-    blocked: BTreeMap<EligibilityKey, (u64, u64)>,
+    /// The length of a job that neither fit nor got a hold. Longer ones cannot either.
+    blocked: BTreeMap<EligibilityKey, Length>,
 }
 
 impl<'a> Round<'a> {
@@ -213,15 +213,20 @@ impl<'a> Round<'a> {
         if self.policy.cursor.0.contains(class) {
             return true;
         }
-        let is_class_blocked = self.is_blocked(class, Vec::new());
-        let is_blocked = is_class_blocked || self.is_blocked(class, self.lacking(turn.job));
+        let too_long = self.blocked_from(class, Vec::new());
+        let is_blocked =
+            too_long.or_else(|| self.blocked_from(class, self.lacking(turn.job))).is_some();
         if !is_blocked || self.has_victims(class.standing(), &Holding::default()) {
             return false;
         }
         self.claim_quota_only(turn.job, class);
-        if !is_class_blocked {
+        match too_long {
+            Some(length) if !self.has_unclaimed_quota(&class.payers()) => {
+                self.order.skip_from(length)
+            }
+            Some(_) => {}
             // Others of its class may use the nodes that lack what it needs.
-            self.order.put_back(turn);
+            None => self.order.put_back(turn),
         }
         true
     }
@@ -239,16 +244,15 @@ impl<'a> Round<'a> {
         EligibilityKey { shape, variant, queue: lane.queue, workspace, preemptible, lacking }
     }
 
-    fn is_blocked(&self, class: &ClassKey, lacking: Vec<NodeId>) -> bool {
+    /// The length from which jobs like those of a class are blocked, if the class is.
+    fn blocked_from(&self, class: &ClassKey, lacking: Vec<NodeId>) -> Option<Length> {
         let failed = self.blocked.get(&self.eligibility(class, lacking));
-        failed.is_some_and(|(limit_ms, span_ms)| {
-            *limit_ms <= class.time_limit_ms && *span_ms <= class.span_ms
-        })
+        failed.copied().filter(|failed| class.length.is_at_least(*failed))
     }
 
     pub(crate) fn block(&mut self, id: JobId, class: &ClassKey) {
         let key = self.eligibility(class, self.lacking(id));
-        self.blocked.insert(key, (class.time_limit_ms, class.span_ms));
+        self.blocked.insert(key, class.length);
     }
 
     /// Counts work against the budget.

@@ -26,6 +26,7 @@ fn kind(gpus: usize, free: impl IntoIterator<Item = FreeKey>) -> NodeKind {
         open.insert(free, ());
     }
     NodeKind {
+        runs: Vec::new(),
         pool: PoolId(0),
         zone: None,
         drain_ms: None,

@@ -71,7 +71,7 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
         let jobs = victims().map(|attempt| &state.jobs[attempt.job]);
         let sizes: Vec<u64> =
             jobs.filter(|it| it.workspace == victim.workspace).map(size).collect();
-        let earlier = sizes.iter().sum::<u64>() - sizes.iter().max().unwrap_or(&0);
+        let earlier = sizes.iter().sum::<u64>() - sizes.iter().min().unwrap_or(&0);
         let borrows = round.running(victim.workspace) - earlier > round.guarantee(victim.workspace);
         require(!is_foreign || borrows, "guarantee_kept", what)?;
     }

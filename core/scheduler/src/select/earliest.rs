@@ -1,5 +1,6 @@
 //! Where and when a task will fit first, given time limits and the holds ahead of it.
 
+use crate::candidates::MinimumFree;
 use crate::free_nodes::takes_tasks;
 use crate::gpus::NodeOffer;
 use crate::hold::{HeldShare, Hold, HoldKind};
@@ -101,20 +102,32 @@ impl<'a> Round<'a> {
         let bounds =
             |kind| (kind, self.cache.timelines.soonest(kind, &option.demands[group]).peekable());
         let mut kinds: Vec<_> = self.kinds_for(request, option, group).map(bounds).collect();
-        let mut exact: BinaryHeap<Reverse<(Moment, NodeId)>> = BinaryHeap::new();
+        let need = MinimumFree::of(&option.demands[group]);
+        // Each node with its moment, or with a lower bound, which is cheaper.
+        let mut found: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
         std::iter::from_fn(move || {
             loop {
                 let heads = kinds.iter_mut().enumerate();
                 let next = heads.filter_map(|(at, (_, nodes))| Some((*nodes.peek()?, at))).min();
-                let next = next.filter(|(bound, _)| exact.peek().is_none_or(|it| *bound < it.0));
-                let Some(((bound, id), at)) = next else { return exact.pop().map(|it| it.0) };
-                kinds[at].1.next();
-                self.spend(1);
-                // A forecast withdraws the nodes of machines that it has not ordered.
-                if self.ledger.kinds[kinds[at].0].members.contains(&id) {
-                    let moment = self.fits_from(request, option, group, id, bound);
-                    exact.extend(moment.map(|moment| Reverse((moment, id))));
+                let next = next.filter(|(bound, _)| found.peek().is_none_or(|it| *bound < it.0.0));
+                if let Some(((bound, id), at)) = next {
+                    kinds[at].1.next();
+                    self.spend(1);
+                    // A forecast withdraws the nodes of machines that it has not ordered.
+                    if self.ledger.kinds[kinds[at].0].members.contains(&id) {
+                        found.push(Reverse((
+                            (bound.max(self.ledger.released_by(id, need)), id),
+                            false,
+                        )));
+                    }
+                    continue;
                 }
+                let Reverse(((moment, id), is_exact)) = found.pop()?;
+                if is_exact {
+                    return Some((moment, id));
+                }
+                let exact = self.fits_from(request, option, group, id, moment);
+                found.extend(exact.map(|moment| Reverse(((moment, id), true))));
             }
         })
     }

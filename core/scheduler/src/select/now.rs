@@ -1,6 +1,7 @@
 //! Gang placement: the best fit in the best pool, whole or not at all.
 
 use super::packing::{self, Fit};
+use super::tightest::DomainNodes;
 use crate::candidates::{Candidates, MinimumFree};
 use crate::free_nodes::takes_tasks;
 use crate::gpus::NodeOffer;
@@ -54,7 +55,7 @@ struct Search<'s> {
     /// Whether nodes count that save copying.
     prefers_locality: bool,
     /// The only nodes to try, in order; none: all, best fit first.
-    nodes: Option<&'s [NodeId]>,
+    nodes: Option<&'s DomainNodes>,
 }
 
 impl PartialGang {
@@ -172,7 +173,8 @@ impl<'a> Round<'a> {
         }
         let hardest = found.groups[request.group_order[0]].len();
         let mut domains = self.tightest_domains(request, search.option, hardest);
-        while let Some((domain, nodes)) = domains.next(self) {
+        let ids: Vec<NodeId> = found.ids().collect();
+        while let Some((domain, nodes)) = domains.next(self, &ids) {
             let level = Some(Level { label: &levels[domain.level], value: &domain.name });
             let close = self.draft(Search { level, nodes: Some(&nodes), ..search });
             if let Some(close) = close.filter(|close| self.may_replace(request, &found, close)) {
@@ -271,7 +273,7 @@ impl<'a> Round<'a> {
         let first = request.preferred.iter().filter(|(id, group)| {
             usize::from(*group) == at && self.is_candidate(*id, request, option, at)
         });
-        let listed = search.nodes.into_iter().flatten().copied();
+        let listed = search.nodes.into_iter().flat_map(DomainNodes::iter);
         let listed = listed.filter(|id| self.is_candidate(*id, request, option, at));
         let all = search.nodes.is_none().then(|| self.candidates(request, option, at));
         let mut candidates =

@@ -2,6 +2,7 @@
 //! empty domains remain for large gangs.
 
 use crate::candidates::MinimumFree;
+use crate::free_nodes::FreeKey;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
 use crate::topology::{Domain, kind_bit};
@@ -24,6 +25,18 @@ pub(super) struct Tightest<'a> {
     ranked: BinaryHeap<Reverse<Ranked<'a>>>,
     need: MinimumFree,
     nodes: usize,
+    /// Whether other groups may use nodes that do not fit the hardest.
+    has_groups: bool,
+}
+
+/// The nodes of a domain. They are sorted as they are read: a gang may need few of thousands.
+pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
+
+impl DomainNodes {
+    pub(super) fn iter(&self) -> impl Iterator<Item = NodeId> {
+        let mut left = self.0.clone();
+        std::iter::from_fn(move || left.pop().map(|Reverse((_, free))| free.node))
+    }
 }
 
 impl<'a> Round<'a> {
@@ -49,35 +62,51 @@ impl<'a> Round<'a> {
                 let (level, name) = (domain.level, &*domain.name);
                 may_fit.then_some(Reverse(Ranked { level, gpu_parts, cpu_milli, name, position }))
             });
-        Tightest { ranked: ranked.collect(), need, nodes }
+        Tightest { ranked: ranked.collect(), need, nodes, has_groups: option.demands.len() > 1 }
     }
 }
 
 impl<'a> Tightest<'a> {
     /// The next domain, with its nodes in an order that spans few domains of the levels below.
-    pub(super) fn next(&mut self, round: &Round<'a>) -> Option<(&'a Domain, Vec<NodeId>)> {
+    /// None if there is no better one than the nodes that were `found` without topology.
+    pub(super) fn next(
+        &mut self,
+        round: &Round<'a>,
+        found: &[NodeId],
+    ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
             let domain = &topology.domains[self.ranked.pop()?.0.position];
-            let members =
-                || domain.members.iter().filter_map(|id| Some(round.ledger.free_on(*id)?.1));
-            let fitting = || members().filter(|free| self.need.fits(free));
-            if fitting().count() < self.nodes {
+            let is_lowest = || {
+                topology.domains.iter().all(|it| it.level >= domain.level || it.members.is_empty())
+            };
+            if found.iter().all(|id| domain.members.contains(id)) && is_lowest() {
+                return None;
+            }
+            let members = domain.members.iter().filter_map(|id| Some(round.ledger.free_on(*id)?.1));
+            let members = members.filter(|free| self.has_groups || self.need.fits(free));
+            let part = |id| topology.domains_of(id)[..domain.level].iter().rev().find_map(|it| *it);
+            let members: Vec<_> = members.map(|free| (part(free.node), free)).collect();
+            let runs = || members.chunk_by(|a, b| a.0 == b.0);
+            let mut sizes: BTreeMap<Option<usize>, usize> = BTreeMap::new();
+            for run in runs() {
+                *sizes.entry(run[0].0).or_default() +=
+                    run.iter().filter(|(_, free)| self.need.fits(free)).count();
+            }
+            if sizes.values().sum::<usize>() < self.nodes {
                 continue;
             }
-            let part = |id| topology.domains_of(id)[..domain.level].iter().rev().find_map(|it| *it);
-            let mut sizes: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-            fitting().for_each(|free| *sizes.entry(part(free.node)).or_default() += 1);
-            let mut nodes: Vec<_> = members().collect();
-            nodes.sort_by_cached_key(|free| {
-                let part = part(free.node);
-                (
-                    Reverse(sizes.get(&part).copied()),
-                    part.map(|at| &topology.domains[at].name),
-                    *free,
-                )
+            let mut parts: Vec<_> = sizes.into_iter().collect();
+            parts.sort_by_key(|(part, size)| {
+                (Reverse(*size), part.map(|at| &topology.domains[at].name))
             });
-            return Some((domain, nodes.iter().map(|free| free.node).collect()));
+            let ranks: BTreeMap<_, usize> = parts.iter().map(|(part, _)| *part).zip(0..).collect();
+            let mut nodes = Vec::with_capacity(members.len());
+            for run in runs() {
+                let rank = ranks[&run[0].0];
+                nodes.extend(run.iter().map(|(_, free)| Reverse((rank, *free))));
+            }
+            return Some((domain, DomainNodes(nodes.into())));
         }
     }
 }

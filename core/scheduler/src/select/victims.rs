@@ -35,6 +35,26 @@ struct Quote {
     group: usize,
 }
 
+/// The victims in one workspace.
+#[derive(Default)]
+struct Taken {
+    sum: Holding,
+    /// By GPU parts and CPUs.
+    each: BTreeMap<(u64, u64, AllocationId), Holding>,
+}
+
+impl Taken {
+    /// What they hold together with one more, without the smallest of its kind. The workspace must
+    /// still borrow without that much, or its smallest victim would reclaim the guarantee.
+    fn all_but_smallest(&self, next: &Holding) -> Holding {
+        let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
+        let mut smaller = self
+            .each
+            .range(key(next.gpu_parts.min(1), 0)..key(next.gpu_parts, next.amounts.cpu_milli));
+        smaller.next().map_or(self.sum, |(_, smallest)| self.sum.plus(next).minus(smallest))
+    }
+}
+
 /// A set of victims that is being tried.
 struct Trial<'t> {
     round: &'t Round<'t>,
@@ -43,7 +63,7 @@ struct Trial<'t> {
     rights: Rights,
     victims: BTreeSet<AllocationId>,
     /// What the victims of each workspace hold.
-    taken: BTreeMap<WorkspaceId, Holding>,
+    taken: BTreeMap<WorkspaceId, Taken>,
     domain: Option<&'t str>,
     /// For each group, the nodes of `domain` that would have room for it.
     fitting: Vec<BTreeSet<NodeId>>,
@@ -210,7 +230,11 @@ impl<'t> Trial<'t> {
     fn may_take(&self, id: AllocationId) -> bool {
         let (round, allocation) = (self.round, &self.round.view.allocations[id]);
         let victim = round.view.jobs[allocation.job].standing();
-        let taken = self.taken.get(&victim.workspace).copied().unwrap_or_default();
+        let taken = self
+            .taken
+            .get(&victim.workspace)
+            .map(|it| it.all_but_smallest(&allocation.holding()))
+            .unwrap_or_default();
         !self.victims.contains(&id)
             && !round.evictions.victims.contains(&id)
             && round.view.preemptible_from_ms(allocation).is_some_and(|ms| ms <= round.now_ms)
@@ -220,10 +244,14 @@ impl<'t> Trial<'t> {
     fn set(&mut self, id: AllocationId, is_victim: bool) {
         let (view, allocation) = (self.round.view, &self.round.view.allocations[id]);
         let taken = self.taken.entry(view.jobs[allocation.job].workspace).or_default();
+        let holding = allocation.holding();
+        let key = (holding.gpu_parts, holding.amounts.cpu_milli, id);
         if is_victim && self.victims.insert(id) {
-            *taken = taken.plus(&allocation.holding());
+            taken.sum = taken.sum.plus(&holding);
+            taken.each.insert(key, holding);
         } else if !is_victim && self.victims.remove(&id) {
-            *taken = taken.minus(&allocation.holding());
+            taken.sum = taken.sum.minus(&holding);
+            taken.each.remove(&key);
         }
     }
 
