@@ -142,7 +142,7 @@ fn only_children_in_the_same_gang_are_admitted() {
     for stranger in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         assert_eq!(admit(&peer(stranger), now_ms, 1, &here), Err(Refused::NoNode(stranger)));
     }
-    assert_eq!(admit(&node(11), now_ms + LIFE_MS, 1, &here), Err(Refused::Expired));
+    assert_eq!(admit(&node(11), wall_ms() + LIFE_MS, 1, &here), Err(Refused::Expired));
 }
 
 #[test]
