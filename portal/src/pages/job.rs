@@ -66,8 +66,9 @@ async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
     let (warnings, lines): (Vec<_>, Vec<_>) =
         text.lines().partition(|it| it.starts_with("  - warning: "));
     viewer.add_warnings(warnings.iter().map(|it| it.replacen("  - warning: ", "", 1)));
-    let needs_task =
-        job.state() == v1::JobState::Queued || job.counts.is_some_and(|it| it.failed > 0);
+    let needs_task = job.state() == v1::JobState::Queued
+        || job.counts.is_some_and(|it| it.failed > 0)
+        || text.contains("\nestimated start: ");
     html! {
         @if let Some(whole) = &whole {
             p.lead { (whole) }

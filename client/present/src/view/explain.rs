@@ -119,7 +119,12 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
     }
     if let Some(deadline) = progress.deadline_cluster_ms {
         let left = text::duration(deadline.saturating_sub(now.cluster_ms));
-        let _ = writeln!(out, "  {left} left until its time limit");
+        let limit = if progress.state() == v1::AttemptState::Preparing {
+            "preparation timeout"
+        } else {
+            "time limit"
+        };
+        let _ = writeln!(out, "  {left} left until its {limit}");
     }
     out.extend(progress.unheard.as_ref().map(super::isolation::unheard));
     let waits = progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);

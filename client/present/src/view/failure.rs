@@ -281,6 +281,9 @@ impl Failure {
             (ExitCause::Cancelled, _) if is_aborted => {
                 "see which tasks failed: yard show, yard why; or raise array.max_failures"
             }
+            (ExitCause::Suspended, _) if is_retried => {
+                "yard release if the job is held, or yard resume if it is suspended"
+            }
             (_, Fault::Request) => "nothing: the job was stopped on request",
         }
     }

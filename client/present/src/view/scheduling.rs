@@ -156,6 +156,7 @@ pub fn reservations(all: &[v1::Reservation], time: impl Fn(u64) -> String) -> Li
 /// Missing nodes, and jobs that a reservation will stop.
 pub fn reservation_warnings(one: &v1::Reservation) -> impl Iterator<Item = String> {
     let (name, nodes, wanted) = (&one.name, one.nodes.len(), one.nodes_requested as usize);
+    let name = if name.is_empty() { "of another workspace" } else { name };
     let jobs = some_of(&one.conflicting_job_ids);
     let short = format!("reservation {name} has only {nodes} of {wanted} nodes");
     let stops = format!("reservation {name} preempts these jobs if they run at its start: {jobs}");

@@ -47,7 +47,7 @@ pub(super) fn lines(start: &v1::StartEstimate) -> String {
         (StartBasis::NoTimeLimit, _) => {
             "unknown; it waits for nodes or for jobs without a time limit".into()
         }
-        _ => "unknown; the jobs ahead have no known end".into(),
+        _ => "unknown until the jobs ahead have started".into(),
     };
     let mut out = format!("estimated start: {when}\n");
     if !start.nodes.is_empty() {

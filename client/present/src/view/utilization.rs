@@ -18,13 +18,18 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
         |all: Vec<f64>| (!all.is_empty()).then(|| all.iter().sum::<f64>() / all.len() as f64);
     let (cpus, gpu_percent) = (mean(values("system/cpus")), mean(values("system/gpu_percent")));
     let memory = values("system/memory_bytes").into_iter().map(|bytes| bytes as u64).max();
-    let (amounts, gpus) = (share.amounts.unwrap_or_default(), share.gpu_uuids.len() as u64);
+    // The GPUs of a finished attempt are not known, nor are the amounts on a removed node.
+    let (amounts, gpus) =
+        (share.amounts, Some(share.gpu_uuids.len() as u64).filter(|gpus| *gpus > 0));
+    let of =
+        |requested: Option<String>| requested.map_or_else(String::new, |it| format!(" of {it}"));
+    let of_gpus = gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));
+    let of_cpus = of(amounts.map(|it| text::cpus(it.cpu_milli)));
+    let of_memory = of(amounts.map(|it| text::bytes(it.memory_bytes)));
     let parts = [
-        gpu_percent.map(|percent| format!("{percent:.0}% of {}", text::count(gpus, "GPU"))),
-        cpus.map(|used| format!("{used:.2} of {} CPUs", text::cpus(amounts.cpu_milli))),
-        memory.map(|used| {
-            format!("at most {} of {} memory", text::bytes(used), text::bytes(amounts.memory_bytes))
-        }),
+        gpu_percent.map(|percent| format!("{percent:.0}% of {of_gpus}")),
+        cpus.map(|used| format!("{used:.2}{of_cpus} CPUs")),
+        memory.map(|used| format!("at most {}{of_memory} memory", text::bytes(used))),
     ];
     let parts = super::start::some_of(parts.into_iter().flatten());
     if parts.is_empty() {
@@ -34,9 +39,9 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
     item.row.value["utilization"] = json!({
         "requested_gpus": gpus,
         "gpu_percent": gpu_percent,
-        "requested_cpus": amounts.cpu_milli as f64 / 1e3,
+        "requested_cpus": amounts.map(|it| it.cpu_milli as f64 / 1e3),
         "cpus": cpus,
-        "requested_memory_bytes": amounts.memory_bytes,
+        "requested_memory_bytes": amounts.map(|it| it.memory_bytes),
         "memory_bytes": memory,
     });
 }

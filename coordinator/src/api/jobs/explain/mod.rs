@@ -28,6 +28,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::{AssignmentState, AttemptState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
+use yard_core::fit::Demand;
 use yard_core::stall::{Outliers, outliers};
 use yard_core::state::{Allocation, Job, Phase, State, TaskStatus};
 use yard_present::view::{progress, search};
@@ -366,7 +367,11 @@ pub(crate) fn ended_attempts(
     let mut found = Vec::new();
     for end in &kept.ends {
         let shares = kept.shares.iter().map(|(node, at)| {
+            let requested = group(*at).zip(state.nodes.get(*node)).map(|(group, node)| {
+                Demand::of(&job.plan.shape, group, &state.pools[node.pool]).amounts_on(node)
+            });
             let mut share = v1::AttemptShare {
+                amounts: requested.as_ref().map(Into::into),
                 node: kept.names.of(state, *node),
                 node_id: node.0,
                 group: group(*at).map_or_else(String::new, |group| group.name.to_string()),
