@@ -43,8 +43,7 @@ pub struct ProcessStat {
 /// The facts of a process; none if there is no such process.
 #[must_use]
 pub fn stat(pid: i32) -> Option<ProcessStat> {
-    let bytes = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_kernel_file(format!("/proc/{pid}/stat")).ok()?;
     // The name, in parentheses, may hold anything.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
@@ -144,12 +143,19 @@ pub fn descendants(of: i32) -> Vec<i32> {
 
 /// Direct children of a process of one thread, zombies too.
 pub fn children(of: i32) -> Vec<i32> {
-    let list = std::fs::read_to_string(format!("/proc/{of}/task/{of}/children"));
+    let list = read_kernel_file(format!("/proc/{of}/task/{of}/children"));
     match list {
         Ok(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
         // A kernel without that file.
         Err(_) => all().iter().filter(|(_, stat)| stat.parent == of).map(|(pid, _)| *pid).collect(),
     }
+}
+
+/// Reads a file of `/proc` or a cgroup. They report no size, so `fs::read` would take many calls.
+pub(crate) fn read_kernel_file(path: impl AsRef<Path>) -> std::io::Result<String> {
+    let mut bytes = Vec::with_capacity(1_024);
+    std::fs::File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Sends a signal by its number; a process that is gone already does not matter.

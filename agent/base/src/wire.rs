@@ -2,8 +2,10 @@
 
 use crate::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 use minicbor::{Decode, Encode};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixListener;
 use std::os::unix::net::UnixStream;
 use thiserror::Error;
 
@@ -183,6 +185,16 @@ pub fn is_trusted(stream: &UnixStream, also: Option<u32>) -> bool {
         Ok(peer) => peer.uid() == 0 || peer.uid() == own || Some(peer.uid()) == also,
         Err(_) => false,
     }
+}
+
+/// The next waiting connection. Polls first: `accept` creates a socket even if none is waiting.
+#[must_use]
+pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
+    let mut fds = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
+    if poll(&mut fds, PollTimeout::ZERO) == Ok(0) {
+        return None;
+    }
+    listener.accept().ok().map(|(stream, _)| stream)
 }
 
 /// The path of a socket in a directory, short enough for an address of any length of directory.

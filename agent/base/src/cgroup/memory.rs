@@ -57,7 +57,7 @@ impl Group {
     /// What the kernel did to the group for lack of memory until now.
     #[must_use]
     pub fn out_of_memory(&self) -> OutOfMemory {
-        let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+        let read = |path: PathBuf| crate::process::read_kernel_file(path).unwrap_or_default();
         if let Some(events) = self.v2().map(|at| at.join("memory.events")).filter(|at| at.exists())
         {
             let events = read(events);
@@ -66,6 +66,9 @@ impl Group {
         }
         let Some(at) = self.controller("memory") else { return OutOfMemory::default() };
         let kills = field(&read(at.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
+        if kills == 0 {
+            return OutOfMemory::default();
+        }
         // Version 1 has no such count (`memory.failcnt` stays 0 with newer kernels), but it knows
         // the most that there ever was. In doubt it is the group's own limit.
         let bytes = |file: &str| field(&read(at.join(file)), "").unwrap_or(0);

@@ -371,7 +371,7 @@ impl Group {
     #[must_use]
     pub fn members(&self) -> Vec<i32> {
         let Some(at) = self.directories().next() else { return Vec::new() };
-        let text = fs::read_to_string(at.join("cgroup.procs")).unwrap_or_default();
+        let text = crate::process::read_kernel_file(at.join("cgroup.procs")).unwrap_or_default();
         // A shim is in the groups of version 1 itself.
         let own = std::process::id() as i32;
         text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != own).collect()

@@ -110,7 +110,7 @@ impl ExecSessions {
 
     fn accept(&mut self) {
         let Some(listener) = &self.listener else { return };
-        while let Ok((stream, _)) = listener.accept() {
+        while let Some(stream) = yard_agent_base::wire::accept(listener) {
             let is_welcome = is_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
             if is_welcome && self.list.len() < EXEC_SESSIONS_MAX {
                 self.list.push(ExecSession::AwaitsFiles(stream));

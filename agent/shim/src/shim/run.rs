@@ -336,7 +336,7 @@ impl Shim {
     /// Takes agents in that want to speak. A new one replaces the old: what the old one has said
     /// is heard first, so that nothing of it arrives after the new one was told the state.
     pub(super) fn accept_agents(&mut self) -> Result<(), ShimError> {
-        while let Ok((stream, _)) = self.listener.accept() {
+        while let Some(stream) = yard_agent_base::wire::accept(&self.listener) {
             if !yard_agent_base::wire::is_trusted(&stream, None) {
                 continue;
             }

@@ -53,9 +53,9 @@ impl Socket {
                 let _ = stream.write(format!("error: {problem}\n").as_bytes());
             }
         };
-        let accepted = self.listener.accept().ok();
+        let accepted = yard_agent_base::wire::accept(&self.listener);
         let (mut is_busy, mut total) = (accepted.is_some(), 0);
-        if let Some((stream, _)) = accepted.filter(|(it, _)| it.set_nonblocking(true).is_ok()) {
+        if let Some(stream) = accepted.filter(|it| it.set_nonblocking(true).is_ok()) {
             if self.clients.len() < METRIC_CLIENTS_MAX {
                 self.clients.push_back(Client { stream, lines: Lines::default(), unranked: None });
             } else {
