@@ -51,6 +51,16 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// `yard submit` runs in loops, so it does not build the parsers of all other commands. Errors and
+/// help come from the complete parser.
+#[derive(Parser)]
+struct SubmitOnly {
+    #[command(flatten)]
+    global: Global,
+    #[command(flatten)]
+    submit: SubmitArgs,
+}
+
 impl Cli {
     /// Parses the arguments. `-V` prints `version`, and `--version` prints `long_version`.
     ///
@@ -62,6 +72,11 @@ impl Cli {
         words: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
         let words = typos::with_flag_dashes(words);
+        if words.get(1).is_some_and(|name| name == "submit")
+            && let Ok(SubmitOnly { global, submit }) = SubmitOnly::try_parse_from(&words[1..])
+        {
+            return Ok(Cli { global, command: Command::Submit(submit) });
+        }
         let parse = |command: clap::Command| {
             command.version(version).long_version(long_version).try_get_matches_from(&words)
         };
@@ -324,6 +339,18 @@ mod tests {
     #[test]
     fn the_tree_is_consistent() {
         command().debug_assert();
+    }
+
+    #[test]
+    fn both_parsers_of_submit_agree() {
+        for line in [
+            "yard submit -o json --wait -- true -o x",
+            "yard submit a.yaml --context b",
+            "yard submit",
+        ] {
+            let short = Cli::of("1", "1", line.split(' ').map(OsString::from));
+            assert_eq!(format!("{:?}", short.ok()), format!("{:?}", parse(line).ok()), "{line}");
+        }
     }
 
     #[test]
