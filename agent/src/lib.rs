@@ -29,6 +29,7 @@
 //! - `file_server` serves directories of this node to other nodes (docs/adr/0043).
 //! - `cluster` holds the addresses of the coordinators and connects to them.
 //! - [`accounts`] creates the Unix accounts of jobs; `shutdown` detects a shutdown of the node.
+//! - [`simulated`] agents put the load of a large fleet on real coordinators.
 //! - `fatal`: the errors that stop the agent.
 //! - `limits`: the limits that this crate enforces.
 //!
@@ -53,6 +54,7 @@ pub mod service;
 mod session;
 pub mod setup;
 mod shutdown;
+pub mod simulated;
 mod staging;
 mod subprograms;
 mod trees;

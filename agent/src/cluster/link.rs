@@ -1,5 +1,5 @@
-//! Connections to members. Each purpose has its own: renewals to every member, the control stream,
-//! one for each question about logs and files, and a short one for everything else.
+//! Opens connections to coordinators: the standing ones, one for each request for logs and files,
+//! and a short one for everything else.
 //!
 //! An agent that does not reach a member, and does reach another one, has its connections to the
 //! first carried by the second.
@@ -82,12 +82,11 @@ pub(crate) fn client(
 /// none. Who is at its end is proved as on one of its own.
 pub(crate) fn client_through(
     address: &str,
-    through: &str,
+    carrier: Client,
     to: Option<MemberId>,
     tls: &Arc<ClientTls>,
     expect: Expect,
 ) -> Result<Client, ConnectError> {
-    let carrier = client(through, tls, Expect::Any(PrincipalKind::Member))?;
     let dial = move |_host, _port| {
         let mut carrier = carrier.clone();
         async move {
@@ -115,7 +114,10 @@ pub(crate) fn client_by(
 ) -> Result<Client, ConnectError> {
     let expect = Expect::Only(Principal::Member(member));
     match by {
-        Some(through) => client_through(address, through, Some(member), tls, expect),
+        Some(through) => {
+            let carrier = client(through, tls, Expect::Any(PrincipalKind::Member))?;
+            client_through(address, carrier, Some(member), tls, expect)
+        }
         None => client(address, tls, expect),
     }
 }

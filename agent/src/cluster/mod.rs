@@ -1,10 +1,12 @@
 //! How this node reaches the coordinators: their addresses, connections to them, and the calls that
 //! any of them can answer.
 
+pub(crate) mod connections;
 pub(crate) mod link;
 pub(crate) mod maintenance;
 pub(crate) mod roster;
 
+use connections::Connections;
 use roster::Rosters;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +20,9 @@ pub(crate) struct Cluster {
     pub(crate) node: String,
     pub(crate) tls: Arc<ClientTls>,
     pub(crate) rosters: Rosters,
+    pub(crate) connections: Arc<Connections>,
+    /// The lease duration of the node's pool, according to the leader; 0: not known yet.
+    pub(crate) lease_ms: watch::Sender<u64>,
     /// The connection of the control stream, while that is open.
     pub(crate) control: watch::Sender<Option<link::Client>>,
     /// The addresses of coordinators that do not answer lease renewals.
@@ -25,6 +30,32 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    pub(crate) fn new(
+        node: String,
+        tls: Arc<ClientTls>,
+        rosters: Rosters,
+        certificate: watch::Receiver<u64>,
+    ) -> Arc<Cluster> {
+        let connections = Connections::new(tls.clone(), certificate, rosters.watch());
+        let (control, unreached) = (watch::Sender::new(None), connections.unreached.subscribe());
+        Arc::new(Cluster {
+            node,
+            tls,
+            rosters,
+            connections,
+            lease_ms: watch::Sender::new(0),
+            control,
+            unreached,
+        })
+    }
+
+    /// Coordinators before 0.9.0 send 0 with a pong.
+    pub(crate) fn learn_lease(&self, lease_ms: u64) {
+        if lease_ms > 0 {
+            self.lease_ms.send_replace(lease_ms);
+        }
+    }
+
     /// Where the member is that carries connections to the one at this address; none: that one is
     /// reached directly, or nobody is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {

@@ -15,7 +15,7 @@ use crate::peers::{Arbiter, Links, Listener};
 use crate::pool_images::PoolImages;
 use crate::session::certificate::Renewer;
 use crate::session::health::{Findings, Observer, conditions_of, judged, with_setup};
-use crate::session::lease::{LeaseRenewer, NewLease, times_of};
+use crate::session::lease::{LeaseRenewer, times_of};
 use crate::session::metrics;
 use crate::session::node_facts::{self, MachineInfo};
 use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
@@ -23,7 +23,6 @@ use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
 use crate::staging;
 use crate::trees::Trees;
 use crate::volume_health::{self, VolumeStatus, Volumes, Watcher};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -34,6 +33,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::{cache, process};
 use yard_agent_data::path_checks::PathChecker;
 use yard_agent_shim::samples::Samples;
+use yard_common::id::LeaseId;
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_core::agent::{AssignmentId, Lease};
 use yard_core::command::PathResult;
@@ -86,7 +86,13 @@ impl Service {
 
         // Before anything else: ranks may be in the last seconds of their lease.
         let leader_relay = watch::Sender::new(None);
-        let lease = startup.spawn_lease_renewal(&rosters, leader_relay.subscribe())?;
+        let cluster = Cluster::new(
+            startup.node.name.clone(),
+            startup.tls.clone(),
+            rosters,
+            startup.certificates.subscribe(),
+        );
+        let lease = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
 
         let self_check = watch::Sender::new(startup.node_files.asked()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
@@ -102,13 +108,7 @@ impl Service {
         let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
         let shared = Arc::new(Shared {
             name: startup.node.name.clone(),
-            cluster: Arc::new(Cluster {
-                node: startup.node.name.clone(),
-                tls: startup.tls.clone(),
-                rosters,
-                control: watch::Sender::new(None),
-                unreached: lease.unreached,
-            }),
+            cluster,
             driver: startup.driver.clone(),
             paths,
             program: options.program.clone(),
@@ -203,9 +203,7 @@ struct Inspection {
 /// How other tasks reach the one that renews the lease.
 struct LeaseHandles {
     held: watch::Receiver<Lease>,
-    new_leases: mpsc::Sender<NewLease>,
-    /// The addresses of coordinators that do not answer renewals.
-    unreached: watch::Receiver<BTreeSet<String>>,
+    new_leases: mpsc::Sender<LeaseId>,
     arbiter: Arbiter,
 }
 
@@ -237,33 +235,28 @@ impl Startup {
     /// Renews the lease, and forwards its deadlines to the driver.
     fn spawn_lease_renewal(
         &mut self,
-        rosters: &Rosters,
+        cluster: &Arc<Cluster>,
         leader_relay: watch::Receiver<Option<LeaderRelay>>,
     ) -> Result<LeaseHandles, ServiceError> {
         let fence = self.driver.found_fence();
         let stored = self.node_files.lease()?.map(|file| file.lease_at(fence));
         let lease = stored.unwrap_or(self.node.lease);
         let (held_sender, held) = watch::channel(not_held(lease));
-        let (unreached_sender, unreached) = watch::channel(BTreeSet::new());
         let arbiter = Arbiter::load(self.node_files.clone(), held.clone())?;
         let (new_leases, queue) = mpsc::channel(1);
         let renewer = LeaseRenewer {
             holder: LeaseHolder::new(self.node.node, lease, times_of(self.node.lease_ms)),
-            tls: self.tls.clone(),
+            cluster: cluster.clone(),
             terms: arbiter.watch(),
-            roster: rosters.watch(),
-            seeds: rosters.seeds().to_vec(),
-            certificate: self.certificates.subscribe(),
             leader_relay,
             new_leases: queue,
             held: held_sender,
-            unreached: unreached_sender,
         };
         let stop = self.tasks.token();
         self.tasks.spawn("renewals", renewer.run(stop.clone()));
         let forwarding = forward_deadlines(self.driver.clone(), held.clone(), stop);
         self.spawn_fallible("deadlines", forwarding);
-        Ok(LeaseHandles { held, new_leases, unreached, arbiter })
+        Ok(LeaseHandles { held, new_leases, arbiter })
     }
 
     /// The port for other agents, or why there is none; 0: no port is needed.

@@ -4,12 +4,13 @@
 use super::Shared;
 use super::data::DataCalls;
 use super::stream::{self, StreamError};
+use crate::cluster::Cluster;
 use crate::cluster::link::Route;
 use crate::fatal::Fatal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
@@ -117,32 +118,48 @@ fn lived(backoff: &mut Backoff, life: Duration) {
 /// # Errors
 /// What the agent cannot go on after.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
-    let mut calls = DataCalls::new(shared.clone());
+    let mut node = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        fatal = keep(&shared, &mut calls) => Err(fatal),
+        fatal = keep(&shared.cluster, &mut node) => Err(fatal),
     };
-    calls.stop().await;
+    node.calls.stop().await;
     // The driver may be the one that has ended.
     let _ = shared.driver.disconnected().await;
     result
 }
 
-async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
+/// The agent's end of control streams.
+pub(crate) trait StreamHandler {
+    /// Serves one stream until it ends. Sets `welcomed` when a leader accepts it.
+    async fn serve(&mut self, route: &Route, welcomed: &mut Option<Instant>) -> StreamError;
+}
+
+struct Node<'a> {
+    shared: &'a Arc<Shared>,
+    calls: DataCalls,
+}
+
+impl StreamHandler for Node<'_> {
+    async fn serve(&mut self, route: &Route, welcomed: &mut Option<Instant>) -> StreamError {
+        let error = stream::serve(self.shared, &mut self.calls, route, welcomed).await;
+        self.shared.driver.disconnected().await.map_or(Fatal::Driver.into(), |()| error)
+    }
+}
+
+/// Opens one stream after another, each to the coordinator that is most likely the leader.
+pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
     let mut candidates = Candidates::default();
     let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
     loop {
-        let addresses = shared.cluster.rosters.addresses();
-        let next = candidates.next(&addresses, &shared.cluster.unreached.borrow());
+        let addresses = cluster.rosters.addresses();
+        let next = candidates.next(&addresses, &cluster.unreached.borrow());
         let Some(route) = next else {
             sleep(backoff.next(rand::random())).await;
             continue;
         };
         let mut welcomed = None;
-        let error = stream::serve(shared, calls, &route, &mut welcomed).await;
-        if shared.driver.disconnected().await.is_err() {
-            return Fatal::Driver;
-        }
+        let error = handler.serve(&route, &mut welcomed).await;
         if let Some(since) = welcomed {
             lived(&mut backoff, since.elapsed());
             let silent = matches!(error, StreamError::Silent);
@@ -158,10 +175,13 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
                     reason = goodbye.reason,
                     "the coordinator closed the control stream"
                 );
-                let rosters = &shared.cluster.rosters;
+                let rosters = &cluster.rosters;
                 let leader = goodbye.leader.map(|leader| rosters.reachable(&leader.address));
-                let unreached = shared.cluster.unreached.borrow().clone();
+                let unreached = cluster.unreached.borrow().clone();
                 if leader.is_some_and(|leader| candidates.hint(leader, route, &unreached)) {
+                    if welcomed.is_some() {
+                        sleep(cluster.connections.stagger()).await;
+                    }
                     continue;
                 }
             }
@@ -185,7 +205,7 @@ async fn keep(shared: &Arc<Shared>, calls: &mut DataCalls) -> Fatal {
                 }
             }
         }
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next(rand::random()) + cluster.connections.stagger()).await;
     }
 }
 

@@ -9,29 +9,27 @@
 //! other, whatever it says. Deadlines go to the driver when they change, the newest one at once.
 
 use super::lease_connection::{LeaseConnection, MemberAddress};
-use crate::cluster::link;
-use crate::cluster::roster::Roster;
+use crate::cluster::{Cluster, link};
 use crate::peers;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_core::agent::Lease;
 use yard_core::lease::{Ack, LeaseTimes, Poll, Refusal, Renewal, Terms};
 use yard_lease::LeaseHolder;
+use yard_lease::heartbeat::{self, INTERVAL_MS_MIN};
 use yard_runtime::shutdown::{CancellationToken, Tasks};
-use yard_runtime::tls::ClientTls;
 
 /// How long a kill may take to reach the last process, as in the default times.
 const KILL_MS: u64 = 200;
-/// The longest time between two renewals. A node that is silent for a second is suspect and gets no
-/// gang, however long its lease is.
-const RENEW_MAX_MS: u64 = 500;
+/// When a lease that a coordinator refused as too long is tried again.
+const TOO_LONG_RETRY: Duration = Duration::from_secs(60);
 /// How long the tasks of members may take to end.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -44,39 +42,27 @@ pub(crate) fn times_of(lease_ms: u64) -> LeaseTimes {
     })
 }
 
-/// The node goes over to another lease.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NewLease {
-    pub(crate) lease: LeaseId,
-    pub(crate) times: LeaseTimes,
-}
-
 /// What a member said to a renewal.
 #[derive(Debug)]
 pub(super) struct RenewalAnswer {
     pub(super) member: MemberId,
     pub(super) answer: Result<Ack, Refusal>,
+    /// The heartbeat interval that it proposes.
+    pub(super) interval_ms: u64,
 }
 
 /// Renews the lease.
 #[derive(Debug)]
 pub(crate) struct LeaseRenewer {
     pub(crate) holder: LeaseHolder,
-    pub(crate) tls: Arc<ClientTls>,
+    pub(crate) cluster: Arc<Cluster>,
     /// Whom it asks while it has no lease, and its fence.
     pub(crate) terms: watch::Receiver<Option<Terms>>,
-    pub(crate) roster: watch::Receiver<Roster>,
-    /// Where members may be as well: a cluster that has moved may not know yet where it is.
-    pub(crate) seeds: Vec<String>,
-    /// Raised with each new certificate: connections are made anew.
-    pub(crate) certificate: watch::Receiver<u64>,
     /// The way to the leader, while that is not reached directly.
     pub(crate) leader_relay: watch::Receiver<Option<link::LeaderRelay>>,
-    pub(crate) new_leases: mpsc::Receiver<NewLease>,
+    pub(crate) new_leases: mpsc::Receiver<LeaseId>,
     /// What the holder has reached.
     pub(crate) held: watch::Sender<Lease>,
-    /// Where the members are that did not answer directly when they were asked last.
-    pub(crate) unreached: watch::Sender<BTreeSet<String>>,
 }
 
 /// The task of one member.
@@ -84,6 +70,19 @@ pub(crate) struct LeaseRenewer {
 struct MemberTask {
     address: String,
     stop: CancellationToken,
+    /// The heartbeat interval that it proposed last.
+    interval_ms: Option<u64>,
+    /// The longest lease that it grants, and until when that is assumed.
+    longest: Option<(u64, Instant)>,
+}
+
+impl MemberTask {
+    fn on_answer(&mut self, said: &RenewalAnswer) {
+        self.interval_ms = Some(said.interval_ms);
+        if let Err(Refusal::TooLong { longest_ms }) = said.answer {
+            self.longest = Some((longest_ms, Instant::now() + TOO_LONG_RETRY));
+        }
+    }
 }
 
 /// Polls of the node's arbiters.
@@ -103,34 +102,40 @@ impl LeaseRenewer {
         let renewals = watch::Sender::new(self.holder.renewal(boot_ms()));
         let (answers, mut said) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tasks = Tasks::new(stop.child_token());
-        let mut members = BTreeMap::new();
-        let mut ticks = ticks(&self.holder.times());
+        let mut members: BTreeMap<MemberId, MemberTask> = BTreeMap::new();
+        let (mut due, mut roster) = (Instant::now(), self.cluster.rosters.watch());
         // Members mostly answer the first renewal.
-        let mut polls = Polls { next_ms: boot_ms() + RENEW_MAX_MS, ..Polls::default() };
+        let mut polls = Polls { next_ms: boot_ms() + INTERVAL_MS_MIN, ..Polls::default() };
         self.terms.mark_changed();
         self.sync_members(&mut members, &mut tasks, &renewals, &answers);
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                _ = ticks.tick() => {
+                () = sleep_until(due) => {
+                    self.holder.set_times(self.times(&members), boot_ms());
+                    due = Instant::now() + self.choose_interval(&members);
                     renewals.send_replace(self.holder.renewal(boot_ms()));
                     self.poll(&mut polls);
                 }
                 Some(new_lease) = self.new_leases.recv() => {
-                    self.holder.succeed(new_lease.lease, new_lease.times);
+                    self.holder.succeed(new_lease, self.times(&members));
                     self.publish();
-                    if self.holder.lease() == new_lease.lease {
-                        ticks = self::ticks(&new_lease.times);
+                    if self.holder.lease() == new_lease {
+                        due = Instant::now();
                     }
                 }
-                Some(said) = said.recv() => self.on_answer(said),
+                Some(said) = said.recv() => {
+                    let task = members.entry(said.member);
+                    task.and_modify(|task| task.on_answer(&said));
+                    self.on_answer(said);
+                }
                 Some(Ok(won)) = polls.open.join_next() => self.on_poll(won, &mut polls),
                 Ok(()) = self.terms.changed() => {
                     self.terms.borrow_and_update().iter().for_each(|new| self.holder.on_terms(new));
                     self.publish();
                 }
-                changed = self.roster.changed() => {
+                changed = roster.changed() => {
                     if changed.is_err() {
                         break;
                     }
@@ -154,6 +159,34 @@ impl LeaseRenewer {
         }
     }
 
+    /// The pool's lease, as far as all coordinators grant it.
+    fn times(&self, members: &BTreeMap<MemberId, MemberTask>) -> LeaseTimes {
+        let wanted_ms = Some(*self.cluster.lease_ms.borrow()).filter(|ms| *ms > 0);
+        let limits = members
+            .values()
+            .filter_map(|task| task.longest)
+            .filter(|(_, until)| *until > Instant::now());
+        times_of(
+            limits
+                .map(|(ms, _)| ms)
+                .fold(wanted_ms.unwrap_or(self.holder.times().lease_ms()), u64::min),
+        )
+    }
+
+    /// Publishes the heartbeat interval, and returns the time until the next renewal.
+    fn choose_interval(&self, members: &BTreeMap<MemberId, MemberTask>) -> Duration {
+        let times = self.holder.times();
+        let proposed_ms = members.values().filter_map(|task| task.interval_ms).min().unwrap_or(0);
+        let interval_ms = heartbeat::within_lease_ms(proposed_ms, times.lease_ms());
+        let before_ms = self.cluster.connections.interval_ms.send_replace(interval_ms);
+        Duration::from_millis(match interval_ms {
+            INTERVAL_MS_MIN => times.renew_ms().min(INTERVAL_MS_MIN),
+            // Nodes that switch together must not renew together.
+            _ if interval_ms != before_ms => rand::random_range(0..=interval_ms),
+            _ => interval_ms,
+        })
+    }
+
     /// Sees to it that each member of the list has its task, and nobody else.
     fn sync_members(
         &mut self,
@@ -162,16 +195,18 @@ impl LeaseRenewer {
         renewals: &watch::Sender<Renewal>,
         answers: &mpsc::Sender<RenewalAnswer>,
     ) {
-        let roster = self.roster.borrow_and_update().clone();
+        let roster = self.cluster.connections.roster.borrow().clone();
         members.retain(|id, task| {
             let stays = roster.members.iter().any(|(m, at)| m == id && *at == task.address);
             if !stays {
                 task.stop.cancel();
+                self.cluster.connections.discard(*id);
             }
             stays
         });
         let is_news = |seed: &&String| !roster.members.iter().any(|(_, at)| at == *seed);
-        let seeds: Vec<String> = self.seeds.iter().filter(is_news).cloned().collect();
+        let seeds: Vec<String> =
+            self.cluster.rosters.seeds().iter().filter(is_news).cloned().collect();
         for (member, address) in roster.members {
             if members.contains_key(&member) {
                 continue;
@@ -185,7 +220,7 @@ impl LeaseRenewer {
                 LeaseConnection::new(self, member, member_address, renewals, answers.clone())
             };
             tasks.spawn("lease renewal", connection.run(stop.clone()));
-            members.insert(member, MemberTask { address, stop });
+            members.insert(member, MemberTask { address, stop, interval_ms: None, longest: None });
         }
     }
 
@@ -221,7 +256,7 @@ impl LeaseRenewer {
         let terms = terms.as_ref().filter(|terms| !terms.arbiters.is_empty());
         if let Some(terms) = terms.filter(|_| now_ms >= polls.next_ms) {
             polls.next_ms = now_ms + self.holder.times().poll_ms();
-            polls.open.spawn(peers::poll(&self.tls, terms, self.holder.lease()));
+            polls.open.spawn(peers::poll(&self.cluster.tls, terms, self.holder.lease()));
         }
     }
 
@@ -255,11 +290,4 @@ impl LeaseRenewer {
             changed
         });
     }
-}
-
-fn ticks(times: &LeaseTimes) -> tokio::time::Interval {
-    let mut ticks = interval(Duration::from_millis(times.renew_ms().min(RENEW_MAX_MS)));
-    // After a pause of the machine one renewal is as good as the many that were missed.
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks
 }

@@ -1,10 +1,10 @@
-//! Renewals with one member, on a connection of its own: the direct one, or one that another member
+//! Renewals with one member, on its standing connection, or on one that another member
 //! carries, where this one is not reached directly.
 
 use super::lease::{LeaseRenewer, RenewalAnswer};
+use super::renewal_call::RenewalCall;
+use crate::cluster::connections::Connections;
 use crate::cluster::link::{self, LeaderRelay, Route};
-use crate::cluster::roster::Roster;
-use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,13 @@ use yard_core::lease::{Ack, Refusal, Renewal};
 use yard_proto::internal::RenewRequest;
 use yard_proto::internal::renew_response::Answer;
 use yard_runtime::backoff::Backoff;
+use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::ClientTls;
+use yard_runtime::tls::Expect;
 
-/// How long a member may take to answer. It is far below a lease, so that a connection that hangs
-/// is replaced while the lease still lives.
-const ANSWER: Duration = Duration::from_millis(1_000);
+/// For how many heartbeat intervals a response is awaited. That is less than a lease, so a
+/// connection that hangs is replaced before the lease expires.
+const ANSWER_INTERVALS: u32 = 2;
 /// How soon a member is asked again that is busy with a change of the membership.
 const UNSETTLED: Duration = Duration::from_millis(50);
 /// What hits several members at once is noticed by all connections within this time.
@@ -65,17 +66,15 @@ impl MemberAddress {
 pub(super) struct LeaseConnection {
     member: MemberId,
     member_address: MemberAddress,
-    tls: Arc<ClientTls>,
+    connections: Arc<Connections>,
     renewals: watch::Receiver<Renewal>,
     certificate: watch::Receiver<u64>,
-    roster: watch::Receiver<Roster>,
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
-    unreached: watch::Sender<BTreeSet<String>>,
     answers: mpsc::Sender<RenewalAnswer>,
     fallback: RelayFallback,
     /// Where the member is that carries the connection of the client; none: it is a direct one.
     by: Option<String>,
-    client: Option<link::Client>,
+    client: Option<RenewalCall>,
     /// Whether the last renewal was answered; none before the first.
     answered: Option<bool>,
 }
@@ -85,8 +84,8 @@ pub(super) struct LeaseConnection {
 enum RenewError {
     #[error("invalid coordinator address")]
     Address(#[from] yard_runtime::tls::ConnectError),
-    #[error("no response within {} ms", ANSWER.as_millis())]
-    Late,
+    #[error("no response within {} ms", .0.as_millis())]
+    Late(Duration),
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     #[error("cannot read the response: {0}")]
@@ -144,12 +143,10 @@ impl LeaseConnection {
         LeaseConnection {
             member,
             member_address,
-            tls: renewer.tls.clone(),
+            connections: renewer.cluster.connections.clone(),
             renewals,
-            certificate: renewer.certificate.clone(),
-            roster: renewer.roster.clone(),
+            certificate: renewer.cluster.connections.certificate.clone(),
             leader_relay: renewer.leader_relay.clone(),
-            unreached: renewer.unreached.clone(),
             answers,
             fallback: RelayFallback::new(),
             by: None,
@@ -180,35 +177,35 @@ impl LeaseConnection {
                 renewed = self.renew() => renewed,
             };
             self.note(renewed.as_ref().err());
-            let Ok(answer) = renewed else {
+            let Ok(said) = renewed else {
                 // Whatever is wrong with the connection, the next one is another.
                 self.client = None;
+                self.connections.discard(self.member);
                 self.member_address.failures = self.member_address.failures.wrapping_add(1);
                 // Members that were cut off together are known to be by then.
                 sleep(TOGETHER).await;
                 back = self.choose_route();
                 continue;
             };
-            let is_too_long = matches!(answer, Err(Refusal::TooLong { .. }));
+            let is_too_long = matches!(said.answer, Err(Refusal::TooLong { .. }));
             if !std::mem::replace(&mut was_too_long, is_too_long) && is_too_long {
                 tracing::error!(
                     member = %self.member,
-                    "the coordinator refuses the pool's lease as too long, so jobs may not start; \
+                    "the coordinator refuses the pool's lease as too long, so it is shortened; \
                      set the same longest_lease_ms on all coordinators"
                 );
             }
-            if answer == Err(Refusal::Unsettled) {
+            if said.answer == Err(Refusal::Unsettled) {
                 self.renewals.mark_changed();
-                sleep(UNSETTLED).await;
+                sleep(UNSETTLED + self.connections.stagger()).await;
             }
-            let said = RenewalAnswer { member: self.member, answer };
             if self.answers.send(said).await.is_err() {
                 return;
             }
         }
     }
 
-    async fn renew(&mut self) -> Result<Result<Ack, Refusal>, RenewError> {
+    async fn renew(&mut self) -> Result<RenewalAnswer, RenewError> {
         let to_leader =
             self.leader_relay.borrow().clone().filter(|route| route.leader == self.member);
         let by = to_leader.map(|route| route.through).or_else(|| self.fallback.through.clone());
@@ -216,38 +213,56 @@ impl LeaseConnection {
             self.certificate.mark_unchanged();
             (self.by, self.client) = (by, None);
         }
-        let client = match &mut self.client {
+        let client = match self.client.take() {
             Some(client) => client,
-            None => {
-                let (by, member, address) =
-                    (self.by.as_deref(), self.member, self.member_address.now());
-                self.client.insert(link::client_by(by, member, address, &self.tls)?)
-            }
+            None => RenewalCall::new(self.connect()?),
         };
-        let renewal = *self.renewals.borrow_and_update();
-        let request = RenewRequest { renewal: renewal.to_payload()? };
-        let answered = timeout(ANSWER, client.renew(request)).await;
-        let answered = answered.map_err(|_| RenewError::Late)?;
+        let (renewal, interval) = (*self.renewals.borrow_and_update(), self.connections.interval());
+        let request = RenewRequest {
+            renewal: renewal.to_payload()?,
+            interval_ms: interval.as_millis() as u64,
+        };
+        let limit = ANSWER_INTERVALS * interval;
+        let answered = timeout(limit, self.client.insert(client).renew(request)).await;
+        let answered = answered.map_err(|_| RenewError::Late(limit))?;
         let response = answered.map_err(|status| RenewError::Status(Box::new(status)))?;
-        match response.into_inner().answer.ok_or(RenewError::Empty)? {
-            Answer::Ack(bytes) => Ok(Ok(Ack::from_payload(&bytes)?)),
-            Answer::Refusal(bytes) => Ok(Err(Refusal::from_payload(&bytes)?)),
-        }
+        let answer = match response.answer.ok_or(RenewError::Empty)? {
+            Answer::Ack(bytes) => Ok(Ack::from_payload(&bytes)?),
+            Answer::Refusal(bytes) => Err(Refusal::from_payload(&bytes)?),
+        };
+        Ok(RenewalAnswer { member: self.member, answer, interval_ms: response.interval_ms })
+    }
+
+    fn connect(&self) -> Result<link::Client, RenewError> {
+        let (connections, member, address) =
+            (&self.connections, self.member, self.member_address.now());
+        let Some(by) = &self.by else { return Ok(connections.standing(member, address)?) };
+        connections.discard(member);
+        let expect = Expect::Only(Principal::Member(member));
+        Ok(link::client_through(
+            address,
+            connections.to(by)?,
+            Some(member),
+            &connections.tls,
+            expect,
+        )?)
     }
 
     /// Chooses the way of the next renewal. What comes back ends when the member is reached
     /// directly again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
-        let roster = self.roster.borrow().clone();
-        let unreached = self.unreached.borrow().clone();
+        let roster = self.connections.roster.borrow().clone();
+        let unreached = self.connections.unreached.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
         let others =
             addresses.filter(|at| **at != self.member_address.address && !unreached.contains(*at));
         let others: Vec<&String> = others.collect();
         self.fallback.fails(&others, roster.members.len(), Instant::now(), rand::random());
         let through = Some(self.fallback.through.clone()?);
-        let (route, tls) =
-            (Route { address: self.member_address.address.clone(), through }, self.tls.clone());
+        let (route, tls) = (
+            Route { address: self.member_address.address.clone(), through },
+            self.connections.tls.clone(),
+        );
         Some(Box::pin(async move { link::reached(&route, &tls).await }))
     }
 
@@ -256,7 +271,7 @@ impl LeaseConnection {
         let answers = error.is_none();
         if self.by.is_none() {
             let is_reached = answers && *self.member_address.now() == self.member_address.address;
-            self.unreached.send_if_modified(|unreached| match is_reached {
+            self.connections.unreached.send_if_modified(|unreached| match is_reached {
                 true => unreached.remove(&self.member_address.address),
                 false => unreached.insert(self.member_address.address.clone()),
             });

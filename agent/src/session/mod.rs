@@ -29,7 +29,8 @@ mod lease_connection;
 pub(crate) mod metrics;
 pub(crate) mod node_facts;
 pub(crate) mod output;
-mod stream;
+mod renewal_call;
+pub(crate) mod stream;
 
 pub(crate) use data::Visits;
 pub(crate) use data::file_access_main;
@@ -41,7 +42,6 @@ use crate::peers::Arbiter;
 use crate::setup::SetupRequest;
 use crate::volume_health::Volumes;
 use crate::{cloud, driver};
-use lease::NewLease;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -50,6 +50,7 @@ use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
 use yard_agent_images::Images;
 use yard_agent_shim::samples::Samples;
+use yard_common::id::LeaseId;
 use yard_core::agent::{AssignmentId, Fence, Lease};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
@@ -90,7 +91,7 @@ pub(crate) struct Shared {
     pub(crate) facts: watch::Receiver<v1::NodeFacts>,
     /// What the holder of the lease has reached.
     pub(crate) held: watch::Receiver<Lease>,
-    pub(crate) new_leases: mpsc::Sender<NewLease>,
+    pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// What it has promised about the leases of others.
     pub(crate) arbiter: Arbiter,
     /// The way to the leader, while that is not reached directly.

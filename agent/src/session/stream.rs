@@ -5,9 +5,9 @@
 //! stream and changes nothing.
 
 use super::data::{self, DataCalls};
-use super::lease::{NewLease, times_of};
 use super::{Shared, detail, health};
 use crate::accounts::default_login;
+use crate::cluster::Cluster;
 use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
 use crate::fatal::Fatal;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use yard_agent_base::lease_file::held_now;
@@ -51,18 +51,14 @@ use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::Expect;
 
-/// How long a member may take until it answers the first word.
-const WELCOME: Duration = Duration::from_millis(1_500);
-/// How often the agent says that it still is there.
-const PING: Duration = Duration::from_millis(500);
 /// How often the agent tells what its machine is like, at most.
-const FACTS: Duration = Duration::from_secs(5);
-/// Silence after which the leader counts as gone: two pings may be lost in a slow moment.
-const SILENCE: Duration = Duration::from_millis(1_500);
+pub(crate) const FACTS: Duration = Duration::from_secs(5);
+/// After so many heartbeat intervals without a message, the leader counts as unreachable.
+pub(crate) const SILENT_INTERVALS: u32 = 3;
 
 /// Why a stream ended.
 #[derive(Debug, Error)]
-pub(super) enum StreamError {
+pub(crate) enum StreamError {
     /// The address cannot be any.
     #[error("invalid coordinator address: {0}")]
     Address(#[from] yard_runtime::tls::ConnectError),
@@ -154,7 +150,6 @@ struct Stream<'a> {
     batch: Option<Vec<Report>>,
     /// Batches that were sent.
     sent: u64,
-    lease_ms: u64,
     /// The life of the cluster that the member is of.
     life: Incarnation,
     /// What the cluster understands of reports.
@@ -182,7 +177,7 @@ pub(super) async fn serve(
         reports: None,
         batch: None,
         sent: 0,
-        lease_ms: crate::limits::LEASE_MS,
+
         life: Incarnation(0),
         level: FeatureLevel(0),
         facts_at: None,
@@ -232,22 +227,9 @@ impl Stream<'_> {
         &mut self,
         queue: mpsc::Receiver<AgentMessage>,
     ) -> Result<Streaming<CoordinatorMessage>, StreamError> {
-        let (tls, expect) = (&self.shared.cluster.tls, Expect::Any(PrincipalKind::Member));
-        let (mut client, patience) = match &self.route.through {
-            None => (link::client(&self.route.address, tls, expect)?, WELCOME),
-            // Two connections, one after the other.
-            Some(through) => (
-                link::client_through(&self.route.address, through, None, tls, expect)?,
-                2 * WELCOME,
-            ),
-        };
-        // The first word is there before the stream is: whoever serves it may wait for it.
         let hello = self.hello()?;
         self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
-        let opened = timeout(patience, client.control(ReceiverStream::new(queue))).await;
-        let opened = opened.map_err(|_| StreamError::Silent)?;
-        self.shared.cluster.control.send_replace(opened.is_ok().then_some(client));
-        opened.map(tonic::Response::into_inner).map_err(|status| {
+        open(&self.shared.cluster, self.route, queue).await?.map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
                 self.serve_nobody();
             }
@@ -262,12 +244,15 @@ impl Stream<'_> {
         news: &mut Subscriptions,
         welcomed: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
-        let (mut pings, mut heard) = (pings(), Instant::now());
+        let (mut beats, mut heard) =
+            (self.shared.cluster.connections.interval_ms.subscribe(), Instant::now());
+        let mut longest = Duration::ZERO;
         let mut obeying: Option<Obeying> = None;
         let (out, route) = (self.out.clone(), self.route);
         let mut reached = pin!(link::reached(route, &self.shared.cluster.tls));
         loop {
-            let patience = if welcomed.is_some() { SILENCE } else { WELCOME };
+            // The last message may be a longer interval ago than the next one.
+            longest = longest.max(self.shared.cluster.connections.interval());
             tokio::select! {
                 done = async { obeying.as_mut().expect("the branch guard checks it").await },
                     if obeying.is_some() =>
@@ -285,7 +270,7 @@ impl Stream<'_> {
                     // Not before: a slow disk here must not pass for a silent leader.
                     heard = Instant::now();
                 }
-                () = tokio::time::sleep_until(heard + patience), if obeying.is_none() => {
+                () = sleep_until(heard + SILENT_INTERVALS * longest), if obeying.is_none() => {
                     return Err(StreamError::Silent);
                 }
                 room = out.reserve(), if self.batch.is_some() => {
@@ -300,7 +285,7 @@ impl Stream<'_> {
                 batch = next_batch(&mut self.reports), if self.batch.is_none() => {
                     self.batch = Some(batch?);
                 }
-                _ = pings.tick() => self.ping()?,
+                Ok(()) = beats.changed() => self.ping()?,
                 () = &mut reached, if obeying.is_none() => return Err(StreamError::Reached),
                 changed = either_changed(&mut news.inventory, &mut news.evacuation) => {
                     changed.map_err(|_| StreamError::Closed)?;
@@ -345,7 +330,7 @@ impl Stream<'_> {
                 return Err(StreamError::Goodbye(goodbye));
             }
             In::Members(members) => self.learn(&members).await?,
-            In::Pong(_) => {}
+            In::Pong(pong) => self.shared.cluster.learn_lease(pong.lease_ms),
             In::Desired(_)
             | In::Reported(_)
             | In::DataCall(_)
@@ -419,9 +404,7 @@ impl Stream<'_> {
         });
         self.life = found;
         self.level = FeatureLevel(welcome.feature_level);
-        if welcome.lease_ms > 0 {
-            self.lease_ms = welcome.lease_ms;
-        }
+        self.shared.cluster.learn_lease(welcome.lease_ms);
         if let Some(members) = &welcome.members {
             self.learn(members).await?;
         }
@@ -488,7 +471,7 @@ impl Stream<'_> {
         let Some(set) = set else { return Ok(None) };
         self.ahead_bytes = 0;
         let details = std::mem::take(&mut self.ahead).into_iter().collect();
-        Ok(Some(Box::pin(obey(self.shared.clone(), set, details, self.lease_ms))))
+        Ok(Some(Box::pin(obey(self.shared.clone(), set, details))))
     }
 
     /// Keeps the details of one assignment until its set is there. Those that cannot be used are
@@ -531,16 +514,12 @@ impl Stream<'_> {
             sent: self.sent,
             agent_version: inventory.version,
             setup: Some(self.shared.setup.borrow().wanted.id.to_proto()),
-            through_member_id: self.route.through.as_deref().and_then(|at| self.member_at(at)),
+            through_member_id: self
+                .route
+                .through
+                .as_deref()
+                .and_then(|at| Some(self.shared.cluster.connections.member_at(at)?.0)),
         })))
-    }
-
-    /// The number of the member at this address.
-    fn member_at(&self, address: &str) -> Option<u64> {
-        let roster = self.shared.cluster.rosters.watch();
-        let roster = roster.borrow();
-        let found = roster.members.iter().find(|(_, at)| at == address);
-        found.map(|(id, _)| id.0)
     }
 
     /// Says that the agent is there. Where there is no room, others words say it.
@@ -557,6 +536,27 @@ impl Stream<'_> {
     }
 }
 
+/// Opens a control stream whose hello is in the queue.
+pub(crate) async fn open(
+    cluster: &Cluster,
+    route: &Route,
+    queue: mpsc::Receiver<AgentMessage>,
+) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
+    let (connections, expect) = (&cluster.connections, Expect::Any(PrincipalKind::Member));
+    let limit = SILENT_INTERVALS * connections.interval();
+    let (mut client, limit) = match &route.through {
+        None => (connections.to(&route.address)?, limit),
+        Some(through) => {
+            let carrier = connections.to(through)?;
+            (link::client_through(&route.address, carrier, None, &cluster.tls, expect)?, 2 * limit)
+        }
+    };
+    let opened = timeout(limit, client.control(ReceiverStream::new(queue))).await;
+    let opened = opened.map_err(|_| StreamError::Silent)?;
+    cluster.control.send_replace(opened.is_ok().then_some(client));
+    Ok(opened.map(tonic::Response::into_inner))
+}
+
 fn agent_message(what: Out) -> AgentMessage {
     AgentMessage { what: Some(what) }
 }
@@ -570,12 +570,6 @@ async fn either_changed<A, B>(
         changed = first.changed() => changed,
         changed = second.changed() => changed,
     }
-}
-
-fn pings() -> Interval {
-    let mut pings = interval(PING);
-    pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    pings
 }
 
 /// The next reports, as many as there are; waits for ever before the stream is welcome. May be
@@ -597,7 +591,6 @@ async fn obey(
     shared: Arc<Shared>,
     set: Desired,
     details: Vec<(AssignmentId, Assignment)>,
-    lease_ms: u64,
 ) -> Result<(), StreamError> {
     let (fence, lease, check) = (set.fence, set.lease, set.check);
     let obeyed = *shared.fence.borrow();
@@ -645,8 +638,7 @@ async fn obey(
     });
     if succeeds {
         tracing::info!(%lease, "switching to a new lease");
-        let new_lease = NewLease { lease, times: times_of(lease_ms) };
-        let sent = shared.new_leases.send(new_lease).await;
+        let sent = shared.new_leases.send(lease).await;
         sent.map_err(|_| StreamError::Closed)?;
     }
     Ok(())

@@ -11,6 +11,7 @@ use yard_agent_base::lease_file::LeaseFile;
 use yard_common::id::{BootId, LeaseId, NodeId};
 use yard_core::agent::{Lease, ReportKind};
 use yard_core::lease::Renewal;
+use yard_proto::internal::{Pong, coordinator_message::What};
 use yard_runtime::identity::Identity;
 
 fn renewed(event: Event) -> Option<(u64, Renewal)> {
@@ -197,5 +198,18 @@ async fn an_agent_that_leaves_while_it_says_that_it_is_back_says_so_again() {
     assert_eq!(asked(&cluster, 2).await, (120_000, false));
     let handle = started(&root).await;
     assert_eq!(asked(&cluster, 3).await, (0, false));
+    handle.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_agent_adopts_a_changed_lease_duration() {
+    let (root, mut cluster) = (Root::new(), Cluster::start(1).await);
+    joined(&root, &cluster).await;
+    let handle = started(&root).await;
+    let (member, _) = cluster.hello().await;
+    for lease_ms in [30_000, 2_000] {
+        cluster.say(member, What::Pong(Pong { lease_ms })).await;
+        cluster.next(|event| renewed(event).filter(|(_, it)| it.lease_ms == lease_ms)).await;
+    }
     handle.stop().await.unwrap();
 }

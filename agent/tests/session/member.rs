@@ -290,7 +290,17 @@ impl AgentService for Member {
             membership: Membership::of(MembershipId(LogIndex(1)), voters),
         };
         let answer = renew_response::Answer::Ack(ack.to_payload().unwrap());
-        Ok(Response::new(RenewResponse { answer: Some(answer) }))
+        Ok(Response::new(RenewResponse { answer: Some(answer), interval_ms: 0 }))
+    }
+
+    type RenewStreamStream = Out<RenewResponse>;
+
+    /// Like a coordinator before 0.9.0. The end-to-end tests use the stream.
+    async fn renew_stream(
+        &self,
+        _: Request<Streaming<RenewRequest>>,
+    ) -> Result<Response<Self::RenewStreamStream>, Status> {
+        Err(Status::unimplemented("unknown RPC method"))
     }
 
     type ControlStream = Out<CoordinatorMessage>;
@@ -345,7 +355,7 @@ impl AgentService for Member {
                     Heard::Facts(_) | Heard::Kept(_) | Heard::Receipt(_) => {}
                     Heard::Ping(_) if member.will.lock().unwrap().silent => {}
                     Heard::Ping(_) => {
-                        let _ = out.send(Ok(said(Told::Pong(Pong {})))).await;
+                        let _ = out.send(Ok(said(Told::Pong(Pong::default())))).await;
                     }
                 }
             }

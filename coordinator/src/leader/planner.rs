@@ -86,9 +86,9 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
             }
         }
         // Over long since on a cluster where little happens.
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = sleep_until(rest_until) => {}
+        // Timers round up to a millisecond, even those that are due.
+        if Instant::now() < rest_until {
+            stop.run_until_cancelled(sleep_until(rest_until)).await;
         }
     }
 }

@@ -104,16 +104,17 @@ impl Leases {
         grantor.membership_applied(state.membership.clone(), self.env.boot_ms());
     }
 
-    /// Answers a node that renews its lease.
-    pub(crate) fn renew(&self, renewal: &Renewal) -> Result<Ack, Refusal> {
+    /// Answers a node that renews its lease, and proposes its heartbeat interval.
+    pub(crate) fn renew(&self, renewal: &Renewal, interval_ms: u64) -> (Result<Ack, Refusal>, u64) {
         let (mut grantor, now_ms) = self.awake();
-        grantor.on_renewal(renewal, now_ms)
+        grantor.on_interval(renewal.node, interval_ms);
+        (grantor.on_renewal(renewal, now_ms), grantor.proposed_interval_ms())
     }
 
     /// How long a node has been silent towards this member, in milliseconds.
     pub(crate) fn silent_ms(&self, node: NodeId) -> u64 {
         let (grantor, now_ms) = self.awake();
-        grantor.silent_ms(node, now_ms)
+        grantor.last_seen_ms(node, now_ms)
     }
 
     /// Answers a leader that asks about all nodes. Leases that it wants promised away are, as far

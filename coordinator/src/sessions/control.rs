@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
-use yard_convert::detail::{detail, messages};
+use yard_convert::detail::messages;
 use yard_convert::wire::Payload;
 use yard_convert::{FromProto, ToProto, facts_len, image_to_check, setup_for};
 use yard_core::agent::{AssignmentId, Fence, Report};
@@ -242,6 +242,12 @@ impl Session {
         }
     }
 
+    /// The lease duration of the node's pool, as far as this coordinator grants it.
+    fn lease_ms(&self, state: &State) -> u64 {
+        let of_pool = state.nodes.get(self.node).map_or(0, |node| state.lease_ms(node.pool));
+        of_pool.min(self.member.leases.longest().lease_ms())
+    }
+
     fn say(&mut self, what: What) {
         self.out.push_back(message(what));
     }
@@ -269,8 +275,8 @@ impl Session {
             Some(Said::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_alive(ping.held_lease_id, ping.sent, fence)?;
-                self.say(What::Pong(Pong {}));
                 let (_, state) = self.member.raft.state();
+                self.say(What::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.say_evacuate(&state);
                 self.say_terms(&state)
             }
@@ -322,7 +328,7 @@ impl Session {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
                 members: Some(members),
-                lease_ms: state.lease_ms(node.pool),
+                lease_ms: self.lease_ms(&state),
                 reported_sequence: node.reported.0,
                 incarnation: state.incarnation.0,
                 wall_ms: self.member.env.wall_ms(),
@@ -516,8 +522,6 @@ impl Session {
     }
 
     fn detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
-        let job = state.allocations.get(id.allocation)?.job;
-        let text = self.member.sessions.texts.of(job, state.jobs.get(job)?);
-        detail(state, self.node, id, &text)
+        self.member.sessions.details.of(state, self.node, id, self.member.env.boot_ms())
     }
 }

@@ -1,39 +1,72 @@
-//! A cache of job texts as they were read, for the nodes of a gang and the tasks of an array: each
-//! of them is told of its assignment on its own, and all need the same text.
+//! Builds assignment details, and caches the parts that many control streams need at the same time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use yard_common::id::JobId;
-use yard_convert::detail::JobText;
-use yard_core::state::Job;
+use yard_common::id::{AllocationId, JobId, NodeId};
+use yard_convert::detail::{GangLayout, JobText, detail};
+use yard_core::agent::AssignmentId;
+use yard_core::state::State;
+use yard_proto::internal::Detail;
 
-/// Texts that are kept; the oldest are forgotten first.
+/// Entries in each cache.
 const KEPT: usize = 64;
+/// Smaller gangs are laid out for each node.
+const CACHED_FROM_NODES: usize = 32;
+/// A layout expires within this time, because the addresses of nodes can change.
+const LAYOUT_MS: u64 = 1_000;
 
-/// A text that one stream reads, and all others wait for.
-type Reading = Arc<OnceLock<Arc<JobText>>>;
-
-/// The latest that were read, with the job and its revision.
 #[derive(Default)]
-pub(super) struct JobTexts(Mutex<VecDeque<(JobId, u32, Reading)>>);
+pub(super) struct Details {
+    /// By job and revision.
+    texts: Recent<(JobId, u32), JobText>,
+    /// By attempt and period.
+    layouts: Recent<(AllocationId, u64), GangLayout>,
+}
 
-impl JobTexts {
-    /// The text of a job. It is read once, however many nodes of its gang are told at a time, and
-    /// without the lock: streams of other jobs do not wait for a long one.
-    pub(super) fn of(&self, id: JobId, job: &Job) -> Arc<JobText> {
-        let reading = self.reading(id, job.revision);
-        Arc::clone(reading.get_or_init(|| Arc::new(JobText::read(job))))
+impl Details {
+    pub(super) fn of(
+        &self,
+        state: &State,
+        node: NodeId,
+        id: AssignmentId,
+        now_ms: u64,
+    ) -> Option<Detail> {
+        let allocation = state.allocations.get(id.allocation)?;
+        let job = state.jobs.get(allocation.job)?;
+        let text = self.texts.entry((allocation.job, job.revision));
+        let text = text.get_or_init(|| JobText::read(job));
+        let layout = match allocation.shares.len() >= CACHED_FROM_NODES {
+            true => self.layouts.entry((id.allocation, now_ms / LAYOUT_MS)),
+            false => Arc::default(),
+        };
+        detail(
+            state,
+            node,
+            id,
+            text,
+            layout.get_or_init(|| GangLayout::of(state, allocation, text)),
+        )
     }
+}
 
-    fn reading(&self, id: JobId, revision: u32) -> Reading {
+/// The newest entries. Each is computed once, outside the lock.
+struct Recent<K, V>(Mutex<VecDeque<(K, Arc<OnceLock<V>>)>>);
+
+impl<K, V> Default for Recent<K, V> {
+    fn default() -> Self {
+        Recent(Mutex::default())
+    }
+}
+
+impl<K: PartialEq, V> Recent<K, V> {
+    fn entry(&self, key: K) -> Arc<OnceLock<V>> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = kept.iter().find(|(job, at, _)| (*job, *at) == (id, revision));
-        if let Some((.., reading)) = found {
-            return Arc::clone(reading);
+        if let Some((_, entry)) = kept.iter().find(|(other, _)| *other == key) {
+            return Arc::clone(entry);
         }
-        let reading = Reading::default();
+        let entry = Arc::default();
         kept.truncate(KEPT - 1);
-        kept.push_front((id, revision, Arc::clone(&reading)));
-        reading
+        kept.push_front((key, Arc::clone(&entry)));
+        entry
     }
 }

@@ -7,9 +7,9 @@
 
 mod arbiters;
 mod control;
+mod details;
 mod evacuation;
 mod file_servers;
-mod job_texts;
 mod reach;
 mod relay;
 mod report_batches;
@@ -21,9 +21,9 @@ pub(crate) use relay::{RelayError, Relays, relay};
 pub(crate) use ticket::{Answer, AskError, Tickets, ask, ask_on, dial_back};
 
 use arbiters::Arbiters;
+use details::Details;
 use file_servers::FileServers;
 use futures_util::Stream;
-use job_texts::JobTexts;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,7 +44,7 @@ pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
     /// Of the jobs that nodes were told of last.
-    texts: JobTexts,
+    details: Details,
     /// What nodes serve to each other.
     pub(crate) file_servers: FileServers,
     /// What nodes promise as arbiters of each other.

@@ -3,7 +3,7 @@
 
 use crate::loss_vote::SUSPECT_MS;
 use crate::outvoting::Outvoting;
-use crate::{LossVote, Outcome, is_suspect};
+use crate::{LossVote, Outcome, heartbeat, is_suspect};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
@@ -162,6 +162,7 @@ impl FailureDetector {
     ) -> Verdict {
         let roll = self.outvoting.next_roll(state, now_ms);
         let mut verdict = Verdict { roll, ..Verdict::default() };
+        let interval_ms = heartbeat::proposed_ms(state.nodes.len());
         let mute = self.mute(&state.membership, now_ms);
         for (id, node) in watched(state) {
             let lease = node.lease;
@@ -175,9 +176,10 @@ impl FailureDetector {
             });
             if silent {
                 let quiet_ms = state.membership.majority_ms(|by| silent_ms.get(&by).copied());
-                let quiet_ms = quiet_ms.unwrap_or(0);
-                self.since_ms.entry(id).or_insert(now_ms.saturating_sub(quiet_ms));
                 let lease_ms = state.lease_ms(node.pool);
+                let quiet_ms =
+                    quiet_ms.unwrap_or(0) + heartbeat::allowance_ms(interval_ms, lease_ms);
+                self.since_ms.entry(id).or_insert(now_ms.saturating_sub(quiet_ms));
                 let near_ms = lease_ms.saturating_sub(NEAR_MS.0)..lease_ms + NEAR_MS.1;
                 verdict.is_near |= near_ms.contains(&quiet_ms) && !node.allocations.is_empty();
             } else {

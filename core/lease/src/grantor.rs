@@ -1,5 +1,6 @@
 //! The lease grantor of a member: which renewals it answers, and which leases it may promise away.
 
+use crate::heartbeat;
 use crate::loss_vote::SUSPECT_MS;
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
@@ -53,6 +54,8 @@ struct Seen {
     /// Until when the holder may count on this member; with slack for clocks and kill.
     counted_on_ms: Option<u64>,
     promise: Option<Promised>,
+    /// The heartbeat interval that it announced last.
+    interval_ms: Option<u64>,
 }
 
 /// All leases of a node up to this one are promised away.
@@ -151,9 +154,11 @@ impl LeaseGrantor {
     /// This member stood still from one time to another.
     fn stood_still(&mut self, since_ms: u64, now_ms: u64) {
         self.awake_ms = now_ms;
+        let proposed_ms = self.proposed_interval_ms();
         for seen in self.nodes.values_mut() {
+            let suspect_ms = SUSPECT_MS + seen.allowance_ms(proposed_ms, self.longest);
             // One that was silent already is not heard by that.
-            if since_ms.saturating_sub(seen.quiet_from_ms(self.started_ms)) <= SUSPECT_MS {
+            if since_ms.saturating_sub(seen.quiet_from_ms(self.started_ms)) <= suspect_ms {
                 seen.awake_ms = now_ms;
             }
         }
@@ -182,7 +187,13 @@ impl LeaseGrantor {
 
     /// The committed lease of a node, from a snapshot or as a command is applied.
     pub fn lease_applied(&mut self, node: NodeId, lease: LeaseId) {
-        let seen = self.nodes.entry(node).or_default();
+        // A node that has just joined needs time for its first heartbeat.
+        let joined = |now_ms| Seen {
+            awake_ms: now_ms,
+            spoke_until_ms: now_ms + self.longest.lease_ms(),
+            ..Seen::default()
+        };
+        let seen = self.nodes.entry(node).or_insert(self.alive_ms.map(joined).unwrap_or_default());
         assert!(
             seen.current.is_none_or(|current| current <= lease),
             "the committed lease of node {node} fell from {:?} to {lease}",
@@ -285,11 +296,30 @@ impl LeaseGrantor {
 
     /// For how long nothing has arrived from the node, as far as this process can tell.
     #[must_use]
-    pub fn silent_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+    pub fn last_seen_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         let seen = self.nodes.get(&node);
         let never_ms = self.started_ms.max(self.awake_ms);
         let from_ms = seen.map_or(never_ms, |seen| seen.quiet_from_ms(self.started_ms));
         now_ms.saturating_sub(from_ms)
+    }
+
+    /// The same without the allowance for a long heartbeat interval. Suspicion depends on this.
+    #[must_use]
+    pub fn silent_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+        let seen = self.nodes.get(&node).copied().unwrap_or_default();
+        let allowance_ms = seen.allowance_ms(self.proposed_interval_ms(), self.longest);
+        self.last_seen_ms(node, now_ms).saturating_sub(allowance_ms)
+    }
+
+    /// The heartbeat interval for a fleet of the current size.
+    #[must_use]
+    pub fn proposed_interval_ms(&self) -> u64 {
+        heartbeat::proposed_ms(self.nodes.len())
+    }
+
+    /// A node has announced its heartbeat interval.
+    pub fn on_interval(&mut self, node: NodeId, interval_ms: u64) {
+        self.nodes.entry(node).and_modify(|seen| seen.interval_ms = Some(interval_ms));
     }
 
     /// Whether the latest membership of the log is applied.
@@ -313,6 +343,13 @@ impl LeaseGrantor {
 }
 
 impl Seen {
+    fn allowance_ms(&self, proposed_ms: u64, longest: LeaseTimes) -> u64 {
+        heartbeat::allowance_ms(
+            self.interval_ms.unwrap_or(proposed_ms),
+            self.lease_ms.unwrap_or(longest.lease_ms()),
+        )
+    }
+
     /// Since when nothing has come of the node, as far as a member knows that started then.
     fn quiet_from_ms(&self, started_ms: u64) -> u64 {
         self.heard_ms.unwrap_or(started_ms).max(self.awake_ms)

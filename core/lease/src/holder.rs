@@ -203,10 +203,23 @@ impl LeaseHolder {
         if lease <= self.lease {
             return;
         }
+        self.restart(times);
+        self.lease = lease;
+    }
+
+    /// Changes the duration of the same lease. Answers to earlier renewals stop counting, since
+    /// members granted those for the old duration. An answer names its renewal only by its time, so
+    /// nothing changes in the millisecond of a renewal.
+    pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
+        if times != self.times && !self.sends.contains(&now_ms) {
+            self.restart(times);
+        }
+    }
+
+    fn restart(&mut self, times: LeaseTimes) {
         self.keep_deadlines();
         self.sends.clear();
         self.counts.clear();
-        self.lease = lease;
         self.times = times;
     }
 
@@ -244,5 +257,30 @@ impl LeaseHolder {
         let fresh = Count { membership, sent_ms: BTreeMap::new(), majority_ms: None };
         self.counts.insert(at, fresh);
         Some(&mut self.counts[at])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_common::id::LogIndex;
+    use yard_core::lease::MembershipId;
+
+    #[test]
+    fn a_longer_duration_applies_only_to_renewals_that_asked_for_it() {
+        let ack = |Renewal { node, lease, sent_ms, .. }| {
+            let membership = Membership::of(MembershipId(LogIndex(1)), [MemberId(1)]);
+            Ack { member: MemberId(1), node, lease, sent_ms, membership }
+        };
+        let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
+        let (early, long) = (ack(holder.renewal(0)), LeaseTimes::new(30_000, 500, 200).unwrap());
+        holder.set_times(long, 0);
+        assert!(holder.on_ack(&early, 0));
+        holder.set_times(long, 1);
+        assert!(!holder.on_ack(&early, 1));
+        assert_eq!(holder.deadline_ms(Deadline::Strict), Some(3_000));
+        let late = ack(holder.renewal(1));
+        assert!(holder.on_ack(&late, 2));
+        assert_eq!(holder.deadline_ms(Deadline::Strict), Some(30_001));
     }
 }

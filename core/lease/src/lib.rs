@@ -7,6 +7,7 @@
 
 pub mod failure_detector;
 pub mod grantor;
+pub mod heartbeat;
 pub mod holder;
 pub mod loss_vote;
 mod outvoting;

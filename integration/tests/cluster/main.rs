@@ -29,6 +29,7 @@ mod checkpoint_resume;
 mod code;
 mod coordinator;
 mod coordinator_disk;
+mod costs;
 mod cuts;
 mod dev;
 mod documents;

@@ -341,7 +341,8 @@ async fn renew(node: u32, calls: Calls, lease: Arc<AtomicU64>) {
             sent_ms: now_ms(),
             lease_ms: LeaseTimes::DEFAULT.lease_ms(),
         };
-        let request = internal::RenewRequest { renewal: renewal.to_payload().unwrap() };
+        let request =
+            internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
         let asks = clients.iter_mut().zip(1..).map(|((client, failures), member)| {
             let (request, calls, lease) = (request.clone(), calls.clone(), Arc::clone(&lease));
             async move {

@@ -13,7 +13,7 @@ use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
 use yard_core::job::Shape;
 use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
-use yard_core::state::{Job, SecretName, Share, State};
+use yard_core::state::{Allocation, Job, SecretName, Share, State};
 use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, TaskParameter};
 
 /// Details beside the largest set, with a MiB for what is around the two.
@@ -40,10 +40,40 @@ impl JobText {
     }
 }
 
+/// The part of a detail that is the same for all nodes of an attempt.
+#[derive(Debug)]
+pub struct GangLayout {
+    node_ids: Vec<NodeId>,
+    network: Network,
+    gang: Vec<GangNode>,
+    shared: Option<String>,
+}
+
+impl GangLayout {
+    /// The layout of a running attempt.
+    #[must_use]
+    pub fn of(state: &State, allocation: &Allocation, text: &JobText) -> GangLayout {
+        let shape: &Shape = state.shapes.get(allocation.shape);
+        let shares = gang(Some(shape), &allocation.shares);
+        let node_ids: Vec<NodeId> = allocation.shares.iter().map(|share| share.node).collect();
+        let network = network(state, &node_ids, text.spec.as_ref());
+        let nodes = shares.iter().zip(&network.routes);
+        let gang = nodes.map(|(ranks, route)| gang_node(state, shape, ranks, route)).collect();
+        let shared = shared_directory(state, &allocation.shares).map(String::from);
+        GangLayout { node_ids, network, gang, shared }
+    }
+}
+
 /// The detail of one assignment of a node, whose job has this text; none if the state has no such
 /// assignment, or nothing of it can start any more (it is left behind by an ended attempt).
 #[must_use]
-pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> Option<Detail> {
+pub fn detail(
+    state: &State,
+    node: NodeId,
+    id: AssignmentId,
+    text: &JobText,
+    layout: &GangLayout,
+) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
     let shape: &Shape = state.shapes.find(allocation.shape)?;
@@ -51,17 +81,12 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
     let share = &allocation.shares[at];
     let owner = state.principals.get(job.owner);
     let named = |name: Option<&str>| name.unwrap_or_default().to_string();
-    let shares = gang(Some(shape), &allocation.shares);
-    let node_ids: Vec<NodeId> = allocation.shares.iter().map(|share| share.node).collect();
-    let network = network(state, &node_ids, text.spec.as_ref());
-    let nodes = shares.iter().zip(&network.routes);
-    let gang: Vec<GangNode> =
-        nodes.map(|(ranks, route)| gang_node(state, shape, ranks, route)).collect();
+    let GangLayout { node_ids, network, gang, shared } = layout;
     let place = launch::Gang {
-        network: Some(&network),
+        network: Some(network),
         allocation: id.allocation,
-        shared: shared_directory(state, &allocation.shares),
-        preflight: has_failed(job, &allocation.chain) && can_look(&gang),
+        shared: shared.as_deref(),
+        preflight: has_failed(job, &allocation.chain) && can_look(gang),
         ..launch::Gang::new(&[], at, share.amounts)
     };
     let on_node = |volume| launch::on_node(state, volume, node);
@@ -81,7 +106,7 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         ),
         owner: named(owner.map(|owner| &*owner.name)),
         unix_login: named(owner.and_then(|owner| owner.unix.as_deref())),
-        launch: launch(text, &gang, place, &sources, job, of_pool.collect())
+        launch: launch(text, gang, place, &sources, job, of_pool.collect())
             .map(|launch| with_image(launch, state, id))
             .map(|launch| crate::checkpoint::with_state(launch, state, job, allocation))
             .and_then(|launch| launch.to_payload().ok())
@@ -89,14 +114,14 @@ pub fn detail(state: &State, node: NodeId, id: AssignmentId, text: &JobText) -> 
         spec: text.earlier.clone(),
         group_name: group_name(shape, share.group),
         node_rank: u32::try_from(at).ok()?,
-        gang,
+        gang: gang.clone(),
         gpu_uuids: crate::node::uuids(state, node, &share.gpus),
         gpu_parts_each: share.gpus.parts.into(),
         amounts: Some((&share.amounts).into()),
         task_count: job.tasks.range().len,
         tasks: tasks(job, text.spec.as_ref(), &allocation.chain),
         time_limit_ms: job.plan.time_limit_ms,
-        egress: crate::egress::of_assignment(state, node, &node_ids),
+        egress: crate::egress::of_assignment(state, node, node_ids),
     })
 }
 

@@ -68,11 +68,16 @@ impl Bounds {
     #[must_use]
     fn within(descriptors: usize) -> Bounds {
         let all = Bounds::default();
+        let sockets = descriptors - descriptors / 4;
+        let handshakes_max = all.handshakes_max.min(descriptors / 8).max(1);
+        let unauthenticated_max = all.unauthenticated_max.min(descriptors / 8);
         Bounds {
-            handshakes_max: all.handshakes_max.min(descriptors / 8).max(1),
-            connections_max: all.connections_max.min(descriptors / 2),
+            handshakes_max,
+            connections_max: all
+                .connections_max
+                .min(sockets.saturating_sub(handshakes_max + unauthenticated_max)),
             each_max: all.each_max.min(descriptors / 8).max(1),
-            unauthenticated_max: all.unauthenticated_max.min(descriptors / 8),
+            unauthenticated_max,
             unauthenticated_each_max: all.unauthenticated_each_max.min(descriptors / 16).max(1),
             ..all
         }

@@ -13,6 +13,7 @@ use yard_common::id::{LeaseId, NodeId};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::job::{Isolation, IsolationClass};
 use yard_core::lease::{Ack, LeaseTimes, Poll, Question, Receipt, Renewal, Terms};
+use yard_lease::heartbeat;
 
 const STEP_US: Us = 250 * MS;
 /// How long a trial goes on after its last fault.
@@ -51,6 +52,8 @@ pub(super) struct Trial<'a> {
     due: VecDeque<Letter>,
     late: BTreeMap<Us, Vec<Letter>>,
     counts: &'a mut Counts,
+    /// The heartbeat interval. In a quarter of the trials, it is that of a large fleet.
+    interval_ms: u64,
 }
 
 fn clock(rng: &mut Rng) -> Clock {
@@ -68,6 +71,10 @@ impl Trial<'_> {
         };
         let joining = if rng.chance(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
         Trial {
+            interval_ms: heartbeat::within_lease_ms(
+                if seed % 4 == 3 { u64::MAX } else { 0 },
+                LeaseTimes::DEFAULT.lease_ms(),
+            ),
             episodes: draw(&mut rng, theme, joining),
             cluster: Cluster::new([(); MEMBERS].map(|()| clock(&mut rng))),
             rng,
@@ -84,12 +91,13 @@ impl Trial<'_> {
 
     pub(super) fn run(mut self) -> Result<(), Violation> {
         let end_us = self.episodes.iter().map(|one| one.until_us).max().unwrap_or(0) + AFTER_US;
+        let steps = self.interval_ms * MS / STEP_US;
         for step in 0..end_us / STEP_US {
             self.now_us = step * STEP_US;
             self.nodes.iter_mut().for_each(|node| node.look_at_deadlines(self.now_us));
             self.disturb();
             self.elect();
-            for at in (0..self.nodes.len()).filter(|at| (step + *at as u64).is_multiple_of(2)) {
+            for at in (0..self.nodes.len()).filter(|at| (step + *at as u64).is_multiple_of(steps)) {
                 self.renew(at);
             }
             self.due.extend(self.late.remove(&self.now_us).into_iter().flatten());
@@ -216,6 +224,7 @@ impl Trial<'_> {
         let lead = cluster.lead.as_mut().filter(|lead| lead.member == at);
         let answer = match (message, &mut cluster.members[at].grantor, lead) {
             (Message::Renew(renewal), Some(grantor), _) => {
+                grantor.on_interval(renewal.node, self.interval_ms);
                 grantor.on_renewal(&renewal, now_ms).ok().map(Message::Ack)
             }
             (Message::Ping(held), _, Some(lead)) => {

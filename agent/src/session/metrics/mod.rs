@@ -3,10 +3,11 @@
 //! **Invariant:** a file is deleted only after a coordinator has stored it, or if coordinators have
 //! long refused it because its job was removed.
 
-mod system;
-mod upload;
+pub(crate) mod system;
+pub(crate) mod upload;
 
 use super::Shared;
+use crate::cluster::Cluster;
 use crate::limits::{METRIC_UPLOAD_BYTES_MAX, METRIC_UPLOAD_FILES_MAX};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::fs;
@@ -68,7 +69,7 @@ pub(crate) async fn run(
             let pause = tokio::select! {
                 Some(sampled) = samples.recv() => {
                     system.add(&sampled.reports, sampled.wall_ms);
-                    if sampled.reports.is_empty() { IDLE } else { GATHER }
+                    if sampled.reports.is_empty() { IDLE } else { sample_delay(&shared.cluster) }
                 }
                 pause = next_file(watch.as_ref()), if problem.is_none() => pause,
                 () = sleep_until(due) => {
@@ -84,6 +85,11 @@ pub(crate) async fn run(
         }
     };
     stop.run_until_cancelled(work).await;
+}
+
+/// How long resource samples wait for their upload. A large fleet sends several at a time.
+pub(crate) fn sample_delay(cluster: &Cluster) -> Duration {
+    GATHER + 16 * cluster.connections.stagger()
 }
 
 fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {

@@ -22,7 +22,7 @@ struct Key {
 
 /// The samples that no coordinator has stored yet.
 #[derive(Debug, Default)]
-pub(super) struct SystemSeries {
+pub(crate) struct SystemSeries {
     running: BTreeMap<Key, Running>,
     unsent: BTreeMap<Key, Recording>,
     unsent_idle: BTreeMap<(Key, u64), GpuIdleTime>,
@@ -37,7 +37,7 @@ struct Running {
 impl SystemSeries {
     /// Adds one round of samples. A task is recorded from its second sample on, so short tasks
     /// cost nothing.
-    pub(super) fn add(&mut self, samples: &[UsageReport], wall_ms: u64) {
+    pub(crate) fn add(&mut self, samples: &[UsageReport], wall_ms: u64) {
         let mut earlier = std::mem::take(&mut self.running);
         for sample in samples {
             let key = Key {
@@ -100,7 +100,7 @@ impl SystemSeries {
         Some(idle)
     }
 
-    pub(super) fn add_to(&self, request: &mut PutMetricsRequest) {
+    pub(crate) fn add_to(&self, request: &mut PutMetricsRequest) {
         for (&Key { job_id, task, attempt, rank }, recording) in &self.unsent {
             let recording = recording.to_bytes().into();
             request.batches.push(MetricBatch {
@@ -116,7 +116,7 @@ impl SystemSeries {
         request.idle.extend(self.unsent_idle.values().cloned());
     }
 
-    pub(super) fn mark_sent(&mut self) {
+    pub(crate) fn mark_sent(&mut self) {
         self.unsent.clear();
         self.unsent_idle.clear();
     }

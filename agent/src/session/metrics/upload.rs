@@ -8,35 +8,40 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use yard_common::id::MemberId;
 use yard_proto::internal::PutMetricsRequest;
-use yard_runtime::identity::Principal;
-use yard_runtime::tls::Expect;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the other coordinators have once the first has answered. One that misses an upload
 /// copies it from its peers.
 const STRAGGLERS: Duration = Duration::from_millis(500);
+/// Larger uploads have connections of their own, so that they do not delay lease renewals.
+const SMALL_BYTES: usize = 16 << 10;
 
 #[derive(Default)]
-pub(super) struct Uploader {
+pub(crate) struct Uploader {
     clients: BTreeMap<(MemberId, String), link::Client>,
 }
 
 impl Uploader {
     /// Returns the positions of the batches that no coordinator accepted.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &mut self,
         cluster: &Cluster,
         request: &PutMetricsRequest,
     ) -> Result<BTreeSet<u32>, String> {
         let members = cluster.rosters.watch().borrow().members.clone();
-        // Only connections that answer are kept.
-        let (mut known, mut calls) = (std::mem::take(&mut self.clients), FuturesUnordered::new());
+        let is_small = prost::Message::encoded_len(request) <= SMALL_BYTES;
+        self.clients.retain(|member, _| members.contains(member));
+        let mut calls = FuturesUnordered::new();
         for member in members {
-            let connect = || {
-                link::client(&member.1, &cluster.tls, Expect::Only(Principal::Member(member.0)))
-                    .ok()
+            let client = match is_small {
+                true => cluster.connections.to(&member.1),
+                // It is put back only if it answers.
+                false => self
+                    .clients
+                    .remove(&member)
+                    .map_or_else(|| link::client_by(None, member.0, &member.1, &cluster.tls), Ok),
             };
-            let Some(mut client) = known.remove(&member).or_else(connect) else { continue };
+            let Ok(mut client) = client else { continue };
             calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });
         }
         let mut outcome: Result<BTreeSet<u32>, _> = Err("no coordinator responds".to_string());
@@ -47,7 +52,7 @@ impl Uploader {
                     let refused: BTreeSet<u32> = answer.into_inner().refused.into_iter().collect();
                     outcome = Ok(outcome.map(|earlier| &earlier & &refused).unwrap_or(refused));
                     deadline = deadline.min(Instant::now() + STRAGGLERS);
-                    self.clients.insert(member, client);
+                    self.clients.extend((!is_small).then_some((member, client)));
                 }
                 Err(status) => outcome = outcome.map_err(|_| link::describe_status(&status)),
             }

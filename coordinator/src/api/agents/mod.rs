@@ -7,6 +7,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
+use futures_util::StreamExt;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{MemberId, NodeId};
@@ -25,6 +26,7 @@ use yard_runtime::identity::Principal;
 #[tonic::async_trait]
 impl AgentService for Api {
     type ControlStream = crate::sessions::Answers<internal::CoordinatorMessage>;
+    type RenewStreamStream = crate::sessions::Answers<internal::RenewResponse>;
     type DataStream = crate::sessions::Answers<internal::MemberData>;
     type RelayStream = crate::sessions::Answers<internal::RelayPiece>;
     type FetchTreeStream = crate::sessions::Answers<internal::TreePiece>;
@@ -44,6 +46,19 @@ impl AgentService for Api {
     ) -> Result<Response<internal::RenewResponse>, Status> {
         let who = ApiCaller::of(&request);
         Ok(Response::new(self.renew_lease(&who, &request.into_inner())?))
+    }
+
+    async fn renew_stream(
+        &self,
+        request: Request<Streaming<internal::RenewRequest>>,
+    ) -> Result<Response<Self::RenewStreamStream>, Status> {
+        let (who, api) = (ApiCaller::of(&request), self.clone());
+        let renewals = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
+        Ok(Response::new(Box::pin(renewals.map(move |renewal| {
+            // The certificate may have expired or been revoked since the stream was opened.
+            who.admitted(&api)?;
+            Ok(api.renew_lease(&who, &renewal?)?)
+        }))))
     }
 
     async fn control(
@@ -263,11 +278,12 @@ impl Api {
                 "cannot renew the lease of another node",
             ));
         }
-        let answer = match self.leases.renew(&renewal) {
+        let (answer, interval_ms) = self.leases.renew(&renewal, request.interval_ms);
+        let answer = match answer {
             Ok(ack) => renew_response::Answer::Ack(ack.to_payload()?),
             Err(refusal) => renew_response::Answer::Refusal(refusal.to_payload()?),
         };
-        Ok(internal::RenewResponse { answer: Some(answer) })
+        Ok(internal::RenewResponse { answer: Some(answer), interval_ms })
     }
 
     fn renew_agent(&self, node: NodeId, csr: &[u8]) -> Result<internal::AgentCertificate, Refusal> {

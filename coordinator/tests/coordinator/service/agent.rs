@@ -128,7 +128,7 @@ impl Agent {
         let payload = renewal.to_payload().unwrap();
         self.renewals.spawn(async move {
             loop {
-                let request = internal::RenewRequest { renewal: payload.clone() };
+                let request = internal::RenewRequest { renewal: payload.clone(), interval_ms: 0 };
                 // While the member restarts there is nobody to ask.
                 let _ = client.renew(request).await;
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -140,7 +140,8 @@ impl Agent {
     pub(crate) async fn renew(&self, cluster: &Cluster, lease: u64) -> Answer {
         let lease = LeaseId(lease);
         let renewal = Renewal { node: self.node, lease, sent_ms: 77, lease_ms: self.lease_ms };
-        let request = internal::RenewRequest { renewal: renewal.to_payload().unwrap() };
+        let request =
+            internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
         self.client(cluster).renew(request).await.unwrap().into_inner().answer.unwrap()
     }
 

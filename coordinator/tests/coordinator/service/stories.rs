@@ -261,9 +261,41 @@ async fn a_lease_is_renewed_for_its_node_and_no_other() {
     let refusal = Refusal::from_payload(&refusal).unwrap();
     assert_eq!(refusal, Refusal::OtherLease { current: LeaseId(1) });
     let renewal = Renewal { node: other.node, lease: LeaseId(1), sent_ms: 1, lease_ms: 3_000 };
-    let request = RenewRequest { renewal: renewal.to_payload().unwrap() };
+    let request = RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
     let refused = agent.client(&cluster).renew(request).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_open_renewal_stream_ends_when_its_node_is_removed() {
+    let cluster = Cluster::start().await;
+    let agent = Agent::new(&cluster, "n1").await;
+    let renewal = Renewal { node: agent.node, lease: LeaseId(1), sent_ms: 1, lease_ms: 3_000 };
+    let request = RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
+    let (requests, queue) = tokio::sync::mpsc::channel(1);
+    let opened = agent
+        .client(&cluster)
+        .renew_stream(tokio_stream::wrappers::ReceiverStream::new(queue))
+        .await;
+    let mut responses = opened.unwrap().into_inner();
+    for _ in 0..2 {
+        requests.send(request.clone()).await.unwrap();
+        let response = responses.message().await.unwrap().unwrap();
+        assert!(matches!((response.answer, response.interval_ms), (Some(Answer::Ack(_)), 500)));
+    }
+    let request_id = crate::service::cluster::request_id;
+    let drain =
+        v1::DrainRequest { request_id: request_id(), node: "n1".into(), ..Default::default() };
+    cluster.admin().nodes.drain(drain).await.unwrap();
+    cluster
+        .admin()
+        .nodes
+        .remove(v1::RemoveNodeRequest { request_id: request_id(), node: "n1".into() })
+        .await
+        .unwrap();
+    requests.send(request).await.unwrap();
+    assert_eq!(responses.message().await.unwrap_err().code(), tonic::Code::Unauthenticated);
     cluster.stop().await;
 }
 

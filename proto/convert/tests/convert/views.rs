@@ -4,7 +4,7 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::*;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes, ExitCause};
-use yard_convert::detail::{JobText, detail};
+use yard_convert::detail::{GangLayout, JobText, detail};
 use yard_convert::wire::Payload;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
@@ -38,7 +38,9 @@ impl Lab {
 
     fn detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
         let job = self.state.allocations[id.allocation].job;
-        detail(&self.state, node, id, &JobText::read(&self.state.jobs[job]))
+        let text = JobText::read(&self.state.jobs[job]);
+        let layout = GangLayout::of(&self.state, &self.state.allocations[id.allocation], &text);
+        detail(&self.state, node, id, &text, &layout)
     }
 
     #[track_caller]

@@ -1,0 +1,100 @@
+//! One standing connection to each coordinator, for renewals, the control stream and small uploads.
+//! A change of leader then costs the fleet no TLS handshakes.
+//!
+//! Renewals test each connection, and discard one that fails. Its other users keep it, so a stream
+//! that congests it does not delay the next renewal.
+
+use super::link::{self, Client};
+use super::roster::Roster;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use yard_common::id::MemberId;
+use yard_lease::heartbeat::INTERVAL_MS_MIN;
+use yard_runtime::identity::PrincipalKind;
+use yard_runtime::tls::{ClientTls, ConnectError, Expect};
+
+#[derive(Debug)]
+pub(crate) struct Connections {
+    pub(crate) tls: Arc<ClientTls>,
+    /// Counts the node's certificates.
+    pub(crate) certificate: watch::Receiver<u64>,
+    pub(crate) roster: watch::Receiver<Roster>,
+    /// The addresses of coordinators that did not answer their last direct renewal.
+    pub(crate) unreached: watch::Sender<BTreeSet<String>>,
+    /// The heartbeat interval. Sent with each renewal, so that a ping can share its packet.
+    pub(crate) interval_ms: watch::Sender<u64>,
+    open: Mutex<BTreeMap<MemberId, Standing>>,
+}
+
+#[derive(Debug)]
+struct Standing {
+    address: String,
+    certificate: u64,
+    client: Client,
+}
+
+impl Connections {
+    pub(crate) fn new(
+        tls: Arc<ClientTls>,
+        certificate: watch::Receiver<u64>,
+        roster: watch::Receiver<Roster>,
+    ) -> Arc<Connections> {
+        let (unreached, interval_ms) =
+            (watch::Sender::default(), watch::Sender::new(INTERVAL_MS_MIN));
+        Arc::new(Connections {
+            tls,
+            certificate,
+            roster,
+            unreached,
+            interval_ms,
+            open: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn interval(&self) -> Duration {
+        Duration::from_millis(*self.interval_ms.borrow())
+    }
+
+    /// A random delay that spreads the reconnections of a large fleet. Zero in a small one.
+    pub(crate) fn stagger(&self) -> Duration {
+        let most_ms = *self.interval_ms.borrow() - INTERVAL_MS_MIN;
+        Duration::from_millis(rand::random_range(most_ms / 4..=most_ms))
+    }
+
+    /// The standing connection to a coordinator.
+    pub(crate) fn standing(&self, member: MemberId, address: &str) -> Result<Client, ConnectError> {
+        let (mut open, certificate) = (self.lock(), *self.certificate.borrow());
+        let is_current = |it: &&Standing| it.address == address && it.certificate == certificate;
+        if let Some(standing) = open.get(&member).filter(is_current) {
+            return Ok(standing.client.clone());
+        }
+        let client = link::client_by(None, member, address, &self.tls)?;
+        open.insert(
+            member,
+            Standing { address: address.into(), certificate, client: client.clone() },
+        );
+        Ok(client)
+    }
+
+    /// The standing connection to an address if that works, or else a new one.
+    pub(crate) fn to(&self, address: &str) -> Result<Client, ConnectError> {
+        match self.member_at(address).filter(|_| !self.unreached.borrow().contains(address)) {
+            Some(member) => self.standing(member, address),
+            None => link::client(address, &self.tls, Expect::Any(PrincipalKind::Member)),
+        }
+    }
+
+    pub(crate) fn member_at(&self, address: &str) -> Option<MemberId> {
+        self.roster.borrow().members.iter().find(|(_, at)| at == address).map(|(id, _)| *id)
+    }
+
+    pub(crate) fn discard(&self, member: MemberId) {
+        self.lock().remove(&member);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Standing>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

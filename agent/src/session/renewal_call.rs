@@ -1,0 +1,46 @@
+//! Sends renewals on an open stream, or one call each to a coordinator that has no such stream.
+
+use crate::cluster::link::Client;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+use yard_proto::internal::{RenewRequest, RenewResponse};
+
+/// Must be dropped after an error or a cancelled call.
+pub(super) struct RenewalCall {
+    client: Client,
+    stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
+    is_unary: bool,
+}
+
+impl RenewalCall {
+    pub(super) fn new(client: Client) -> RenewalCall {
+        RenewalCall { client, stream: None, is_unary: false }
+    }
+
+    pub(super) async fn renew(&mut self, request: RenewRequest) -> Result<RenewResponse, Status> {
+        if let Some((requests, responses)) = &mut self.stream
+            && requests.try_send(request.clone()).is_ok()
+            && let Ok(Some(response)) = responses.message().await
+        {
+            return Ok(response);
+        }
+        // The coordinator may have restarted since the last renewal.
+        if !self.is_unary {
+            match Box::pin(self.open(request.clone())).await {
+                Err(status) if status.code() == Code::Unimplemented => self.is_unary = true,
+                response => return response,
+            }
+        }
+        Ok(Box::pin(self.client.renew(request)).await?.into_inner())
+    }
+
+    async fn open(&mut self, first: RenewRequest) -> Result<RenewResponse, Status> {
+        self.stream = None;
+        let (requests, queue) = mpsc::channel(1);
+        requests.try_send(first).expect("a new channel is open and empty");
+        let responses = self.client.renew_stream(ReceiverStream::new(queue)).await?.into_inner();
+        let (_, responses) = self.stream.insert((requests, responses));
+        responses.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))
+    }
+}

@@ -1,0 +1,142 @@
+//! Simulated agents, for benchmarks: thousands fit into one process.
+//!
+//! Certificates, connections, lease renewal, the search for the leader, the automaton and metric
+//! uploads are the agent's own. Hardware and processes are fake, and assignments are not stored.
+//! The node serves neither logs nor its peers.
+
+mod machine;
+mod stream;
+
+use crate::cluster::roster::Rosters;
+use crate::cluster::{Cluster, link};
+use crate::session::lease::{LeaseRenewer, times_of};
+use crate::session::metrics::{sample_delay, system::SystemSeries, upload::Uploader};
+use crate::session::{certificate, control};
+use machine::Machine;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use stream::Node;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use yard_agent_base::lease_file::not_held;
+use yard_agent_base::node_files::NodeFiles;
+use yard_agent_shim::samples::UsageReport;
+use yard_common::id::{LeaseId, NodeId, RequestId};
+use yard_convert::wire::Payload;
+use yard_core::command::Inventory;
+use yard_lease::LeaseHolder;
+use yard_proto::convert;
+use yard_proto::internal::{JoinRequest, PutMetricsRequest};
+use yard_runtime::identity::{KeyRequest, Token};
+use yard_runtime::shutdown::CancellationToken;
+use yard_runtime::tls::{ClientTls, first_contact};
+
+/// A busy coordinator refuses connections without a certificate.
+const JOIN_RETRIES: u32 = 50;
+const JOIN_PAUSE: Duration = Duration::from_millis(200);
+/// How often running jobs are sampled.
+const SAMPLE: Duration = Duration::from_secs(5);
+
+/// Why a simulated agent has stopped.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// A node with 64 CPUs and 8 GPUs. A task runs for as many milliseconds as the name of its job ends
+/// with, such as `train-5000`, and otherwise until it is stopped.
+#[derive(Debug)]
+pub struct SimulatedAgent {
+    cluster: Arc<Cluster>,
+    holder: LeaseHolder,
+    inventory: Inventory,
+}
+
+impl SimulatedAgent {
+    /// Joins a cluster. Agents may share `directory`, which holds the list of coordinators.
+    ///
+    /// # Errors
+    /// If the coordinator is unreachable or refuses the token.
+    pub async fn join(
+        address: &str,
+        token: &Token,
+        name: &str,
+        directory: &Path,
+    ) -> Result<SimulatedAgent, Error> {
+        let (key, inventory) = (KeyRequest::new()?, machine::inventory(name));
+        let request = JoinRequest {
+            request_id: convert::request_id_bytes(RequestId::from_u128(rand::random())),
+            token_id: convert::token_id_bytes(token.id),
+            token_secret: Some(token.secret.reveal().to_string().into()),
+            csr_der: key.der().to_vec().into(),
+            name: name.into(),
+            inventory: inventory.to_payload()?,
+        };
+        let mut retries = 0..JOIN_RETRIES;
+        let (joined, pinned) = loop {
+            let attempt = async {
+                let (channel, pinned) = first_contact(address, token.fingerprint).await?;
+                Ok::<_, Error>((
+                    link::bounded(channel).join(request.clone()).await?.into_inner(),
+                    pinned,
+                ))
+            };
+            match attempt.await {
+                Err(_) if retries.next().is_some() => tokio::time::sleep(JOIN_PAUSE).await,
+                joined => break joined?,
+            }
+        };
+        let trust = pinned.learned().ok_or("the coordinator presented no authority")?;
+        let identity = certificate::complete(key, &joined.certificate.unwrap_or_default(), &trust)?;
+        let rosters = Rosters::load(NodeFiles::create(directory)?, Vec::new())?;
+        rosters.learn(&joined.members.unwrap_or_default()).await?;
+        let cluster =
+            Cluster::new(name.into(), ClientTls::new(&identity)?, rosters, watch::channel(0).1);
+        let holder = LeaseHolder::new(
+            NodeId(joined.node_id),
+            LeaseId(joined.lease_id),
+            times_of(joined.lease_ms),
+        );
+        Ok(SimulatedAgent { cluster, holder, inventory })
+    }
+
+    /// Runs until an error that would stop a real agent.
+    pub async fn run(self) -> Error {
+        let SimulatedAgent { cluster, holder, inventory } = self;
+        let (held, (new_leases, queue)) =
+            (watch::Sender::new(not_held(holder.lease())), mpsc::channel(1));
+        let machine = Machine::new(inventory);
+        let running = machine.usage.subscribe();
+        let mut node =
+            Node { cluster: &cluster, machine, held: held.subscribe(), new_leases, terms: None };
+        let (terms, leader_relay) = (watch::channel(None).1, watch::channel(None).1);
+        let renewer = LeaseRenewer {
+            holder,
+            cluster: cluster.clone(),
+            terms,
+            leader_relay,
+            new_leases: queue,
+            held,
+        };
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(renewer.run(CancellationToken::new()));
+        tasks.spawn(upload_samples(cluster.clone(), running));
+        format!("{:?}", control::keep(&cluster, &mut node).await).into()
+    }
+}
+
+async fn upload_samples(cluster: Arc<Cluster>, running: watch::Receiver<Vec<UsageReport>>) {
+    let (mut series, mut uploader) = (SystemSeries::default(), Uploader::default());
+    let mut due = None;
+    loop {
+        tokio::time::sleep(SAMPLE).await;
+        series.add(&running.borrow(), yard_agent_sys::wall_ms());
+        due = due.into_iter().chain([Instant::now() + sample_delay(&cluster)]).min();
+        if due.take_if(|due| *due < Instant::now() + SAMPLE).is_none() {
+            continue;
+        }
+        let mut request = PutMetricsRequest::default();
+        series.add_to(&mut request);
+        if !request.batches.is_empty() && uploader.send(&cluster, &request).await.is_ok() {
+            series.mark_sent();
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! What a task and an idle node cost, in counts. A busy machine adds wakeups, so each test checks
+//! the cheapest of many repetitions.
+
+use crate::world::{Cluster, await_some, await_true, need_root};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use yard_agent::simulated::SimulatedAgent;
+use yard_agent_base::process::descendants;
+
+/// The system calls of the agent and its shims.
+struct Trace {
+    strace: Child,
+    file: PathBuf,
+}
+
+impl Trace {
+    fn start(cluster: &Cluster, flags: &[&str]) -> Trace {
+        need_root();
+        let (file, agent) = (cluster.home.path("trace"), cluster.part("n1").pid);
+        let pids = descendants(agent).into_iter().chain([agent]).map(|pid| format!("-p{pid}"));
+        let strace =
+            Command::new("strace").args(["-fqq", "-o"]).arg(&file).args(flags).args(pids).spawn();
+        let trace = Trace { strace: strace.expect("strace is installed"), file };
+        await_true("strace is attached", || trace.text().contains("writev("));
+        trace
+    }
+
+    fn text(&self) -> String {
+        fs::read_to_string(&self.file).unwrap_or_default()
+    }
+}
+
+impl Drop for Trace {
+    fn drop(&mut self) {
+        // Both fail only if it has exited.
+        let _ = self.strace.kill();
+        let _ = self.strace.wait();
+    }
+}
+
+fn result(call: &str) -> Option<usize> {
+    call.rsplit_once("= ")?.1.parse().ok()
+}
+
+#[test]
+fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
+    let cluster = Cluster::start(1);
+    let trace = Trace::start(&cluster, &[]);
+    let tasks = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
+    assert_eq!(cluster.wait(cluster.submit(&["--array", &tasks, "--", "/bin/true"])), 0);
+    let text = trace.text();
+    let calls: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
+    // The shim opens this file once for each task.
+    let is_start = |call: &str| call.contains("/0.out\", O_WRONLY|O_CREAT");
+    let shims: BTreeSet<&str> = calls.iter().filter(|it| is_start(it.1)).map(|it| it.0).collect();
+    let mut costs = Vec::new();
+    for shim in shims {
+        let own: Vec<&str> = calls.iter().filter(|it| it.0 == shim).map(|it| it.1).collect();
+        let tasks: Vec<&[&str]> = own.split(|call| is_start(call)).collect();
+        costs.extend(tasks[1..tasks.len() - 1].iter().map(|task| {
+            let named = |name| task.iter().filter(move |call| call.contains(name));
+            let bytes: usize = named("pwrite64").filter_map(|call| result(call)).sum();
+            (named("sync(").count(), task.len() - named("resumed>").count(), bytes)
+        }));
+    }
+    let (flushes, calls, bytes) = costs.into_iter().min().expect("a shim runs several tasks");
+    assert!(
+        flushes == 0 && calls <= 90 && bytes <= 100,
+        "{flushes} flushes, {calls} calls, {bytes} bytes"
+    );
+}
+
+#[test]
+fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
+    let cluster = Cluster::start(1);
+    let trace = Trace::start(&cluster, &["-yy", "-z", "-e", "trace=writev,fsync,fdatasync"]);
+    await_some("eight cheap heartbeats in a row", || {
+        let text = trace.text();
+        let calls: Vec<&str> = text.lines().collect();
+        calls.windows(8).position(|calls| {
+            let bytes: Option<usize> = calls.iter().map(|call| result(call)).sum();
+            calls.iter().all(|call| call.contains("<TCP:"))
+                && bytes.is_some_and(|bytes| bytes <= 8 * 100)
+        })
+    });
+}
+
+#[test]
+fn simulated_agents_run_a_large_gang_and_an_array() {
+    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let (address, directory) = (cluster.port.address(), cluster.home.path("simulated"));
+    for name in (0..32).map(|number| format!("sim{number}")) {
+        let token = cluster.yard(&["node", "invite"]).ok().out.trim().parse().unwrap();
+        let agent = runtime.block_on(SimulatedAgent::join(&address, &token, &name, &directory));
+        runtime.spawn(agent.unwrap().run());
+    }
+    for size in ["--nodes=32", "--array=1-100"] {
+        let job = cluster.submit(&[size, "--name", "short-1", "--gpus", "8", "--", "true"]);
+        assert_eq!(cluster.wait(job), 0, "{size}");
+    }
+}
