@@ -244,7 +244,7 @@ async fn load(world: Arc<World>, numbers: Arc<AtomicU64>, stop: Arc<AtomicBool>)
 }
 
 /// The process of the member that leads.
-async fn leader(world: &World, client: &Client) -> u32 {
+pub(crate) async fn leader(world: &World, client: &Client) -> u32 {
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         match status.expect("it answers").leader.map(|leader| leader.member_id) {
@@ -283,7 +283,7 @@ async fn end_leaders(
 
 /// Waits until every member has all but what is on its way: two that are away at a time are no
 /// minority.
-async fn await_whole(client: &Client) {
+pub(crate) async fn await_whole(client: &Client) {
     loop {
         let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
         let is_there = |member: &v1::Member| member.lag_entries.is_some_and(|lag| lag < 1_000);

@@ -140,7 +140,7 @@ fn processes(scratch: &Path) -> Vec<Duration> {
 }
 
 /// Starts and ends of `yard` itself.
-fn commands(world: &World, words: &[&str]) -> Vec<Duration> {
+pub(crate) fn commands(world: &World, words: &[&str]) -> Vec<Duration> {
     let run = |_| {
         let began = Instant::now();
         let output = world.command(words).output().expect("it starts");

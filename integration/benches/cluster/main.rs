@@ -4,14 +4,18 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod agents;
 mod code;
+mod compare;
 mod etcd;
+mod fleet;
 mod flushes;
 mod follow;
 mod greedy;
 mod ha;
 mod history;
 mod idle;
+mod large;
 mod latency;
 mod metrics;
 mod node;
@@ -37,6 +41,10 @@ fn main() {
         ["node"] => node::run(),
         ["recovery"] => recovery::run(),
         ["remove"] => remove::run(),
+        ["fleet", nodes] => fleet::run(nodes.parse().expect("the number of nodes")),
+        ["compare", old, new] => compare::run([old.as_ref(), new.as_ref()]),
+        ["large", jobs] => large::run(jobs.parse().expect("the number of jobs")),
+        ["agents", address, directory] => agents::serve(address, directory.as_ref()),
         // This very program is what the jobs of `latency`, `follow` and `metrics` run.
         ["stamp", folder] => latency::stamp(now, folder.as_ref()),
         ["flood", folder] => follow::flood(folder.as_ref()),
@@ -45,7 +53,7 @@ fn main() {
         _ => {
             println!(
                 "# give one of: code, follow, greedy, ha, history, idle, latency, metrics, node, \
-                 recovery, remove, throughput"
+                 recovery, remove, throughput, fleet NODES, compare OLD NEW, large JOBS"
             )
         }
     }

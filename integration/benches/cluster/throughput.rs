@@ -48,7 +48,7 @@ pub(crate) fn best_starts() -> f64 {
 }
 
 /// Jobs that are taken and durable, per second. They are held, so that nothing is planned or run.
-async fn submits(world: &World, clients: usize) -> f64 {
+pub(crate) async fn submits(world: &World, clients: usize) -> f64 {
     let folder = world.scratch();
     let began = Instant::now();
     let mut tasks = JoinSet::new();

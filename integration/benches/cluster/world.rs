@@ -12,6 +12,8 @@ use yard_runtime::identity::Identity;
 /// A cluster. Dropping it stops and removes it.
 pub(crate) struct World {
     root: TempDir,
+    /// The program to measure, and the copy that runs.
+    program: PathBuf,
     yard: PathBuf,
     addresses: Vec<String>,
 }
@@ -24,10 +26,16 @@ impl World {
 
     /// Starts a cluster with so many nodes and coordinators.
     pub(crate) fn start_with(nodes: u16, coordinators: u16) -> World {
+        let program = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
+        World::start_program(program.into(), nodes, coordinators)
+    }
+
+    /// The same with another program.
+    pub(crate) fn start_program(program: PathBuf, nodes: u16, coordinators: u16) -> World {
         let root = tempfile::tempdir().expect("there is room");
         // A copy, which can be replaced.
         let yard = root.path().join("yard");
-        let mut world = World { root, yard, addresses: Vec::new() };
+        let mut world = World { root, program, yard, addresses: Vec::new() };
         world.replace_program();
         let (nodes, count) = (nodes.to_string(), coordinators.to_string());
         world.yard(&["dev", "--detach", "--nodes", &nodes, "--coordinators", &count]);
@@ -44,9 +52,8 @@ impl World {
 
     /// Puts another file in the place of the program: those that run it go on with the old one.
     pub(crate) fn replace_program(&self) {
-        let yard = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
         let new = self.root.path().join("yard.new");
-        std::fs::copy(yard, &new).expect("there is room");
+        std::fs::copy(&self.program, &new).expect("there is room");
         std::fs::rename(new, &self.yard).expect("there is room");
     }
 
@@ -129,7 +136,19 @@ impl World {
 
     /// A client that asks this member first, counted from 0 and around.
     pub(crate) fn client_from(&self, member: usize) -> Client {
-        let folder = self.root.path().join("config/yard/contexts/dev");
+        self.client_as("dev", member)
+    }
+
+    /// Adds an administrator, whose context becomes the current one.
+    pub(crate) fn new_user(&self, name: &str) -> Client {
+        self.yard(&["user", "add", name, "--role", "admin"]);
+        let token = self.yard(&["user", "invite", name]);
+        self.yard(&["login", &self.addresses[0], token.trim(), "--name", name]);
+        self.client_as(name, 0)
+    }
+
+    fn client_as(&self, context: &str, member: usize) -> Client {
+        let folder = self.root.path().join("config/yard/contexts").join(context);
         let identity = Identity::load(&folder).expect("`yard dev` made the administrator");
         let mut addresses = self.addresses.clone();
         addresses.rotate_left(member % self.addresses.len());
@@ -160,6 +179,16 @@ impl Drop for World {
     fn drop(&mut self) {
         self.yard(&["dev", "reset", "--yes"]);
     }
+}
+
+/// A runtime with a thread for each core.
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Runtime::new().expect("threads can be started")
+}
+
+/// Prints the time since `began`.
+pub(crate) fn print_seconds(name: &str, began: Instant) {
+    println!("{name} {:.2} s", began.elapsed().as_secs_f64());
 }
 
 /// A request for a job of this text, which stands in a folder.
@@ -226,8 +255,17 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
 
 /// Memory that a process holds, in KiB.
 pub(crate) fn resident_kib(pid: u32) -> u64 {
+    status_kib(pid, "VmRSS:")
+}
+
+/// The most memory that a process has held, in KiB.
+pub(crate) fn peak_kib(pid: u32) -> u64 {
+    status_kib(pid, "VmHWM:")
+}
+
+fn status_kib(pid: u32, field: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(field));
     let count = line.and_then(|line| line.split_whitespace().next());
     count.and_then(|count| count.parse().ok()).expect("the kernel says so")
 }
