@@ -20,8 +20,8 @@ use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::Expect;
 
-/// For how many heartbeat intervals a response is awaited. That is less than a lease, so a
-/// connection that hangs is replaced before the lease expires.
+/// The response timeout, in heartbeat intervals. A hung connection is replaced before the lease
+/// expires only if the lease is longer than three intervals.
 const ANSWER_INTERVALS: u32 = 2;
 /// How soon a member is asked again that is busy with a change of the membership.
 const UNSETTLED: Duration = Duration::from_millis(50);

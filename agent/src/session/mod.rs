@@ -1,7 +1,7 @@
 //! The agent's side of the protocol between a node and the coordinators.
 //!
 //! ```text
-//!   lease    renewals    --> every member       its own connection each
+//!   lease    renewals    --> every member       the standing connections
 //!   control  reports     --> the leader         one stream; desired sets come back. Through
 //!                                               another member if the leader is not reached
 //!   data     logs, files --> whoever asked      a connection for each question, dialled back

@@ -177,7 +177,6 @@ pub(super) async fn serve(
         reports: None,
         batch: None,
         sent: 0,
-
         life: Incarnation(0),
         level: FeatureLevel(0),
         facts_at: None,
@@ -251,7 +250,7 @@ impl Stream<'_> {
         let (out, route) = (self.out.clone(), self.route);
         let mut reached = pin!(link::reached(route, &self.shared.cluster.tls));
         loop {
-            // The last message may be a longer interval ago than the next one.
+            // A shrinking interval must not make the last pong look late.
             longest = longest.max(self.shared.cluster.connections.interval());
             tokio::select! {
                 done = async { obeying.as_mut().expect("the branch guard checks it").await },

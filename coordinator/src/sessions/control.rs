@@ -324,6 +324,14 @@ impl Session {
         if self.agent.is_none() {
             let members = self.member.members();
             self.members_told = Some(state.membership.id);
+            if self.lease_ms(&state) < state.lease_ms(node.pool) {
+                tracing::warn!(
+                    node = &*node.name,
+                    lease_ms = self.lease_ms(&state),
+                    "the node gets a shorter lease than its pool specifies; raise \
+                     longest_lease_ms on all coordinators"
+                );
+            }
             self.say(What::Welcome(Welcome {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
