@@ -1,13 +1,14 @@
 //! Nobody starves: from when a job is the first that waits for machines, enough of those that it
 //! could use keep its share free of new attempts that may run for ever.
 
-use super::{Invariant, Seen, nodes_needed};
+use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId};
 use yard_common::state::{NodeState, TaskState};
+use yard_core::feature;
 use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Job, Node, State};
 
@@ -80,7 +81,7 @@ impl Invariant for FirstNotOvertaken {
         if queued(job) == 0 {
             return Ok(());
         }
-        let wanted = nodes_needed(job, 0) as usize;
+        let wanted = nodes_needed(state, job) as usize;
         let corners = corners(state, job, since);
         if corners.iter().any(|(_, left)| *left >= wanted)
             || corners.iter().all(|(could, _)| *could < wanted)
@@ -89,6 +90,13 @@ impl Invariant for FirstNotOvertaken {
         }
         Err(format!("job {id} is first and needs {wanted} nodes; others left it {corners:?}"))
     }
+}
+
+/// The nodes that the next task waits for. From `SHARING` on, only a first attempt needs spares.
+fn nodes_needed(state: &State, job: &Job) -> u32 {
+    let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
+    let skips_spares = has_run && state.feature_level >= feature::SHARING;
+    job.plan.shape.groups[0].nodes_min - if skips_spares { job.plan.spares_of(0) } else { 0 }
 }
 
 /// Whether a machine takes tasks, but for a moment; nobody waits for others.

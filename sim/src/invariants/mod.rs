@@ -214,9 +214,3 @@ pub fn all() -> Checks {
         Box::<waits_respected::WaitsRespected>::default(),
     ])
 }
-
-/// The nodes of a group that a job's next task waits for: its spares only before its first attempt.
-fn nodes_needed(job: &yard_core::state::Job, group: usize) -> u32 {
-    let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
-    job.plan.shape.groups[group].nodes_min - if has_run { job.plan.spares_of(group) } else { 0 }
-}
