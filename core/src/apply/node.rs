@@ -188,13 +188,18 @@ impl State {
         }
         let node = &mut self.nodes[id];
         let checked = node.facts.checked;
+        let is_resized =
+            node.facts.amounts != inventory.amounts || node.facts.devices != inventory.devices;
         let facts = inventory.clone();
         node.device_parts.make_mut().resize(facts.devices.len(), 0);
         node.facts = Shared::from(facts);
         let (lease, generation) = (node.lease, node.generation);
         self.settle_health(context, id, checked);
         self.note_path_results(context, id);
-        self.measure_pool(pool);
+        // Every new node reports once, and measuring takes time for each node of the pool.
+        if is_resized || self.pools[pool].sizes.is_none() || self.feature_level < feature::SHARING {
+            self.measure_pool(pool);
+        }
         if let Some(machine) = self.nodes[id].machine {
             self.measure_shape(context, machine);
         }
