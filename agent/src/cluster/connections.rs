@@ -5,8 +5,9 @@
 //! that congests it does not delay the next renewal.
 
 use super::link::{self, Client};
+use super::pacing::Pacing;
 use super::roster::Roster;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -21,8 +22,7 @@ pub(crate) struct Connections {
     /// Counts the node's certificates.
     pub(crate) certificate: watch::Receiver<u64>,
     pub(crate) roster: watch::Receiver<Roster>,
-    /// The addresses of coordinators that did not answer their last direct renewal.
-    pub(crate) unreached: watch::Sender<BTreeSet<String>>,
+    pub(crate) pacing: Pacing,
     /// The heartbeat interval. Sent with each renewal, so that a ping can share its packet.
     pub(crate) interval_ms: watch::Sender<u64>,
     open: Mutex<BTreeMap<MemberId, Standing>>,
@@ -41,20 +41,22 @@ impl Connections {
         certificate: watch::Receiver<u64>,
         roster: watch::Receiver<Roster>,
     ) -> Arc<Connections> {
-        let (unreached, interval_ms) =
-            (watch::Sender::default(), watch::Sender::new(INTERVAL_MS_MIN));
         Arc::new(Connections {
             tls,
             certificate,
             roster,
-            unreached,
-            interval_ms,
+            pacing: Pacing::default(),
+            interval_ms: watch::Sender::new(INTERVAL_MS_MIN),
             open: Mutex::default(),
         })
     }
 
     pub(crate) fn interval(&self) -> Duration {
         Duration::from_millis(*self.interval_ms.borrow())
+    }
+
+    pub(crate) fn is_large_fleet(&self) -> bool {
+        *self.interval_ms.borrow() > INTERVAL_MS_MIN
     }
 
     /// A random delay that spreads the reconnections of a large fleet. Zero in a small one.
@@ -80,10 +82,15 @@ impl Connections {
 
     /// The standing connection to an address if that works, or else a new one.
     pub(crate) fn to(&self, address: &str) -> Result<Client, ConnectError> {
-        match self.member_at(address).filter(|_| !self.unreached.borrow().contains(address)) {
+        match self.reached_at(address) {
             Some(member) => self.standing(member, address),
             None => link::client(address, &self.tls, Expect::Any(PrincipalKind::Member)),
         }
+    }
+
+    /// The coordinator at an address, if its standing connection works.
+    pub(crate) fn reached_at(&self, address: &str) -> Option<MemberId> {
+        self.member_at(address).filter(|_| !self.pacing.unreached.borrow().contains(address))
     }
 
     pub(crate) fn member_at(&self, address: &str) -> Option<MemberId> {

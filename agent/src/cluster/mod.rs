@@ -4,11 +4,11 @@
 pub(crate) mod connections;
 pub(crate) mod link;
 pub(crate) mod maintenance;
+pub(crate) mod pacing;
 pub(crate) mod roster;
 
 use connections::Connections;
 use roster::Rosters;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::watch;
 use yard_runtime::tls::ClientTls;
@@ -25,8 +25,6 @@ pub(crate) struct Cluster {
     pub(crate) lease_ms: watch::Sender<u64>,
     /// The connection of the control stream, while that is open.
     pub(crate) control: watch::Sender<Option<link::Client>>,
-    /// The addresses of coordinators that do not answer lease renewals.
-    pub(crate) unreached: watch::Receiver<BTreeSet<String>>,
 }
 
 impl Cluster {
@@ -37,15 +35,13 @@ impl Cluster {
         certificate: watch::Receiver<u64>,
     ) -> Arc<Cluster> {
         let connections = Connections::new(tls.clone(), certificate, rosters.watch());
-        let (control, unreached) = (watch::Sender::new(None), connections.unreached.subscribe());
         Arc::new(Cluster {
             node,
             tls,
             rosters,
             connections,
             lease_ms: watch::Sender::new(0),
-            control,
-            unreached,
+            control: watch::Sender::new(None),
         })
     }
 
@@ -59,7 +55,8 @@ impl Cluster {
     /// Where the member is that carries connections to the one at this address; none: that one is
     /// reached directly, or nobody is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let (unreached, roster) = (self.unreached.borrow(), self.rosters.watch());
+        let (unreached, roster) =
+            (self.connections.pacing.unreached.borrow(), self.rosters.watch());
         // Not the addresses of the settings: they may be that very member by another name.
         let roster = roster.borrow();
         let mut others = roster.members.iter().map(|(_, at)| at);

@@ -149,11 +149,12 @@ impl StreamHandler for Node<'_> {
 
 /// Opens one stream after another, each to the coordinator that is most likely the leader.
 pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
+    let pacing = &cluster.connections.pacing;
     let mut candidates = Candidates::default();
     let mut backoff = Backoff::new(WAIT_MS.0, WAIT_MS.1);
     loop {
         let addresses = cluster.rosters.addresses();
-        let next = candidates.next(&addresses, &cluster.unreached.borrow());
+        let next = candidates.next(&addresses, &pacing.unreached.borrow());
         let Some(route) = next else {
             sleep(backoff.next(rand::random())).await;
             continue;
@@ -162,8 +163,9 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
         let error = handler.serve(&route, &mut welcomed).await;
         if let Some(since) = welcomed {
             lived(&mut backoff, since.elapsed());
-            let silent = matches!(error, StreamError::Silent);
-            candidates.welcomed(&route, &addresses, silent);
+            // A large fleet asks the others first, since the leader may be restarting.
+            let skip = matches!(error, StreamError::Silent) || cluster.connections.is_large_fleet();
+            candidates.welcomed(&route, &addresses, skip);
         }
         let address = route.to_string();
         match error {
@@ -177,7 +179,10 @@ pub(crate) async fn keep(cluster: &Cluster, handler: &mut impl StreamHandler) ->
                 );
                 let rosters = &cluster.rosters;
                 let leader = goodbye.leader.map(|leader| rosters.reachable(&leader.address));
-                let unreached = cluster.unreached.borrow().clone();
+                if let Some(leader) = &leader {
+                    pacing.resume(leader, 2 * cluster.connections.interval()).await;
+                }
+                let unreached = pacing.unreached.borrow().clone();
                 if leader.is_some_and(|leader| candidates.hint(leader, route, &unreached)) {
                     if welcomed.is_some() {
                         sleep(cluster.connections.stagger()).await;

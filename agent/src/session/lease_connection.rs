@@ -20,9 +20,10 @@ use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::Expect;
 
-/// The response timeout, in heartbeat intervals. A hung connection is replaced before the lease
-/// expires only if the lease is longer than three intervals.
+/// The response timeout, in heartbeat intervals.
 const ANSWER_INTERVALS: u32 = 2;
+/// A large fleet spreads its handshakes with a coordinator over up to so many intervals.
+const RECONNECT_INTERVALS: u32 = 8;
 /// How soon a member is asked again that is busy with a change of the membership.
 const UNSETTLED: Duration = Duration::from_millis(50);
 /// What hits several members at once is noticed by all connections within this time.
@@ -185,6 +186,9 @@ impl LeaseConnection {
                 // Members that were cut off together are known to be by then.
                 sleep(TOGETHER).await;
                 back = self.choose_route();
+                if self.connections.is_large_fleet() {
+                    self.pause(&stop).await;
+                }
                 continue;
             };
             let is_too_long = matches!(said.answer, Err(Refusal::TooLong { .. }));
@@ -205,6 +209,15 @@ impl LeaseConnection {
         }
     }
 
+    async fn pause(&mut self, stop: &CancellationToken) {
+        let (pacing, address) = (&self.connections.pacing, &self.member_address.address);
+        let members: Vec<String> =
+            self.connections.roster.borrow().members.iter().map(|(_, at)| at.clone()).collect();
+        let delay = RECONNECT_INTERVALS * self.connections.stagger();
+        stop.run_until_cancelled(pacing.pause(address, &members, delay)).await;
+        pacing.end_pause(address);
+    }
+
     async fn renew(&mut self) -> Result<RenewalAnswer, RenewError> {
         let to_leader =
             self.leader_relay.borrow().clone().filter(|route| route.leader == self.member);
@@ -223,7 +236,8 @@ impl LeaseConnection {
             interval_ms: interval.as_millis() as u64,
         };
         let limit = ANSWER_INTERVALS * interval;
-        let answered = timeout(limit, self.client.insert(client).renew(request)).await;
+        let reconnects = !self.connections.is_large_fleet();
+        let answered = timeout(limit, self.client.insert(client).renew(request, reconnects)).await;
         let answered = answered.map_err(|_| RenewError::Late(limit))?;
         let response = answered.map_err(|status| RenewError::Status(Box::new(status)))?;
         let answer = match response.answer.ok_or(RenewError::Empty)? {
@@ -252,7 +266,7 @@ impl LeaseConnection {
     /// directly again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
         let roster = self.connections.roster.borrow().clone();
-        let unreached = self.connections.unreached.borrow().clone();
+        let unreached = self.connections.pacing.unreached.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
         let others =
             addresses.filter(|at| **at != self.member_address.address && !unreached.contains(*at));
@@ -271,7 +285,7 @@ impl LeaseConnection {
         let answers = error.is_none();
         if self.by.is_none() {
             let is_reached = answers && *self.member_address.now() == self.member_address.address;
-            self.connections.unreached.send_if_modified(|unreached| match is_reached {
+            self.connections.pacing.unreached.send_if_modified(|unreached| match is_reached {
                 true => unreached.remove(&self.member_address.address),
                 false => unreached.insert(self.member_address.address.clone()),
             });

@@ -18,14 +18,21 @@ impl RenewalCall {
         RenewalCall { client, stream: None, is_unary: false }
     }
 
-    pub(super) async fn renew(&mut self, request: RenewRequest) -> Result<RenewResponse, Status> {
+    /// `reconnects`: a closed stream is reopened at once, in case the coordinator has restarted.
+    pub(super) async fn renew(
+        &mut self,
+        request: RenewRequest,
+        reconnects: bool,
+    ) -> Result<RenewResponse, Status> {
         if let Some((requests, responses)) = &mut self.stream
             && requests.try_send(request.clone()).is_ok()
             && let Ok(Some(response)) = responses.message().await
         {
             return Ok(response);
         }
-        // The coordinator may have restarted since the last renewal.
+        if self.stream.is_some() && !reconnects {
+            return Err(closed());
+        }
         if !self.is_unary {
             match Box::pin(self.open(request.clone())).await {
                 Err(status) if status.code() == Code::Unimplemented => self.is_unary = true,
@@ -41,6 +48,10 @@ impl RenewalCall {
         requests.try_send(first).expect("a new channel is open and empty");
         let responses = self.client.renew_stream(ReceiverStream::new(queue)).await?.into_inner();
         let (_, responses) = self.stream.insert((requests, responses));
-        responses.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))
+        responses.message().await?.ok_or_else(closed)
     }
+}
+
+fn closed() -> Status {
+    Status::unavailable("the stream was closed")
 }

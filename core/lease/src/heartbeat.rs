@@ -3,14 +3,14 @@
 //! Each coordinator proposes an interval. A node takes the shortest one that it was offered, as far
 //! as its lease allows, and announces it in every renewal. Leases and fences do not depend on it.
 
-use yard_core::lease::times::RENEWALS_PER_LEASE_MIN;
-
 /// The interval in small clusters, and of agents that announce none.
 pub const INTERVAL_MS_MIN: u64 = 500;
 /// The longest interval. A leader believes a node's report of its lease for only a little longer.
 pub const INTERVAL_MS_MAX: u64 = 4_000;
 /// Up to this size, a fleet has the shortest interval.
 const SMALL_FLEET: usize = 1_000;
+/// A hung connection is noticed three intervals after its last response, and then replaced.
+const INTERVALS_PER_LEASE_MIN: u64 = 4;
 
 const _: () = assert!(INTERVAL_MS_MAX < crate::failure_detector::HELD_MS);
 
@@ -23,10 +23,10 @@ pub fn proposed_ms(nodes: usize) -> u64 {
     }
 }
 
-/// The nearest interval at which a lease survives a lost heartbeat.
+/// The nearest interval at which a lease survives a hung connection.
 #[must_use]
 pub fn within_lease_ms(interval_ms: u64, lease_ms: u64) -> u64 {
-    interval_ms.min(lease_ms / RENEWALS_PER_LEASE_MIN).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)
+    interval_ms.min(lease_ms / INTERVALS_PER_LEASE_MIN).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)
 }
 
 /// The silence that does not count against a node, so that it is suspect after two intervals.
@@ -50,13 +50,13 @@ mod tests {
         );
         let intervals =
             [1_000, 3_000, 12_000, 60_000].map(|lease| within_lease_ms(u64::MAX, lease));
-        assert_eq!(intervals, [500, 1_000, 4_000, 4_000]);
+        assert_eq!(intervals, [500, 750, 3_000, 4_000]);
     }
 
     #[test]
     fn a_longer_interval_delays_suspicion_but_not_the_end_of_the_lease() {
         let (node, lease, member) = (NodeId(1), LeaseId(1), MemberId(1));
-        for (announced_ms, suspect_ms) in [(0, 1_000), (1_000, 2_000), (u64::MAX, 2_000)] {
+        for (announced_ms, suspect_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)] {
             let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
             let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
             grantor.lease_applied(node, lease);

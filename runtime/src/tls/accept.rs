@@ -313,7 +313,12 @@ where
                 this.pause = None;
             }
             match ready!(this.sockets.poll_next_unpin(cx)) {
-                Some(Ok((socket, address))) => this.begin(socket, address),
+                Some(Ok((socket, address))) => {
+                    this.begin(socket, address);
+                    // Yield, so that a burst of handshakes does not starve existing connections.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
                 Some(Err(error)) => {
                     // Out of descriptors, or a peer that was gone again: the next may be fine.
                     warn!(%error, "cannot accept a connection");

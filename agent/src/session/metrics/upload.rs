@@ -32,7 +32,8 @@ impl Uploader {
         let is_small = prost::Message::encoded_len(request) <= SMALL_BYTES;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
-        for member in members {
+        for member in members.into_iter().filter(|it| !cluster.connections.pacing.is_paused(&it.1))
+        {
             let client = match is_small {
                 true => cluster.connections.to(&member.1),
                 // It is put back only if it answers.
