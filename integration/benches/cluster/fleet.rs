@@ -1,6 +1,7 @@
 //! A fleet of simulated agents against three real coordinators.
 //!
 //! `YARD_FLEET_LEASE_MS` overrides the lease, and `YARD_FLEET_ONLY` names the scenarios to run.
+//! `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
 
 use crate::agents::Agents;
 use crate::ha::{await_whole, leader};
@@ -20,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// The leader's log messages.
 const SUSPECT: &str = "node is missing heartbeats";
 const LOST: &str = "marked Lost";
+const ELECTED: &str = "this coordinator is now the leader";
 const RETURNED: &str = "node is reachable again";
 
 struct Fleet {
@@ -38,12 +40,13 @@ pub(crate) fn run(nodes: usize) {
     runtime().block_on(async {
         let mut fleet = Fleet::start(nodes).await;
         for name in ["grow"].into_iter().chain(only.as_deref().unwrap_or(all).split(' ')) {
-            let before = [SUSPECT, LOST].map(|message| fleet.logged(message));
+            let before = [SUSPECT, LOST, ELECTED].map(|message| fleet.logged(message));
             let stopped = fleet.scenario(name).await;
             println!(
                 "{name}_falsely_suspect {} nodes",
                 (fleet.logged(SUSPECT) - before[0]).saturating_sub(stopped)
             );
+            println!("{name}_elections {} elections", fleet.logged(ELECTED) - before[2]);
             println!("{name}_falsely_lost {} nodes", fleet.logged(LOST) - before[1] - stopped);
         }
     });
@@ -63,10 +66,11 @@ impl Fleet {
         println!("lease {lease_ms} ms");
         let world = World::start_with(1, 3);
         world.yard(&["dev", "stop"]);
+        let extra = std::env::var("YARD_FLEET_CONFIG").unwrap_or_default();
         for name in world.coordinators() {
             let file = world.dev().join(name).with_extension("toml");
             let settings = std::fs::read_to_string(&file).expect("`yard dev` wrote it");
-            std::fs::write(file, format!("longest_lease_ms = {lease_ms}\n{settings}"))
+            std::fs::write(file, format!("longest_lease_ms = {lease_ms}\n{extra}\n{settings}"))
                 .expect("there is space");
         }
         world.start_again();
@@ -114,7 +118,7 @@ impl Fleet {
                 self.submit(json!({"hold": true})).await;
                 print_seconds("leader_killed_submit", began);
                 self.run_gang("leader_killed_gang", began).await;
-                self.world.start_again();
+                self.start_after(leader).await;
             }
             "restart" => self.restart(self.follower(leader)).await,
             "lost" => return self.lose_nodes().await,
@@ -122,16 +126,25 @@ impl Fleet {
                 self.world.replace_program();
                 for name in self.world.coordinators() {
                     self.restart(self.world.pid(&name)).await;
-                    sleep(self.lease / 2).await;
+                    sleep(self.settling()).await;
                 }
             }
             _ => panic!("there is no scenario {name:?}"),
         }
-        // A loss shows only when a lease has expired.
         if !["idle", "gang", "mixed"].contains(&name) {
-            sleep(self.lease + Duration::from_secs(2)).await;
+            sleep(if name == "grow" {
+                self.lease + Duration::from_secs(2)
+            } else {
+                self.settling()
+            })
+            .await;
         }
         0
+    }
+
+    /// Within this time, all nodes have reconnected, or their leases have expired.
+    fn settling(&self) -> Duration {
+        2 * self.lease + Duration::from_secs(2)
     }
 
     fn follower(&self, leader: u32) -> u32 {
@@ -210,11 +223,21 @@ impl Fleet {
 
     async fn restart(&self, pid: u32) {
         self.world.signal(pid, "TERM");
+        self.start_after(pid).await;
+    }
+
+    /// Starts the successor of a coordinator that is exiting.
+    async fn start_after(&self, pid: u32) {
         until("the coordinator exits", async || {
             std::fs::read_link(format!("/proc/{pid}/exe")).is_err()
         })
         .await;
-        self.world.start_again();
+        // It counts as running until the kernel has closed its sockets.
+        until("the coordinator is replaced", async || {
+            self.world.start_again();
+            self.world.coordinators().iter().all(|name| self.world.pid(name) != pid)
+        })
+        .await;
         await_whole(&self.client).await;
     }
 
