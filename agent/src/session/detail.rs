@@ -44,6 +44,9 @@ pub(crate) enum DetailError {
     /// The launch spec is not readable.
     #[error("{0}")]
     Launch(#[from] PayloadError),
+    /// The list of nodes is not readable.
+    #[error("packed_gang: {0}")]
+    Gang(#[from] prost::DecodeError),
 }
 
 type Result<T> = std::result::Result<T, DetailError>;
@@ -127,10 +130,12 @@ fn group(found: u32) -> Result<u8> {
 }
 
 fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
-    within("gang", detail.gang.len(), GANG_NODES_MAX as usize)?;
-    let mut nodes = Vec::with_capacity(detail.gang.len());
+    let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
+    let gang = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
+    within("gang", gang.len(), GANG_NODES_MAX as usize)?;
+    let mut nodes = Vec::with_capacity(gang.len());
     let mut before = 0u32;
-    for (at, node) in detail.gang.iter().enumerate() {
+    for (at, node) in gang.iter().enumerate() {
         let wire::GangNode { ranks, first_rank, .. } = *node;
         within("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != before {
@@ -280,6 +285,15 @@ mod tests {
         assert_eq!(found.last_cause, Some(ExitCause::NodeLost));
         let params: Vec<_> = found.params.iter().map(|one| one.task).collect();
         assert_eq!(params, [3, 5]);
+    }
+
+    #[test]
+    fn a_packed_gang_equals_a_plain_one() {
+        let bytes = prost::Message::encode_to_vec(&wire::PackedGang { nodes: detail().gang });
+        let mut packed = Detail { gang: Vec::new(), packed_gang: bytes.into(), ..detail() };
+        assert_eq!(gang(&packed).unwrap(), gang(&detail()).unwrap());
+        packed.packed_gang.truncate(3);
+        assert!(matches!(gang(&packed), Err(DetailError::Gang(_))));
     }
 
     #[test]

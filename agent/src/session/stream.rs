@@ -507,6 +507,7 @@ impl Stream<'_> {
         let evacuation = self.shared.evacuation.answer.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
         Ok(agent_message(Out::Hello(Hello {
+            reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
             held_lease_id: held_now(&self.shared.held.borrow()).map(|lease| lease.0),

@@ -119,10 +119,7 @@ impl Machine {
             .unwrap_or(u32::MAX.into());
         let usage = UsageReport {
             job: assignment.job,
-            first_rank: detail
-                .gang
-                .get(detail.node_rank as usize)
-                .map_or(0, |node| node.first_rank),
+            first_rank: detail.node_rank,
             idle_gpus: Vec::new(),
             task: link.tasks.first,
             attempt: link.attempt,

@@ -57,7 +57,13 @@ impl Node<'_> {
         let (Ping { held_lease_id, fence, .. }, inventory) =
             (self.ping(0)?, self.machine.inventory.to_payload()?);
         stream
-            .send(Out::Hello(Hello { inventory, fence, held_lease_id, ..Hello::default() }))
+            .send(Out::Hello(Hello {
+                inventory,
+                fence,
+                held_lease_id,
+                reads_packed_gang: true,
+                ..Hello::default()
+            }))
             .await?;
         let failed = |status| StreamError::Status(Box::new(status));
         let mut inbound =

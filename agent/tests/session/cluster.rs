@@ -172,7 +172,8 @@ impl Cluster {
         self.wills[&member].lock().unwrap().want = Some(want);
         let ticket = b"ticket".as_slice().into();
         let address = self.address(member);
-        let call = DataCall { ticket, address, member_id: member, user_id: Some(user) };
+        let call =
+            DataCall { ticket, address, member_id: member, user_id: Some(user), is_small: false };
         self.say(member, Told::DataCall(call)).await;
     }
 

@@ -69,6 +69,7 @@ pub(crate) fn control(
         out: VecDeque::new(),
         agent: None,
         said: None,
+        reads_packed_gang: false,
         level: feature::INITIAL,
         wanted: None,
         updating: None,
@@ -141,6 +142,7 @@ struct Session {
     agent: Option<BootId>,
     /// What the agent says its machine has.
     said: Option<Inventory>,
+    reads_packed_gang: bool,
     /// The feature level at which that was proposed: earlier members know less of it.
     level: FeatureLevel,
     /// What of it waits to be proposed.
@@ -352,6 +354,7 @@ impl Session {
             self.terms = inventory.can(capability::FENCING).then(TermsTold::default);
         }
         self.agent = Some(inventory.boot);
+        self.reads_packed_gang = hello.reads_packed_gang;
         self.said = Some(inventory);
         self.tell_facts(&state, node);
         self.push()
@@ -530,6 +533,7 @@ impl Session {
     }
 
     fn detail(&self, state: &State, id: AssignmentId) -> Option<Detail> {
-        self.member.sessions.details.of(state, self.node, id, self.member.env.boot_ms())
+        let now_ms = self.member.env.boot_ms();
+        self.member.sessions.details.of(state, self.node, id, now_ms, self.reads_packed_gang)
     }
 }

@@ -30,6 +30,7 @@ impl Details {
         node: NodeId,
         id: AssignmentId,
         now_ms: u64,
+        reads_packed_gang: bool,
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
@@ -39,13 +40,9 @@ impl Details {
             true => self.layouts.entry((id.allocation, now_ms / LAYOUT_MS)),
             false => Arc::default(),
         };
-        detail(
-            state,
-            node,
-            id,
-            text,
-            layout.get_or_init(|| GangLayout::of(state, allocation, text)),
-        )
+        let layout = layout.get_or_init(|| GangLayout::of(state, allocation, text));
+        let packed = detail(state, node, id, text, layout)?;
+        Some(if reads_packed_gang { packed } else { layout.unpack(packed) })
     }
 }
 

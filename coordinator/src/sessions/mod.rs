@@ -18,7 +18,7 @@ mod ticket;
 pub(crate) use control::control;
 pub(crate) use reach::{ReachError, reach};
 pub(crate) use relay::{RelayError, Relays, relay};
-pub(crate) use ticket::{Answer, AskError, Tickets, ask, ask_on, dial_back};
+pub(crate) use ticket::{Answer, AskError, Tickets, ask, ask_on, ask_small, dial_back};
 
 use arbiters::Arbiters;
 use details::Details;

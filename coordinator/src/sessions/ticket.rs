@@ -144,12 +144,34 @@ pub(crate) async fn ask_on(
     question: member_data::What,
     more: Answers<MemberData>,
 ) -> Result<Answer, AskError> {
+    request(member, node, user, question, more, false).await
+}
+
+/// Asks for a short response, which the caller reads at once. This saves the agent a TLS handshake.
+pub(crate) async fn ask_small(
+    member: &Member,
+    node: NodeId,
+    user: Option<PrincipalId>,
+    question: member_data::What,
+) -> Result<Answer, AskError> {
+    request(member, node, user, question, Box::pin(stream::pending()), true).await
+}
+
+async fn request(
+    member: &Member,
+    node: NodeId,
+    user: Option<PrincipalId>,
+    question: member_data::What,
+    more: Answers<MemberData>,
+    is_small: bool,
+) -> Result<Answer, AskError> {
     let (ticket, mut answer) = member.tickets.issue(member, node, user, question, more)?;
     let call = DataCall {
         ticket: Bytes::copy_from_slice(&ticket),
         address: member.own_address(),
         member_id: member.id.0,
         user_id: user.map(|user| user.0),
+        is_small,
     };
     let until = Instant::now() + Duration::from_millis(TICKET_LIFE_MS);
     while Instant::now() < until {

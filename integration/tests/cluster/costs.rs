@@ -73,6 +73,17 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
 }
 
 #[test]
+fn waiting_for_a_job_costs_its_node_no_connection() {
+    let cluster = Cluster::start(1);
+    let trace = Trace::start(&cluster, &["-e", "trace=writev,connect"]);
+    await_true("a job causes no connection", || {
+        let before = trace.text().len();
+        cluster.yard(&["submit", "--wait", "--", "true"]).ok();
+        !trace.text()[before..].contains("AF_INET")
+    });
+}
+
+#[test]
 fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &["-yy", "-z", "-e", "trace=writev,fsync,fdatasync"]);

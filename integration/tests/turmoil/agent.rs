@@ -167,6 +167,7 @@ impl Agent {
             agent_version: "0.1.0".into(),
             setup: None,
             through_member_id: None,
+            reads_packed_gang: false,
         };
         let hello = AgentMessage { what: Some(Say::Hello(hello)) };
         to.try_send(hello).expect("there is room");

@@ -14,7 +14,7 @@ use yard_core::command::capability;
 use yard_core::job::Shape;
 use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
 use yard_core::state::{Allocation, Job, SecretName, Share, State};
-use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, TaskParameter};
+use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, PackedGang, TaskParameter};
 
 /// Details beside the largest set, with a MiB for what is around the two.
 const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX - (1 << 20);
@@ -46,6 +46,7 @@ pub struct GangLayout {
     node_ids: Vec<NodeId>,
     network: Network,
     gang: Vec<GangNode>,
+    packed: Bytes,
     shared: Option<String>,
 }
 
@@ -58,9 +59,22 @@ impl GangLayout {
         let node_ids: Vec<NodeId> = allocation.shares.iter().map(|share| share.node).collect();
         let network = network(state, &node_ids, text.spec.as_ref());
         let nodes = shares.iter().zip(&network.routes);
-        let gang = nodes.map(|(ranks, route)| gang_node(state, shape, ranks, route)).collect();
+        let nodes = nodes.map(|(ranks, route)| gang_node(state, shape, ranks, route)).collect();
+        let gang = PackedGang { nodes };
         let shared = shared_directory(state, &allocation.shares).map(String::from);
-        GangLayout { node_ids, network, gang, shared }
+        GangLayout {
+            node_ids,
+            network,
+            packed: gang.encode_to_vec().into(),
+            gang: gang.nodes,
+            shared,
+        }
+    }
+
+    /// Converts a detail for an agent that reads no packed gang.
+    #[must_use]
+    pub fn unpack(&self, detail: Detail) -> Detail {
+        Detail { gang: self.gang.clone(), packed_gang: Bytes::new(), ..detail }
     }
 }
 
@@ -81,7 +95,7 @@ pub fn detail(
     let share = &allocation.shares[at];
     let owner = state.principals.get(job.owner);
     let named = |name: Option<&str>| name.unwrap_or_default().to_string();
-    let GangLayout { node_ids, network, gang, shared } = layout;
+    let GangLayout { node_ids, network, gang, packed, shared } = layout;
     let place = launch::Gang {
         network: Some(network),
         allocation: id.allocation,
@@ -114,7 +128,8 @@ pub fn detail(
         spec: text.earlier.clone(),
         group_name: group_name(shape, share.group),
         node_rank: u32::try_from(at).ok()?,
-        gang: gang.clone(),
+        gang: Vec::new(),
+        packed_gang: packed.clone(),
         gpu_uuids: crate::node::uuids(state, node, &share.gpus),
         gpu_parts_each: share.gpus.parts.into(),
         amounts: Some((&share.amounts).into()),

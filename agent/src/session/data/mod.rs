@@ -1,6 +1,6 @@
 //! Requests for logs, files, `exec` and `forward`: the agent dials back to the member that has one,
-//! shows its ticket, hears the request, and answers it. One connection each, so that no amount of
-//! output stands in the way of anything else.
+//! shows its ticket, hears the request, and answers it. Each has its own connection unless it is
+//! small, so that no amount of output delays anything else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -215,7 +215,11 @@ async fn serve(
 ) -> Result<(), String> {
     let address = shared.cluster.rosters.reachable(&call.address);
     let (member, through) = (MemberId(call.member_id), shared.cluster.relay_for(&address));
-    let client = link::client_by(through.as_deref(), member, &address, &shared.cluster.tls);
+    let connections = &shared.cluster.connections;
+    let client = match call.is_small && connections.reached_at(&address) == Some(member) {
+        true => connections.standing(member, &address),
+        false => link::client_by(through.as_deref(), member, &address, &shared.cluster.tls),
+    };
     let mut client = client.map_err(|error| error.to_string())?;
     let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let answers = Answers(out);

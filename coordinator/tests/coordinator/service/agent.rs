@@ -164,6 +164,7 @@ impl Agent {
             agent_version: "0.1.0".into(),
             setup: Some(held.to_proto()),
             through_member_id: None,
+            reads_packed_gang: false,
         })
     }
 

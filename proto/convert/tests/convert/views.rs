@@ -40,7 +40,11 @@ impl Lab {
         let job = self.state.allocations[id.allocation].job;
         let text = JobText::read(&self.state.jobs[job]);
         let layout = GangLayout::of(&self.state, &self.state.allocations[id.allocation], &text);
-        detail(&self.state, node, id, &text, &layout)
+        let packed = detail(&self.state, node, id, &text, &layout)?;
+        let gang: internal::PackedGang = prost::Message::decode(&*packed.packed_gang).unwrap();
+        let unpacked = layout.unpack(packed);
+        assert_eq!(gang.nodes, unpacked.gang);
+        Some(unpacked)
     }
 
     #[track_caller]

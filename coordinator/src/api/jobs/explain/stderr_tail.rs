@@ -5,7 +5,7 @@ use crate::api::shared::attempt_location::share_locations;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
 use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
 use crate::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
-use crate::sessions::ask;
+use crate::sessions::ask_small;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -86,7 +86,8 @@ impl Api {
                 tail = self.copied_lines((job, task, attempt), (node, group), &want).await?;
                 return Some(());
             }
-            let mut answer = ask(self, node, None, member_data::What::Log(want)).await.ok()?;
+            let mut answer =
+                ask_small(self, node, None, member_data::What::Log(want)).await.ok()?;
             loop {
                 match answer.next().await.ok()?? {
                     What::Log(log) => keep_end(&mut tail, &log.data),
