@@ -2,7 +2,8 @@
 //! they delay none of them.
 //!
 //! If a task waits for attempts without a time limit, its start is unknown. Its hold then applies
-//! from now, and that of the first in line extends to more nodes as it waits.
+//! from now. The hold of the first in line extends to more nodes as it waits, if attempts without a
+//! time limit could free those sooner.
 
 use crate::hold::{HeldShare, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
@@ -94,13 +95,12 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         slot: Slot,
     ) {
-        let is_uncertain = slot.moment > Moment::NOW && !self.is_scheduled(slot.moment);
+        let is_first = slot.moment > Moment::NOW && self.depth(option) == 0;
         let hold = self.hold_for(job, request, slot);
-        let extension = (is_uncertain && self.depth(option) == 0)
-            .then(|| self.extension(&hold, request, option));
+        let extension = is_first.then(|| self.extension(&hold, request, option)).flatten();
         self.ledger.hold(hold);
-        if let Some(shares) = extension {
-            self.ledger.hold(Hold::new(job, HoldKind::Extension, shares));
+        if let Some(extension) = extension {
+            self.ledger.hold(extension);
         }
         self.count_hold(job, request, option);
     }
@@ -112,19 +112,61 @@ impl Round<'_> {
         self.claim_quota_share(job, &request.payers, &option.least);
     }
 
-    /// Shares on further nodes, since the attempts that a hold waits for may never finish.
+    /// A hold on further nodes, since attempts without a time limit may finish soon, or never.
     fn extension(
         &self,
         hold: &Hold,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) -> Vec<HeldShare> {
+    ) -> Option<Hold> {
         let waited_ms = self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted.cluster_ms);
-        let count = (waited_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
-        let count = if mutant!("hold_never_extends") { 0 } else { count };
+        let start_ms = hold.start_ms.filter(|at_ms| *at_ms > self.now_ms);
+        let useful_ms = start_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
+        let count = (useful_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+        if count == 0 || mutant!("hold_never_extends") {
+            return None;
+        }
         let (held, group) = (hold.nodes().collect::<BTreeSet<NodeId>>(), request.group_order[0]);
-        let others = self.by_moment(request, option, group).filter(|(_, id)| !held.contains(id));
-        others.take(count).filter_map(|node| self.share_from(option, group, node)).collect()
+        let is_other = |(_, id): &(Moment, NodeId)| !held.contains(id);
+        let nodes: Vec<_> = match start_ms {
+            None => self.by_moment(request, option, group).filter(is_other).take(count).collect(),
+            Some(at_ms) => {
+                let sooner = self.possibly_sooner(request, option, Moment::at(at_ms), count);
+                sooner.into_iter().filter(is_other).take(count).collect()
+            }
+        };
+        let shares = nodes.into_iter().filter_map(|node| self.share_from(option, group, node));
+        // With a known start, jobs that end before it may still run there.
+        let extension =
+            Hold { start_ms, ..Hold::new(hold.job, HoldKind::Extension, shares.collect()) };
+        (!extension.shares.is_empty()).then_some(extension)
+    }
+
+    /// The nodes that are free before `start`, then `count` or more on which attempts without a
+    /// time limit are in the way. Empty unless those attempts could let the task start sooner.
+    fn possibly_sooner(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        start: Moment,
+        count: usize,
+    ) -> Vec<(Moment, NodeId)> {
+        let group = request.group_order[0];
+        let wanted = request.shape.groups[group].nodes_min as usize;
+        let kinds: Vec<usize> = self.kinds_for(request, option, group).collect();
+        let unknown = self.cache.timelines.unlimited.iter().filter_map(|&id| {
+            self.cache.slots.get(id).filter(|slot| kinds.contains(&slot.kind))?;
+            self.spend(1);
+            let moment = self.fits_from(request, option, group, id, Moment::NOW)?;
+            (moment.at_ms == UNKNOWN_MS).then_some((moment, id))
+        });
+        let unknown: Vec<_> = unknown.take(count.max(wanted)).collect();
+        if unknown.is_empty() {
+            return unknown;
+        }
+        let early = self.by_moment(request, option, group).take_while(|(at, _)| *at < start);
+        let all: Vec<_> = early.take(wanted).chain(unknown).collect();
+        if all.len() < wanted { Vec::new() } else { all }
     }
 
     /// The share of a hold with an unknown start, on a node that has room from a moment on.

@@ -26,7 +26,7 @@ pub struct Hold {
 pub enum HoldKind {
     /// A task will fit there first.
     Waiting,
-    /// Further nodes for a task whose start is unknown, or whose queue does not backfill.
+    /// Further nodes for a task that waits for unknown ends, or whose queue does not backfill.
     Extension,
     /// The surviving nodes of a repair.
     Survivors(TaskIndex),

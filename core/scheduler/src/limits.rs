@@ -4,8 +4,8 @@ pub(crate) use yard_common::limits::*;
 
 // --- Holds and preemption --------------------------------------------------------------------
 
-/// The wait after which the hold of the first job in line extends to one more node, if its start is
-/// unknown.
+/// The wait after which the hold of the first job in line extends to one more node, if attempts
+/// without a time limit are in its way.
 pub(crate) const HOLD_EXTENSION_MS: u64 = 30_000;
 /// The nodes that such a hold extends to at most.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;

@@ -15,6 +15,9 @@ use yard_core::mutant;
 use yard_core::sharing::{Preemption, Standing};
 use yard_core::state::{Holding, HoldingKey, State};
 
+/// The parts of a machine that several tasks share. Every number up to 16 divides it.
+const MACHINE_PARTS: usize = 720_720;
+
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
@@ -73,7 +76,7 @@ pub(crate) struct Evictions {
     leaving: BTreeMap<WorkspaceId, Holding>,
     /// Whether any running attempt is exposed to these rights.
     has_victims: BTreeMap<Rights, bool>,
-    /// The new machines that tasks wait for instead of preempting.
+    /// The new machines that tasks wait for instead of preempting, in [`MACHINE_PARTS`].
     awaited: BTreeMap<PoolId, usize>,
 }
 
@@ -241,10 +244,15 @@ impl Round<'_> {
                     NodeOffer { node, room: Some(&room) }.places_at(option, hardest).max(1) as usize
                 });
             let missing = (request.shape.nodes_min() as usize).saturating_sub(free).max(1);
-            let to_come = self.machines_to_come(option.pool);
+            let to_come = self.machines_to_come(option.pool) * MACHINE_PARTS;
             let awaited = self.evictions.awaited.entry(option.pool).or_default();
-            let served = left.min(to_come.saturating_sub(*awaited) / missing * per_machine);
-            *awaited += served * missing / per_machine;
+            let unclaimed = to_come.saturating_sub(*awaited);
+            if unclaimed.div_ceil(MACHINE_PARTS) < missing {
+                continue;
+            }
+            let parts = missing * (MACHINE_PARTS / per_machine).max(1);
+            let served = left.min(unclaimed / parts);
+            *awaited += served * parts;
             left -= served;
         }
         tasks - left as u32

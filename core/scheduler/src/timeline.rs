@@ -139,6 +139,8 @@ pub(crate) struct Timelines {
     orders: [OnceCell<BTreeSet<Position>>; 2 * STEPS],
     /// The nodes on which something is stopping.
     pub(crate) stopping: BTreeSet<NodeId>,
+    /// The nodes that run an attempt with an unknown end.
+    pub(crate) unlimited: BTreeSet<NodeId>,
 }
 
 impl Timelines {
@@ -156,10 +158,17 @@ impl Timelines {
             }
             order.extend(new.as_ref().map(|new| new.position(threshold)));
         }
-        match new.iter().flat_map(|new| &new.releases).any(|release| release.is_stopping) {
-            true => self.stopping.insert(id),
-            false => self.stopping.remove(&id),
-        };
+        let releases = new.as_ref().map_or(&[][..], |new| &new.releases);
+        let is_stopping = releases.iter().any(|release| release.is_stopping);
+        let is_unlimited = releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_MS);
+        for (nodes, is_in) in
+            [(&mut self.stopping, is_stopping), (&mut self.unlimited, is_unlimited)]
+        {
+            match is_in {
+                true => nodes.insert(id),
+                false => nodes.remove(&id),
+            };
+        }
         self.nodes.set(id, new);
     }
 

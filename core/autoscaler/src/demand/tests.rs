@@ -13,6 +13,7 @@ use yard_core::provision::{
     Capacity, CapacityOrder, ErrorKind, Instance, Observation, Order, ProviderError,
     ProvisionCommand, Provisioning, Reason, RunningJobs, ShapeChoice,
 };
+use yard_core::sharing::QueuePolicy;
 use yard_scheduler::{Budget, Cache, Constraint, Policy, WaitCause, explain, lint, plan};
 
 struct Rig {
@@ -483,5 +484,21 @@ proptest! {
         if max.is_none() && quota.is_none() {
             prop_assert!(rig.lab.state.pending.is_empty(), "jobs still wait");
         }
+    }
+}
+
+#[test]
+fn jobs_preempt_only_if_the_machines_to_come_have_no_room_for_them() {
+    let mut rig = Rig::new(3);
+    let policy = QueuePolicy { preempts: true, min_run_ms: 0, ..QueuePolicy::DEFAULT };
+    rig.set_queue(|queue| queue.policy = Some(policy));
+    for _ in rig.add_idle(0, 2) {
+        rig.lab.submit(JobPlan { preemptible: Some(true), ..gang(1, 4) });
+    }
+    rig.schedule();
+    for jobs in 1..=5 {
+        rig.lab.submit(JobPlan { priority: 5, ..single() });
+        rig.schedule();
+        assert_eq!(rig.lab.state.sharing.preemptions.len(), usize::from(jobs > 4), "{jobs} jobs");
     }
 }

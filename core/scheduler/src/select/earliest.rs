@@ -4,6 +4,7 @@ use crate::candidates::MinimumFree;
 use crate::free_nodes::takes_tasks;
 use crate::gpus::NodeOffer;
 use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::limits::RESERVATION_ENDS_MAX;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
 use crate::timeline::{Moment, UNKNOWN_MS};
@@ -26,6 +27,37 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<Slot> {
+        let mut slot = self.earliest_from(job, request, option, Moment::NOW)?;
+        // A node that is free early may be reserved by the time that the last one is.
+        for _ in 0..RESERVATION_ENDS_MAX {
+            let is_clear = |id| self.past_reservations(request, id, slot.moment) == slot.moment;
+            if slot.shares.iter().all(|share| is_clear(share.node)) {
+                break;
+            }
+            slot = self.earliest_from(job, request, option, slot.moment)?;
+        }
+        Some(slot)
+    }
+
+    /// The first moment from this one on at which no reservation keeps a task from a node.
+    fn past_reservations(&self, request: &PlacementRequest<'_>, id: NodeId, at: Moment) -> Moment {
+        let Some(slot) = self.cache.slots.get(id).filter(|_| self.is_scheduled(at)) else {
+            return at;
+        };
+        let (workspace, start_ms) = (request.payers.workspace, at.at_ms.max(request.now_ms));
+        let mut windows = self.ledger.kinds[slot.kind].reserved.iter();
+        windows
+            .find(|window| window.excludes(workspace, start_ms, request.clearance_ms))
+            .map_or(at, |window| self.past_reservations(request, id, Moment::at(window.until_ms)))
+    }
+
+    fn earliest_from(
+        &mut self,
+        job: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        floor: Moment,
+    ) -> Option<Slot> {
         let mut rejected = Vec::new();
         loop {
             let (mut moment, mut domain, mut tried) = (Moment::NOW, None, Vec::new());
@@ -35,7 +67,8 @@ impl<'a> Round<'a> {
                     return true;
                 }
                 let is_allowed = |it| domain.map_or(!rejected.contains(&it), |only| only == it);
-                let Some(slot) = self.earliest_group(request, option, group, is_allowed) else {
+                let Some(slot) = self.earliest_group(request, option, group, floor, is_allowed)
+                else {
                     return false;
                 };
                 domain = Some(request.domain_of(&self.view.nodes[slot.shares[0].node]));
@@ -65,13 +98,14 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         group: usize,
+        floor: Moment,
         is_allowed: impl Fn(Option<&'a str>) -> bool,
     ) -> Option<Slot> {
         let (view, wanted) = (self.view, request.shape.groups[group].nodes_min as usize);
         let domain_of = |id: NodeId| request.domain_of(&view.nodes[id]);
         let mut by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
-        let mut all =
-            self.by_moment(request, option, group).filter(|it| is_allowed(domain_of(it.1)));
+        let all = self.by_moment_from(request, option, group, floor);
+        let mut all = all.filter(|it| is_allowed(domain_of(it.1)));
         let (moment, last) = all.find(|(moment, id)| {
             let nodes = by_domain.entry(domain_of(*id)).or_default();
             nodes.push((*moment, *id));
@@ -98,6 +132,16 @@ impl<'a> Round<'a> {
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
         group: usize,
+    ) -> impl Iterator<Item = (Moment, NodeId)> {
+        self.by_moment_from(request, option, group, Moment::NOW)
+    }
+
+    fn by_moment_from<'r>(
+        &'r self,
+        request: &'r PlacementRequest<'_>,
+        option: &'r PoolOption<'_>,
+        group: usize,
+        floor: Moment,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
         let bounds =
             |kind| (kind, self.cache.timelines.soonest(kind, &option.demands[group]).peekable());
@@ -126,7 +170,8 @@ impl<'a> Round<'a> {
                 if is_exact {
                     return Some((moment, id));
                 }
-                let exact = self.fits_from(request, option, group, id, moment);
+                let exact = self.fits_from(request, option, group, id, moment.max(floor));
+                let exact = exact.map(|moment| self.past_reservations(request, id, moment));
                 found.extend(exact.map(|moment| Reverse(((moment, id), true))));
             }
         })
