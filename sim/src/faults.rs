@@ -118,7 +118,10 @@ impl World {
             Fault::MachineUp(at) => self.boot_machine(at),
             Fault::Thaw(at) => self.thaw(at),
             Fault::AgentUp(at) => self.start_agent(at),
-            Fault::Campaign(at) => self.campaign(at),
+            Fault::Campaign(at) => {
+                self.rivals = None;
+                self.campaign(at);
+            }
             Fault::DiskFast(at) => self.members[at].disk_factor = 1,
             Fault::LeaveOver => {}
             Fault::Calm => {
@@ -130,6 +133,17 @@ impl World {
 
     fn lasting_us(&mut self, least_ms: u64, most_ms: u64) -> Us {
         self.rng_faults.magnitude(least_ms, most_ms) * MS
+    }
+
+    /// Lets the rival of a new leader campaign before the voters receive that leader's first entry.
+    /// Only then can both win the same term, and chance alone rarely hits that moment.
+    pub fn start_rival_of(&mut self, winner: usize) {
+        let Some((_, rival)) = self.rivals.take_if(|(first, _)| *first == winner) else { return };
+        if self.phase == Phase::Busy {
+            let others = (0..self.members.len()).filter(|at| *at != winner).map(Party::Member);
+            self.cut_for(both_ways(Party::Member(winner), others), 800);
+            self.campaign(rival);
+        }
     }
 
     fn cut_for(&mut self, links: Vec<(Party, Party)>, most_ms: u64) {
@@ -272,6 +286,7 @@ impl World {
                 if a != b {
                     self.cut_for(both_ways(Party::Member(a), [Party::Member(b)].into_iter()), 800);
                 }
+                self.rivals = (self.members[a].id < self.members[b].id).then_some((a, b));
                 self.campaign(a);
                 let wait_us = self.lasting_us(5, 120);
                 self.after(wait_us, Event::Fault(Fault::Campaign(b)));

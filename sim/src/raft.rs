@@ -270,6 +270,7 @@ impl World {
             self.reached("two leaders in one term");
         }
         self.stats.leaders += 1;
+        self.start_rival_of(at);
         self.note(|_| format!("member {at} leads as {id}"));
         let members = self.members.len();
         let member = &mut self.members[at];

@@ -70,6 +70,8 @@ pub struct World {
     pub rng: Rng,
     /// Chance of faults.
     pub rng_faults: Rng,
+    /// A candidate, and a member that is about to campaign without knowing of it.
+    pub rivals: Option<(usize, usize)>,
     /// The frame.
     pub scenario: Scenario,
     /// Where the run is.
@@ -156,6 +158,7 @@ impl World {
             now_us: 0,
             event_queue: EventQueue::default(),
             rng_faults: Rng::new(seed, 3),
+            rivals: None,
             phase: Phase::Busy,
             replacement: None,
             net: Net::new(members.len(), machines.len(), clients.len()),
