@@ -36,7 +36,7 @@ step() {
 # in_background FUNCTION: runs steps on the CPU time that the others leave, or at $niceness.
 in_background() {
   (
-    renice "${niceness:-19}" "$BASHPID" >/dev/null
+    [ "${niceness:-}" = 0 ] || renice "${niceness:-19}" "$BASHPID" >/dev/null
     # These steps can get almost no CPU time until the build and the tests are over.
     waiting_minutes=60
     "$1"
