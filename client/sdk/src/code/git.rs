@@ -101,14 +101,18 @@ impl Query {
 /// The revision of the uploaded files, with a `+` if they differ from it.
 pub(super) struct Revision {
     name: Query,
+    changes: Query,
     tracked: Query,
 }
 
 impl Revision {
     pub(super) fn start(root: &Path) -> Option<Revision> {
-        let name = ["describe", "--always", "--abbrev=40", "--dirty=+", "--exclude=*"];
-        let tracked = ["ls-files", "-z", "--recurse-submodules"];
-        Some(Revision { name: Query::start(root, &name)?, tracked: Query::start(root, &tracked)? })
+        Some(Revision {
+            name: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
+            // Unlike `describe --dirty`, this obeys GIT_OPTIONAL_LOCKS.
+            changes: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
+            tracked: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
+        })
     }
 
     /// `omits_tracked`: whether `.yardignore` excludes a file of the revision.
@@ -119,13 +123,15 @@ impl Revision {
         timeout: Duration,
     ) -> Option<String> {
         let deadline = Instant::now() + timeout;
-        let (name, tracked) = (self.name.output(deadline), self.tracked.output(deadline));
-        let (name, tracked) = (String::from_utf8(name?).ok()?, tracked?);
+        let queries = [self.name, self.changes, self.tracked];
+        let [name, changes, tracked] = queries.map(|query| query.output(deadline));
+        let (name, changes, tracked) = (String::from_utf8(name?).ok()?, changes?, tracked?);
         let name = name.trim();
         let tracked: HashSet<&[u8]> = tracked.split(|byte| *byte == 0).collect();
         let mut files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
         // Git does not count untracked files as changes.
-        let differs = omits_tracked || files.any(|entry| !tracked.contains(&*entry.path));
-        Some(if differs && !name.ends_with('+') { format!("{name}+") } else { name.into() })
+        let is_untracked = files.any(|entry| !tracked.contains(&*entry.path));
+        let differs = !changes.is_empty() || omits_tracked || is_untracked;
+        Some(if differs { format!("{name}+") } else { name.into() })
     }
 }

@@ -162,6 +162,12 @@ fn the_revision_is_marked_if_the_upload_differs_from_it() {
     assert_eq!(clean.len(), 40);
     write(root, &[("out", "2")]);
     assert_eq!(revision(), clean, "the file is not uploaded");
+    // Git would lock the index to record the new time, and leave the lock behind if it is killed.
+    let index = || std::fs::read(root.join(".git/index")).unwrap();
+    let (before, file) = (index(), std::fs::File::open(root.join("a")).unwrap());
+    file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
+    assert_eq!(revision(), clean, "only the time has changed");
+    assert!(index() == before, "the index was written");
     for (name, text) in [("new", "2"), (".yardignore", "a\n.yardignore"), ("a", "2")] {
         write(root, &[(name, text)]);
         assert_eq!(revision(), format!("{clean}+"), "{name}");
