@@ -228,10 +228,7 @@ impl Fleet {
 
     /// Starts the successor of a coordinator that is exiting.
     async fn start_after(&self, pid: u32) {
-        until("the coordinator exits", async || {
-            std::fs::read_link(format!("/proc/{pid}/exe")).is_err()
-        })
-        .await;
+        await_exit(pid).await;
         // It counts as running until the kernel has closed its sockets.
         until("the coordinator is replaced", async || {
             self.world.start_again();
@@ -253,6 +250,13 @@ impl Fleet {
         }
         count
     }
+}
+
+pub(crate) async fn await_exit(pid: u32) {
+    until("the coordinator exits", async || {
+        std::fs::read_link(format!("/proc/{pid}/exe")).is_err()
+    })
+    .await;
 }
 
 pub(crate) async fn until(what: &str, condition: impl AsyncFn() -> bool) {

@@ -7,6 +7,7 @@
 //! - leaders are stopped in order, and hand over while they go on.
 
 use crate::etcd::Etcd;
+use crate::fleet::await_exit;
 use crate::latency::machine_flushes;
 use crate::world::{World, jobs, percentiles, print, rate, submit};
 use prost::Message;
@@ -272,6 +273,7 @@ async fn end_leaders(
         moments.push(Instant::now());
         world.signal(pid, signal);
         sleep(AWAY).await;
+        await_exit(pid).await;
         let world = Arc::clone(world);
         let started = tokio::task::spawn_blocking(move || world.start_again());
         started.await.expect("the member starts again");
