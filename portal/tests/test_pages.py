@@ -12,7 +12,7 @@ PAGES = {
     "jobs": ("jobs", "lr-search", "Resources", "Exited(3)"),
     "job": ("jobs/{training}", "attempt 2 begins at step 131", "Ranks of attempt 2", "Memory"),
     "failed": ("jobs/{failed}", "ValueError: empty shard", "rank 1"),
-    "queued": ("jobs/{queued}", "pending reason: Resources"),
+    "queued": ("jobs/{queued}", "pending reason: Resources", "in queue", "estimated start"),
     "search": ("jobs/{search}", "Leaderboard (24)", "loss of the best 8 runs", "momentum"),
     "trial": ("jobs/{search}?task=3", "Task 3", "batch="),
     "logs": ("jobs/{training}/logs", "INFO step"),

@@ -39,7 +39,8 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     let coordinators = parts.iter().filter_map(|part| process::find(&layout.pid(part)));
     try_join_all(coordinators.map(|running| async move { running.stop(PATIENCE).await })).await?;
     if ended > 0 {
-        say(&format!("stopped {ended} running attempts; `yard dev` restarts their jobs"));
+        let attempts = yard_present::text::count(ended as u64, "running attempt");
+        say(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
     say("the development cluster is stopped");
     Ok(())

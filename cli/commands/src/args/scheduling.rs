@@ -15,7 +15,7 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "true|false")]
     pub fair_share: Option<bool>,
     /// Wait after which a user's oldest job goes first, or none [default: 1d with fair share]
-    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
     pub aging: Option<u64>,
     /// Let this queue's jobs preempt preemptible jobs of any queue [default: false]
     #[arg(long, value_name = "true|false")]
@@ -30,10 +30,10 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     pub idle_gpu_below: Option<u32>,
     /// Idle time until a warning, or none [default: half of --idle-gpu-stop]
-    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
     pub idle_gpu_warn: Option<u64>,
     /// Idle time until the job is checkpointed, stopped and held, or none [default: none]
-    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
     pub idle_gpu_stop: Option<u64>,
 }
 
@@ -47,13 +47,13 @@ pub enum ShareCommand {
         /// Workspace name
         workspace: String,
         /// Share relative to other workspaces [default: 1]
-        #[arg(long, group = "change", value_parser = value_parser!(u32).range(1..=10_000))]
+        #[arg(long, group = "change", value_parser = weight)]
         weight: Option<u32>,
-        /// Number of guaranteed GPUs; 0 removes the guarantee
-        #[arg(long, group = "change")]
+        /// Number of guaranteed GPUs, or none
+        #[arg(long, group = "change", value_parser = guarantee)]
         gpus: Option<u32>,
-        /// Number of guaranteed CPUs; 0 removes the guarantee
-        #[arg(long, group = "change")]
+        /// Number of guaranteed CPUs, or none
+        #[arg(long, group = "change", value_parser = guarantee)]
         cpus: Option<u32>,
     },
 }
@@ -64,10 +64,10 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub nodes: u32,
     /// Start in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
-    #[arg(long, value_name = "TIME", default_value = "now")]
+    #[arg(long, value_name = "TIME")]
     pub from: String,
     /// Length, such as 4h
-    #[arg(long = "for", value_name = "DURATION")]
+    #[arg(long = "for", value_name = "DURATION", value_parser = period)]
     pub length: DurationMs,
     /// Workspace whose jobs may use the nodes
     #[arg(long)]
@@ -102,7 +102,7 @@ pub enum SchedulerCommand {
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// Time after which past usage counts half [default: 7d]
-        #[arg(long, group = "change", value_name = "DURATION")]
+        #[arg(long, group = "change", value_name = "DURATION", value_parser = period)]
         half_life: Option<DurationMs>,
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
@@ -116,6 +116,29 @@ fn optional_ms(text: &str) -> Result<u64, String> {
         "none" | "off" | "never" | "0" | "0s" => Ok(0),
         _ => text.parse().map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
     }
+}
+
+/// The same for a setting that none switches off, where 0 could also mean "immediately".
+fn period_or_none(text: &str) -> Result<u64, String> {
+    match text {
+        "none" | "off" | "never" => Ok(0),
+        _ => period(text).map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
+    }
+}
+
+fn period(text: &str) -> Result<DurationMs, String> {
+    let period: DurationMs = text.parse()?;
+    if period.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(period) }
+}
+
+fn weight(text: &str) -> Result<u32, &'static str> {
+    let number = text.parse().ok().filter(|number| (1..=10_000).contains(number));
+    number.ok_or("write a whole number from 1 to 10000; for half a share, double the others")
+}
+
+fn guarantee(text: &str) -> Result<u32, &'static str> {
+    let number = if text == "none" { Ok(0) } else { text.parse() };
+    number.map_err(|_| "write a whole number without a model or unit, or none")
 }
 
 fn percent(text: &str) -> Result<u32, &'static str> {

@@ -58,6 +58,10 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             say(&format!("queue {} created", args.queue));
         }
         QueueCommand::Set { queue: args, limits, each_user } => {
+            if *each_user && super::scheduling::policy_of(args).is_some() {
+                let problem = "--each-user applies to quotas; scheduling flags apply to the queue";
+                return Err(Failure::usage(problem, "set them in separate commands"));
+            }
             let queue = get_queue(session, &args.queue).await?;
             let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
             let settings = queue_settings(present.clone(), args)?;

@@ -18,8 +18,8 @@ fn warn(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|text| say(&format!("warning: {text}")));
 }
 
-/// Applies the scheduling flags of `queue create` and `queue set`, if there are any.
-pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
+/// The scheduling flags of `queue create` and `queue set`, if there are any.
+pub(super) fn policy_of(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
     let args = &queue.policy;
     let backfill = match args.backfill.as_deref() {
         None => v1::Backfill::Unspecified,
@@ -38,9 +38,12 @@ pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(
         idle_gpu_warn_ms: args.idle_gpu_warn,
         idle_gpu_stop_ms: args.idle_gpu_stop,
     };
-    if policy == v1::QueuePolicy::default() {
-        return Ok(());
-    }
+    Some(policy).filter(|policy| *policy != v1::QueuePolicy::default())
+}
+
+/// Applies those flags.
+pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
+    let Some(policy) = policy_of(queue) else { return Ok(()) };
     let request = v1::SetQueuePolicyRequest {
         queue: queue.queue.clone(),
         policy: Some(policy),

@@ -36,18 +36,19 @@ pub(super) fn lines(start: &v1::StartEstimate) -> String {
             "once the jobs that are stopping have exited".into()
         }
         (StartBasis::Preemption, Some(time)) => {
-            format!("within {time}, once preempted jobs have stopped")
+            format!("within {time}, by preemption, including minimum run time and grace period")
         }
         (StartBasis::Behind, Some(time)) => {
-            format!("in {time} or later; that counts the time limits of only the first jobs ahead")
+            format!("in {time} or later, by time limits and reservations")
         }
         (StartBasis::NoTimeLimit, _) if !start.unlimited_job_ids.is_empty() => {
-            format!("unknown; these jobs have no time limit: {}", some_of(&start.unlimited_job_ids))
+            let jobs = some_of(start.unlimited_job_ids.iter().map(|id| format!("job {id}")));
+            format!("unknown; it waits for jobs without a time limit: {jobs}")
         }
         (StartBasis::NoTimeLimit, _) => {
             "unknown; it waits for nodes or for jobs without a time limit".into()
         }
-        _ => "unknown until the jobs ahead have started".into(),
+        _ => "unknown; it depends on jobs that have no time limit or have not started".into(),
     };
     let mut out = format!("estimated start: {when}\n");
     if !start.nodes.is_empty() {

@@ -8,6 +8,7 @@ use crate::limits::{LABEL_BYTES_MAX, SHARE_USERS_MAX};
 use std::collections::BTreeSet;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::PoolId;
+use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, Holder, QueueChange, Role};
 use yard_core::fit::label_of;
 use yard_core::sharing::{
@@ -91,6 +92,13 @@ impl Api {
         settings.half_life_ms = request.half_life_ms.unwrap_or(settings.half_life_ms);
         if request.set_topology {
             settings.topology = request.topology.iter().map(|label| label.trim().into()).collect();
+            for level in &settings.topology {
+                level.parse::<LabelKey>().map_err(|rule| {
+                    let problem =
+                        format!("\"{level:.80}\" is not a label key such as rack: {rule}");
+                    Refusal::invalid("topology", &problem)
+                })?;
+            }
             if settings.topology.iter().collect::<BTreeSet<_>>().len() < settings.topology.len() {
                 return Err(Refusal::invalid(
                     "topology",

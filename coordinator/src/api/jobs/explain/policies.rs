@@ -1,10 +1,12 @@
 //! What scheduling policies add to an explanation: the estimated start, preemption, idle GPUs.
 
 use crate::api::shared::read::View;
+use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
 use yard_convert::TaskIndices;
-use yard_core::sharing::Evictor;
-use yard_core::state::{Allocation, Job, State, TaskStatus};
+use yard_core::job::Shape;
+use yard_core::sharing::{Evictor, Standing};
+use yard_core::state::{Allocation, Holding, HoldingKey, Job, State, TaskStatus};
 use yard_present::text;
 use yard_proto::v1;
 use yard_scheduler::{Basis, Start};
@@ -96,5 +98,52 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
     if waits && policy.fair_share {
         all.push("the queue is ordered by fair share; see yard share ls".into());
     }
+    all.extend(waits.then(|| preemption_obstacles(state, job, view.now_ms())).flatten());
     all
+}
+
+/// Why a waiting job may not preempt running tasks, although its queue or guarantee suggests it.
+fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
+    let (own, queue) = (job.standing(), &state.queues[job.queue]);
+    let used = |workspace| state.holdings.get(HoldingKey::Workspace(workspace));
+    let is_covered = |of: Standing, total: &Holding| {
+        state.sharing.entitlement(of.workspace).covers(total, of.uses_gpus)
+    };
+    let is_guaranteed = is_covered(own, &used(own.workspace).plus(&least_holding(&job.plan.shape)));
+    if !queue.set.policy().preempts {
+        let name = &queue.name;
+        return is_guaranteed.then(|| {
+            format!("the job fits its workspace's guarantee, but queue {name} does not preempt")
+        });
+    }
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for (_, attempt) in state.allocations.iter().filter(|(_, it)| it.cause.is_none()) {
+        let other = state.jobs[attempt.job].standing();
+        let total = used(other.workspace);
+        let obstacle = match state.preemptible_from_ms(attempt) {
+            None => "not preemptible",
+            Some(_) if other.workspace != own.workspace && is_covered(other, &total) => {
+                "within another workspace's guarantee"
+            }
+            Some(_) if !state.may_preempt(own, is_guaranteed, other, &total) => {
+                "of equal or higher priority"
+            }
+            Some(from_ms) if from_ms > now_ms => "within the minimum run time",
+            Some(_) => continue,
+        };
+        *counts.entry(obstacle).or_default() += 1;
+    }
+    let parts: Vec<_> = counts.iter().map(|(why, count)| format!("{count} {why}")).collect();
+    (!parts.is_empty())
+        .then(|| format!("running tasks that the job may not preempt: {}", parts.join(", ")))
+}
+
+/// The GPUs and CPUs of a shape's smallest gang, without the defaults of a pool.
+fn least_holding(shape: &Shape) -> Holding {
+    shape.groups.iter().fold(Holding::default(), |mut sum, group| {
+        let nodes = u64::from(group.nodes_min);
+        sum.gpu_parts += nodes * group.gpus.parts();
+        sum.amounts.cpu_milli += nodes * group.auto_amounts(&[]).cpu_milli;
+        sum
+    })
 }

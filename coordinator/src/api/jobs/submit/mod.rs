@@ -598,6 +598,7 @@ const GPUS: &str = "resources.gpus";
 fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
     let mut warnings: Vec<Warning> = unsatisfiable::warning(state, submit).into_iter().collect();
     warnings.extend(unsatisfiable::elastic_warning(state, submit));
+    warnings.extend(unsatisfiable::alternative_warnings(state, submit, spec));
     if spec.workdir.is_none() && spec.code.is_none() && !submit.plan.has_image() {
         let message = "the job has no working directory, so its ranks start in a temporary one, \
                        which is deleted with its files after the attempt";

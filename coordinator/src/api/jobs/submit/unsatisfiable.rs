@@ -5,12 +5,15 @@ use crate::api::jobs::explain::{message, pool_waits::pool_waits};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
 use yard_common::id::PoolId;
+use yard_common::spec::JobSpec;
+use yard_common::spec::gang::Resources;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, PendingReason};
 use yard_core::command::Submit;
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Group, RequestedAmount, Shape};
 use yard_core::state::{Node, Queue, State};
+use yard_present::text;
 use yard_present::view::pool_wait;
 use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
 use yard_proto::v1::Warning;
@@ -91,6 +94,34 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
     let missing = incapable.as_ref().map(|one| message::missing_capability(state, one));
     let numbers = message::group_numbers(&numbers);
     Some(too_few_nodes(&numbers, largest.as_ref().map(Into::into), missing.as_ref()))
+}
+
+/// Warnings about choices of a job with `any_of` that can never run, or that request no resources.
+pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
+    let Some(queue) = state.queues.get(submit.queue).filter(|_| !spec.any_of.is_empty()) else {
+        return Vec::new();
+    };
+    let warning = |message, fix: &str| Warning { field: "any_of".into(), message, fix: fix.into() };
+    let shapes = submit.plan.alternatives().enumerate();
+    let impossible = shapes.filter_map(|(position, shape)| {
+        let (group, ever) = short_group(state, queue, shape)?;
+        could_provide(state, shape, &queue.set.pools).err()?;
+        let choice = match position {
+            0 => "the first choice".into(),
+            _ => format!("entry {position} of any_of"),
+        };
+        let nodes = text::count(group.nodes_min.into(), "node");
+        let message =
+            format!("{choice} cannot run: it needs {nodes}, and {ever} could ever fit it");
+        Some(warning(message, "check its GPU model and amounts with yard node ls"))
+    });
+    let none = Resources::defaults();
+    let empty = spec.any_of.iter().zip(1..).filter(|(entry, _)| entry.resources == none);
+    let empty = empty.filter(|_| spec.resources != none).map(|(_, position)| {
+        let message = format!("entry {position} of any_of has no resources, and inherits none");
+        warning(message, "write resources in each entry")
+    });
+    impossible.chain(empty).collect()
 }
 
 /// A warning for an elastic job that only managed pools can run: they do not grow for it.
