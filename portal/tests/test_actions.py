@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from playwright.sync_api import expect
-from support import shown, submit, until, yard
+from support import shown, submit, yard
 
 
 def act(page, verb, **fields):
@@ -45,8 +45,10 @@ def test_the_keyboard_alone_finds_and_cancels_a_job(page):
             press_on(link)
     press_on("Skip to content")
     press_on("Cancel")
-    page.keyboard.type("by key\n")
-    until(lambda: shown(f"show {job}")["cancel_reason"] == "by key")
+    # Closing the browser context during a navigation can hang.
+    with page.expect_navigation():
+        page.keyboard.type("by key\n")
+    assert shown(f"show {job}")["cancel_reason"] == "by key"
 
 
 def test_drain_and_resize(page):
