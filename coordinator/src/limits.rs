@@ -49,6 +49,10 @@ pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
 pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
 /// Tries to find out what came of a command, while the leader changes.
 pub const FORWARD_TRIES_MAX: usize = 32;
+/// Streams to another coordinator that stay open between calls; further ones are closed.
+pub const IDLE_STREAMS_MAX: usize = 64;
+/// A larger request is a unary call, because a stream never shrinks its buffers.
+pub const REUSED_STREAM_BYTES_MAX: usize = 64 * 1024;
 /// Batches of promises that wait for the disk; the next one waits in its sweep.
 pub const PROMISE_BATCHES_MAX: usize = 16;
 /// Batches of reports of one node that are being committed; what comes meanwhile goes with the

@@ -5,8 +5,9 @@
 //! heartbeat never waits behind a piece of a snapshot.
 
 mod connections;
+mod stream_pool;
 
-use self::connections::{Connections, Purpose};
+use self::connections::{Connections, Purpose, Streams};
 use crate::address_changes::AddressChanges;
 use crate::env::Env;
 use crate::limits::MEMBER_FRAME_BYTES_MAX;
@@ -148,28 +149,35 @@ impl Peers {
         address: &str,
         line: Purpose,
     ) -> Result<MemberServiceClient<Channel>, ConnectError> {
+        Ok(self.connection(to, address, line)?.0)
+    }
+
+    fn connection(
+        &self,
+        to: MemberId,
+        address: &str,
+        line: Purpose,
+    ) -> Result<(MemberServiceClient<Channel>, Arc<Streams>), ConnectError> {
         let address = &match line {
             Purpose::Search => address.to_string(),
             Purpose::Control | Purpose::Log | Purpose::Snapshot | Purpose::Work | Purpose::Code => {
                 self.moves.address(to, address)
             }
         };
-        let channel = self.connections.channel((to, line), address, || {
+        let (channel, streams) = self.connections.channel((to, line), address, || {
             let env = Arc::clone(&self.env);
             let dial = move |host, port| env.dial(host, port);
             channel_over(address, &self.tls, Expect::Only(Principal::Member(to)), dial)
         })?;
-        let client = MemberServiceClient::new(channel);
-        Ok(client
+        let client = MemberServiceClient::new(channel)
             .max_decoding_message_size(MEMBER_FRAME_BYTES_MAX)
-            .max_encoding_message_size(MEMBER_FRAME_BYTES_MAX))
+            .max_encoding_message_size(MEMBER_FRAME_BYTES_MAX);
+        Ok((client, streams))
     }
 
     /// A question, with the incarnation of the cluster that it is asked in.
-    fn said<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.metadata_mut().insert(INCARNATION, self.incarnation.0.into());
-        request
+    fn request<T>(&self, message: T) -> Request<T> {
+        with_incarnation(self.incarnation, message)
     }
 
     /// A question on the line for work; whether anything comes back is kept in mind.
@@ -215,7 +223,7 @@ impl Peers {
         address: &str,
     ) -> Result<Asked<LogIndex>, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let call = client.read_index(self.said(ReadIndexRequest {}));
+        let call = client.read_index(self.request(ReadIndexRequest {}));
         let response = self.work(to, self.timeouts.search(), call).await?;
         match response.answer.ok_or(PeerError::Unknown)? {
             read_index_response::Answer::Index(index) => Ok(Asked::Answer(LogIndex(index))),
@@ -223,16 +231,25 @@ impl Peers {
         }
     }
 
-    /// A command, for the leader to propose.
+    /// Sends a command to the leader. It may arrive twice, so it needs a request id.
     pub(crate) async fn forward(
         &self,
         to: MemberId,
         address: &str,
         forward: &Forward,
     ) -> Result<Asked<Forwarded>, PeerError> {
-        let mut client = self.client(to, address, Purpose::Work)?;
-        let request = self.said(ForwardRequest { payload: forward.to_payload()? });
-        let response = self.work(to, self.timeouts.search(), client.forward(request)).await?;
+        let (mut client, streams) = self.connection(to, address, Purpose::Work)?;
+        let request = ForwardRequest { payload: forward.to_payload()? };
+        let call = async {
+            let streamed = streams
+                .forwards
+                .call(&request, |it| client.forward_stream(self.request(it)).boxed());
+            match streamed.await {
+                Some(response) => response,
+                None => client.forward(self.request(request)).boxed().await,
+            }
+        };
+        let response = self.work(to, self.timeouts.search(), call).await?;
         match response.answer.ok_or(PeerError::Unknown)? {
             forward_response::Answer::Payload(bytes) => {
                 Ok(Asked::Answer(Forwarded::from_payload(&bytes)?))
@@ -252,7 +269,7 @@ impl Peers {
         sweep: &Sweep,
     ) -> Result<Swept, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let request = self.said(SweepRequest { payload: sweep.to_payload()? });
+        let request = self.request(SweepRequest { payload: sweep.to_payload()? });
         let response = self.work(to, self.timeouts.answer(), client.sweep(request)).await?;
         Ok(Swept::from_payload(&response.payload)?)
     }
@@ -264,7 +281,7 @@ impl Peers {
         address: &str,
     ) -> Result<AboutResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let call = client.about(self.said(AboutRequest::default()));
+        let call = client.about(self.request(AboutRequest::default()));
         self.within(to, self.timeouts.answer(), call).await
     }
 
@@ -276,7 +293,7 @@ impl Peers {
         moves: Vec<MemberMove>,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::Search)?;
-        let call = client.about(self.said(AboutRequest { moves }));
+        let call = client.about(self.request(AboutRequest { moves }));
         self.within(to, self.timeouts.search(), call).await.map(drop)
     }
 
@@ -288,7 +305,7 @@ impl Peers {
         request: ReadLogCopyRequest,
     ) -> Result<ReadLogCopyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let call = client.read_log_copy(self.said(request));
+        let call = client.read_log_copy(self.request(request));
         self.within(to, self.timeouts.search(), call).await
     }
 
@@ -302,7 +319,7 @@ impl Peers {
         let mut client = self.client(to, address, Purpose::Code)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
         let wait = if request.list.is_empty() { self.timeouts.search() } else { PULL };
-        self.within(to, wait, client.hold_tree(self.said(request))).await
+        self.within(to, wait, client.hold_tree(self.request(request))).await
     }
 
     /// Brings a member what it lacks of them.
@@ -313,7 +330,7 @@ impl Peers {
         pieces: impl Stream<Item = PutPackRequest> + Send + 'static,
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call = client.put_pack(self.said(pieces));
+        let call = client.put_pack(self.request(pieces));
         self.within(to, PUT, call).await.map(drop)
     }
 
@@ -325,7 +342,7 @@ impl Peers {
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call = client.read_output(self.said(request));
+        let call = client.read_output(self.request(request));
         self.within(to, self.timeouts.search(), call).await
     }
 
@@ -337,7 +354,7 @@ impl Peers {
         request: ReadOutputRequest,
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call = client.read_output(self.said(request));
+        let call = client.read_output(self.request(request));
         self.within(to, PULL, call).await
     }
 
@@ -349,7 +366,7 @@ impl Peers {
         after: HistoryCursor,
     ) -> Result<HistoryPage, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call = client.read_history(self.said(after));
+        let call = client.read_history(self.request(after));
         self.within(to, PULL, call).await
     }
 
@@ -362,7 +379,7 @@ impl Peers {
         wait: Duration,
     ) -> Result<Streaming<InventoryPage>, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call = client.inventory(self.said(request));
+        let call = client.inventory(self.request(request));
         self.within(to, wait, call).await
     }
 
@@ -375,7 +392,7 @@ impl Peers {
     ) -> Result<RepairResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let wait = if request.in_background { self.timeouts.search() } else { REPAIR };
-        let call = client.repair(self.said(request));
+        let call = client.repair(self.request(request));
         self.within(to, wait, call).await
     }
 
@@ -387,7 +404,7 @@ impl Peers {
         from: AllocationId,
     ) -> Result<Page, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let call = client.recall(self.said(RecallRequest { from_allocation_id: from.0 }));
+        let call = client.recall(self.request(RecallRequest { from_allocation_id: from.0 }));
         let response = self.within(to, self.timeouts.search(), call).await?;
         Ok(Page::from_payload(&response.payload)?)
     }
@@ -400,7 +417,7 @@ impl Peers {
         request: SealingKeyRequest,
     ) -> Result<SealingKeyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let call = client.sealing_key(self.said(request));
+        let call = client.sealing_key(self.request(request));
         self.within(to, self.timeouts.search(), call).await
     }
 
@@ -413,7 +430,7 @@ impl Peers {
         call: DataCall,
     ) -> Result<Asked<bool>, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
-        let request = self.said(CallAgentRequest { node_id: node.0, call: Some(call) });
+        let request = self.request(CallAgentRequest { node_id: node.0, call: Some(call) });
         let response = self.work(to, self.timeouts.search(), client.call_agent(request)).await?;
         Ok(match response.not_leader {
             Some(_) => Asked::NotLeader,
@@ -447,6 +464,12 @@ impl ShutOut {
     }
 }
 
+fn with_incarnation<T>(incarnation: Incarnation, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(INCARNATION, incarnation.0.into());
+    request
+}
+
 /// The life of whoever answers, if it is another one than this.
 fn other_incarnation(own: Incarnation, head: &MetadataMap) -> Option<Incarnation> {
     let told = head.get(INCARNATION)?.to_str().ok()?.parse().ok().map(Incarnation)?;
@@ -461,15 +484,24 @@ impl Transport for Peers {
             Lane::Log => Purpose::Log,
             Lane::Snapshot => Purpose::Snapshot,
         };
-        let client = self.client(to, &peer.address, line);
+        let connection = self.connection(to, &peer.address, line);
         let (connections, end) = (self.connections.clone(), (to, line));
         let (incarnation, shut_out) = (self.incarnation, self.shut_out.clone());
-        let message = self.said(RaftMessage { payload: body });
+        let message = RaftMessage { payload: body };
         let ask = async move {
             let unreachable =
                 |error: ConnectError| TransportError::Unreachable(to, error.to_string());
-            let mut client = client.map_err(unreachable)?;
+            let (mut client, streams) = connection.map_err(unreachable)?;
             let answer = async move {
+                if matches!(question, Question::Append) {
+                    let streamed = streams.appends.call(&message, |it| {
+                        client.append_stream(with_incarnation(incarnation, it)).boxed()
+                    });
+                    if let Some(response) = streamed.await {
+                        return response;
+                    }
+                }
+                let message = with_incarnation(incarnation, message);
                 match question {
                     Question::Append => client.append(message).await,
                     Question::Vote => client.vote(message).await,

@@ -4,6 +4,7 @@
 //! ends waiting: pings find out after ten seconds. Whoever asks knows sooner. As long as a member
 //! does not get the log, the others must not fail.
 
+use super::stream_pool::StreamPool;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use yard_common::id::MemberId;
 use yard_common::limits::MEMBERS_MAX;
+use yard_proto::internal::{ForwardRequest, ForwardResponse, RaftMessage};
 use yard_runtime::tls::ConnectError;
 
 /// Connections that are kept: a few to each member.
@@ -32,10 +34,18 @@ pub(super) enum Purpose {
 /// The other end of a connection, and what it is for.
 pub(super) type ConnectionKey = (MemberId, Purpose);
 
+/// The reusable streams of a connection.
+#[derive(Default)]
+pub(super) struct Streams {
+    pub(super) appends: StreamPool<RaftMessage, RaftMessage>,
+    pub(super) forwards: StreamPool<ForwardRequest, ForwardResponse>,
+}
+
 /// A connection.
 struct Known {
     address: String,
     channel: Channel,
+    streams: Arc<Streams>,
     /// Since when something was asked and nothing was answered.
     silent_since: Option<Instant>,
 }
@@ -68,18 +78,20 @@ impl Connections {
         end: ConnectionKey,
         address: &str,
         open: impl FnOnce() -> Result<Channel, ConnectError>,
-    ) -> Result<Channel, ConnectError> {
+    ) -> Result<(Channel, Arc<Streams>), ConnectError> {
         let mut all = self.all();
         if let Some(known) = all.get(&end).filter(|known| known.address == address) {
-            return Ok(known.channel.clone());
+            return Ok((known.channel.clone(), Arc::clone(&known.streams)));
         }
         if all.len() >= CHANNELS_MAX {
             // Of members that are gone; those that are there connect again.
             all.clear();
         }
         let (channel, address) = (open()?, address.to_string());
-        all.insert(end, Known { address, channel: channel.clone(), silent_since: None });
-        Ok(channel)
+        let streams = Arc::default();
+        let connection = (channel.clone(), Arc::clone(&streams));
+        all.insert(end, Known { address, channel, streams, silent_since: None });
+        Ok(connection)
     }
 
     /// Something is asked.

@@ -5,11 +5,13 @@ mod join;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::Reply;
 use crate::api::shared::write::disk_full;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{AnswerError, Question};
 use crate::replication;
 use crate::sessions::Answers;
+use futures_util::StreamExt;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{AllocationId, MemberId, NodeId};
 use yard_convert::wire::{Forward, Forwarded, Payload, Sweep};
@@ -24,9 +26,18 @@ const BUSY_MS: u64 = 50;
 #[tonic::async_trait]
 impl MemberService for Api {
     type InventoryStream = Answers<internal::InventoryPage>;
+    type AppendStreamStream = Answers<RaftMessage>;
+    type ForwardStreamStream = Answers<internal::ForwardResponse>;
 
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.consensus(Question::Append, request).await
+    }
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<RaftMessage>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        Ok(self.serve_each(request, |api, it| api.append(it)))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -82,6 +93,13 @@ impl MemberService for Api {
         request: Request<internal::ForwardRequest>,
     ) -> Result<Response<internal::ForwardResponse>, Status> {
         Ok(Response::new(self.propose_forwarded(&request.into_inner()).await?))
+    }
+
+    async fn forward_stream(
+        &self,
+        request: Request<Streaming<internal::ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStreamStream>, Status> {
+        Ok(self.serve_each(request, |api, it| api.forward(it)))
     }
 
     async fn sweep(
@@ -204,6 +222,24 @@ impl MemberService for Api {
 }
 
 impl Api {
+    /// Answers each request of a stream with a unary method.
+    fn serve_each<Q: Send + 'static, A: 'static>(
+        &self,
+        request: Request<Streaming<Q>>,
+        method: fn(&Api, Request<Q>) -> Reply<'_, A>,
+    ) -> Response<Answers<A>> {
+        let (who, api) = (ApiCaller::of(&request), self.clone());
+        let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
+        Response::new(Box::pin(requests.then(move |request| {
+            let (who, api) = (who.clone(), api.clone());
+            async move {
+                // The caller may have been removed since it opened the stream.
+                who.admitted(&api)?;
+                Ok(method(&api, Request::new(request?)).await?.into_inner())
+            }
+        })))
+    }
+
     /// A message of the consensus. Authentication has made sure that a member sent it.
     async fn consensus(
         &self,

@@ -1,0 +1,155 @@
+//! Reuses bidirectional gRPC streams for frequent calls, which saves their headers and routing.
+//!
+//! **Invariant.** A stream carries one call at a time, and returns to the pool only with its
+//! response read. So a cancelled call resets its stream, and no caller gets another's response.
+
+use crate::limits::{IDLE_STREAMS_MAX, REUSED_STREAM_BYTES_MAX};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use prost::Message;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::{Code, Response, Status};
+
+/// How long to wait before checking whether a peer without streams was upgraded.
+const RECHECK: Duration = Duration::from_secs(60);
+
+/// The idle streams of one method on one connection.
+#[derive(Default)]
+pub(super) struct StreamPool<Q, A>(Mutex<Pool<Q, A>>);
+
+#[derive(Default)]
+struct Pool<Q, A> {
+    idle: Vec<OpenStream<Q, A>>,
+    unsupported_until: Option<Instant>,
+}
+
+struct OpenStream<Q, A> {
+    requests: mpsc::Sender<Q>,
+    responses: BoxStream<'static, Result<A, Status>>,
+}
+
+/// The requests of a stream.
+pub(super) type Requests<Q> = tokio_stream::wrappers::ReceiverStream<Q>;
+
+impl<Q: Message + Clone, A> StreamPool<Q, A> {
+    /// Makes a call, which must be idempotent: if an idle stream fails, the request is sent again
+    /// on one from `open`. None: nothing was done, and the caller must use the unary method.
+    pub(super) async fn call<F, S>(
+        &self,
+        request: &Q,
+        open: impl FnOnce(Requests<Q>) -> F,
+    ) -> Option<Result<Response<A>, Status>>
+    where
+        F: Future<Output = Result<Response<S>, Status>>,
+        S: stream::Stream<Item = Result<A, Status>> + Send + 'static,
+    {
+        if request.encoded_len() > REUSED_STREAM_BYTES_MAX
+            || self.lock().unsupported_until.is_some_and(|until| Instant::now() < until)
+        {
+            return None;
+        }
+        let idle = self.lock().idle.pop();
+        if let Some(stream) = idle
+            && stream.requests.try_send(request.clone()).is_ok()
+            && let Ok(response) = self.receive(stream).await
+        {
+            return Some(Ok(Response::new(response)));
+        }
+        let (requests, receiver) = mpsc::channel(1);
+        requests.try_send(request.clone()).ok()?;
+        match open(Requests::new(receiver)).await.map(Response::into_parts) {
+            Ok((headers, responses, extensions)) => {
+                let stream = OpenStream { requests, responses: responses.boxed() };
+                let response = self.receive(stream).await;
+                Some(response.map(|it| Response::from_parts(headers, it, extensions)))
+            }
+            Err(status) if status.code() == Code::Unimplemented => {
+                self.lock().unsupported_until = Some(Instant::now() + RECHECK);
+                None
+            }
+            Err(status) => Some(Err(status)),
+        }
+    }
+
+    async fn receive(&self, mut stream: OpenStream<Q, A>) -> Result<A, Status> {
+        let closed = || Status::unavailable("the coordinator is stopping");
+        let response = stream.responses.next().await.ok_or_else(closed)??;
+        let mut pool = self.lock();
+        if pool.idle.len() < IDLE_STREAMS_MAX {
+            pool.idle.push(stream);
+        }
+        Ok(response)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Pool<Q, A>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::future::join_all;
+    use std::cell::Cell;
+    use tokio::time::{sleep, timeout};
+
+    /// A fake peer that echoes after a second, and closes each stream after three calls.
+    #[derive(Default)]
+    struct Peer {
+        pool: StreamPool<String, String>,
+        opened: Cell<usize>,
+        is_old: Cell<bool>,
+    }
+
+    impl Peer {
+        async fn call(&self, text: &str) -> Option<String> {
+            let open = |requests: Requests<String>| async {
+                self.opened.update(|count| count + 1);
+                if self.is_old.get() {
+                    return Err(Status::unimplemented(""));
+                }
+                Ok(Response::new(requests.take(3).then(|request| async {
+                    sleep(Duration::from_secs(1)).await;
+                    Ok(request)
+                })))
+            };
+            Some(self.pool.call(&text.into(), open).await?.unwrap().into_inner())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_is_reused_until_it_closes() {
+        let peer = Peer::default();
+        for (text, opened) in [("a", 1), ("b", 1), ("c", 1), ("d", 2)] {
+            assert_eq!((peer.call(text).await.unwrap(), peer.opened.get()), (text.into(), opened));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_response_to_a_cancelled_call_reaches_no_other() {
+        let peer = Peer::default();
+        peer.call("first").await.unwrap();
+        timeout(Duration::from_millis(1), peer.call("cancelled")).await.unwrap_err();
+        assert_eq!(peer.call("next").await.unwrap(), "next");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_peer_gets_unary_calls_until_it_is_upgraded() {
+        let peer = Peer { is_old: true.into(), ..Peer::default() };
+        assert_eq!(peer.call("a").await, None);
+        peer.is_old.set(false);
+        assert_eq!(peer.call("b").await, None);
+        sleep(RECHECK).await;
+        assert_eq!(peer.call("c").await.unwrap(), "c");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_streams_and_their_buffers_are_limited() {
+        let peer = Peer::default();
+        assert_eq!(peer.call(&"x".repeat(REUSED_STREAM_BYTES_MAX)).await, None);
+        join_all((0..=IDLE_STREAMS_MAX).map(|_| peer.call("a"))).await;
+        assert_eq!(peer.pool.lock().idle.len(), IDLE_STREAMS_MAX);
+    }
+}
