@@ -11,7 +11,7 @@ pub const BATCH_COMMANDS_MAX: usize = 512;
 /// Bytes of the commands of one entry, unless a single one is larger; the rest goes into the next.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Entries that a leader has on their way; what comes meanwhile gathers for the next.
-pub const BATCHES_IN_FLIGHT_MAX: usize = 4;
+pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Reads that wait for one confirmation of the leader; beyond it callers are told to come back.
 pub const READS_WAITING_MAX: usize = 65_536;
 /// Bytes of a file that is kept for the log of a member whose disk is full; then the member takes

@@ -154,7 +154,7 @@ async fn decide(
     member: &Member,
     cache: &mut Cache,
     cursor: Cursor,
-    state: State,
+    state: Arc<State>,
     now_ms: u64,
 ) -> Option<Planned> {
     let mut own = std::mem::take(cache);

@@ -9,6 +9,7 @@ use crate::packs::{Label, TreeId};
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
 use yard_common::state::NodeState;
 use yard_core::state::{SecretName, State};
@@ -118,7 +119,7 @@ pub(super) fn copies(kind: Kind, need: &Need) -> Option<usize> {
 /// block.
 pub(super) async fn scan(
     member: &Member,
-    state: State,
+    state: Arc<State>,
     scope: Scope,
 ) -> io::Result<BTreeMap<Item, Need>> {
     let scan = move || {

@@ -19,7 +19,7 @@ use yard_core::state::State;
 /// What exists, and where.
 pub(crate) struct Survey {
     /// The state that says what is needed.
-    pub(crate) state: State,
+    pub(crate) state: Arc<State>,
     /// All required items, and all others that some coordinator has. Sorted by item.
     pub(crate) rows: Vec<Row>,
     /// The log streams that are not in `rows`, because one coordinator cannot hold them too.

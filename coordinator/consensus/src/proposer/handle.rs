@@ -230,7 +230,7 @@ impl Handle {
     /// The last entry that is applied here, and the state there. Costs nothing; may be behind the
     /// leader.
     #[must_use]
-    pub fn state(&self) -> (LogIndex, State) {
+    pub fn state(&self) -> (LogIndex, Arc<State>) {
         self.0.shared.state()
     }
 

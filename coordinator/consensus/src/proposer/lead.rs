@@ -158,6 +158,7 @@ impl Running {
 
     /// The role may have changed.
     async fn follow_role(&mut self) {
+        self.proposer.consensus.adjust_ticks();
         match self.roles.current() {
             Role::Leads(id) if self.lead.as_ref().is_some_and(|lead| lead.id == id) => (),
             Role::Leads(id) => {

@@ -30,9 +30,9 @@ pub struct AppliedEntry {
     /// Its commands in order, each with what came of it.
     pub outcomes: Vec<(Envelope, Command, Applied)>,
     /// The state before it.
-    pub before: State,
+    pub before: Arc<State>,
     /// The state after it.
-    pub after: State,
+    pub after: Arc<State>,
 }
 
 /// The state and how far it is.
@@ -54,7 +54,7 @@ pub(super) struct Inner {
 
 impl Inner {
     /// A state from a snapshot.
-    pub(super) fn replace(&mut self, state: State, meta: SnapshotMeta) {
+    fn replace(&mut self, state: State, meta: SnapshotMeta) {
         let SnapshotMeta { last, members, members_at } = meta;
         (self.state, self.last) = (state, Some(last));
         (self.members, self.members_at) = (members, members_at);
@@ -92,6 +92,8 @@ impl Inner {
 #[derive(Clone)]
 pub(crate) struct Shared {
     inner: Arc<Mutex<Inner>>,
+    /// The state after the last complete entry. Readers share it, and never wait for an apply.
+    published: Arc<Mutex<(LogIndex, Arc<State>)>>,
     clock: Arc<Mutex<ClusterClock>>,
     updates: broadcast::Sender<Update>,
     index: watch::Sender<LogIndex>,
@@ -113,6 +115,7 @@ impl Shared {
         };
         Shared {
             inner: Arc::new(Mutex::new(inner)),
+            published: Arc::new(Mutex::new((LogIndex(0), Arc::default()))),
             clock: Arc::default(),
             updates: broadcast::Sender::new(OUTCOMES_MAX),
             index: watch::Sender::new(LogIndex(0)),
@@ -127,9 +130,12 @@ impl Shared {
     }
 
     /// The last applied entry and the state there.
-    pub(crate) fn state(&self) -> (LogIndex, State) {
-        let inner = self.lock();
-        (inner.last.map_or(LogIndex(0), |last| last.index), inner.state.clone())
+    pub(crate) fn state(&self) -> (LogIndex, Arc<State>) {
+        self.published().clone()
+    }
+
+    fn published(&self) -> MutexGuard<'_, (LogIndex, Arc<State>)> {
+        self.published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn clock(&self) -> MutexGuard<'_, ClusterClock> {
@@ -204,15 +210,30 @@ impl Shared {
         self.updates.receiver_count() > 0
     }
 
-    /// Tells everyone. To be called while `inner` is locked, so that updates come in order.
-    pub(super) fn tell(&self, inner: &Inner, update: Option<Update>) {
-        if let Some(update) = update {
-            // Without subscribers there is nobody to tell.
+    /// Replaces the state by that of a snapshot.
+    pub(super) fn install(&self, state: State, meta: SnapshotMeta) {
+        let (mut inner, index) = (self.lock(), meta.last.index);
+        inner.replace(state, meta);
+        self.publish(&inner, |_, _| Some(Update::Replaced(index)));
+    }
+
+    /// Shows the state to readers, and notifies subscribers. `update` gets the previous state and
+    /// the new one. The caller holds the lock of `inner`, so that updates arrive in order.
+    pub(super) fn publish(
+        &self,
+        inner: &Inner,
+        update: impl FnOnce(Arc<State>, Arc<State>) -> Option<Update>,
+    ) {
+        let index = inner.last.map_or(LogIndex(0), |last| last.index);
+        let after = Arc::new(inner.state.clone());
+        let (_, before) = std::mem::replace(&mut *self.published(), (index, Arc::clone(&after)));
+        if let Some(update) = update(before, after) {
+            // It fails only without subscribers.
             let _ = self.updates.send(update);
         }
         if inner.captured.is_some() {
             self.capture.notify_one();
         }
-        self.index.send_replace(inner.last.map_or(LogIndex(0), |last| last.index));
+        self.index.send_replace(index);
     }
 }

@@ -32,7 +32,7 @@ pub async fn held(log: &Log, snapshots: Snapshots, build: Build) -> Result<Held,
     if let Some(snapshot) = found {
         let meta = snapshot.meta().clone();
         let state = run_blocking(&**snapshots.env(), move || load(&snapshot, &build)).await?;
-        shared.lock().replace(state, meta);
+        shared.install(state, meta);
     }
     let (current, fault) = (Arc::default(), Fault::new());
     let machine = StateMachine { shared: shared.clone(), snapshots, current, build, fault };

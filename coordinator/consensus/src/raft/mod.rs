@@ -219,6 +219,13 @@ impl Consensus {
         Roles { metrics: self.raft.server_metrics(), own: self.own }
     }
 
+    /// Pauses Raft's timer while this member leads alone: it has no heartbeats to send and no
+    /// election to start. Call it after each change of [`Roles`], which includes the membership.
+    pub(crate) fn adjust_ticks(&self) {
+        let leads = matches!(self.roles().current(), Role::Leads(_));
+        self.raft.runtime_config().tick(!(leads && self.peers().into_keys().eq([self.own])));
+    }
+
     /// Hands commands over that `leader`, which is this member, has stamped. Order is kept.
     pub(crate) async fn propose(
         &self,

@@ -172,7 +172,6 @@ impl StateMachine {
         if let Payload::Members(members) = &entry.payload {
             (inner.members, inner.members_at) = (members.clone(), Some(position));
         }
-        let before = watched.then(|| inner.state.clone());
         let state = &mut inner.state;
         let apply = AssertUnwindSafe(|| {
             apply_all(commands, watched, |envelope, command| state.apply(index, envelope, command))
@@ -189,32 +188,23 @@ impl StateMachine {
         inner.last = Some(position);
         inner.note(entry);
         self.shared.hear_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-        let update = before.filter(|_| !outcomes.is_empty()).map(|before| {
-            Update::Entry(Arc::new(AppliedEntry {
-                index,
-                outcomes,
-                before,
-                after: inner.state.clone(),
-            }))
+        self.shared.publish(&inner, |before, after| {
+            let entry = AppliedEntry { index, outcomes, before, after };
+            (!entry.outcomes.is_empty()).then(|| Update::Entry(Arc::new(entry)))
         });
-        self.shared.tell(&inner, update);
         Ok(replies)
     }
 
     async fn install(&self, snapshot: Snapshot) -> Result<(), FatalError> {
         let meta = snapshot.meta().clone();
-        let (read, index) = (snapshot.clone(), meta.last.index);
+        let read = snapshot.clone();
         // A large state takes seconds to decode.
         let build = self.build;
         let state = run_blocking(&**self.snapshots.env(), move || load(&read, &build)).await?;
         let kept = keep(&self.snapshots, &self.current, snapshot).await;
         kept.map_err(FatalError::Storage)?;
-        {
-            let mut inner = self.shared.lock();
-            inner.replace(state, meta);
-            self.shared.hear_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-            self.shared.tell(&inner, Some(Update::Replaced(index)));
-        }
+        self.shared.hear_time(state.now_ms(), self.snapshots.env().boot_ms());
+        self.shared.install(state, meta);
         Ok(())
     }
 }

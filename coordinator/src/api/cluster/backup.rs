@@ -34,7 +34,7 @@ type Pieces = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 struct Admitted {
     head: BackupHead,
     sealed: Option<SealedKeys>,
-    state: State,
+    state: Arc<State>,
     scope: Scope,
     /// Held until the thread exits, which can be long after the client has left.
     turn: OwnedSemaphorePermit,

@@ -88,7 +88,7 @@ impl Api {
         who: &ApiCaller,
         request: v1::SetSchedulerRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let mut settings = self.view(who, None).await?.state.sharing.settings;
+        let mut settings = self.view(who, None).await?.state.sharing.settings.clone();
         settings.half_life_ms = request.half_life_ms.unwrap_or(settings.half_life_ms);
         if request.set_topology {
             settings.topology = request.topology.iter().map(|label| label.trim().into()).collect();

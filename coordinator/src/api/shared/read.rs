@@ -5,6 +5,7 @@ use super::refusal::Refusal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::member::read_index::ReadIndexError;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{JobId, LogIndex, PrincipalId, WorkspaceId};
@@ -19,7 +20,7 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 /// A state that is not stale, and who looks at it.
 pub(crate) struct View {
     /// The state.
-    pub(crate) state: State,
+    pub(crate) state: Arc<State>,
     /// Who looks.
     pub(crate) user: PrincipalId,
     /// The time, which runs on while nothing is applied. For people: nothing decides by it.
@@ -46,7 +47,7 @@ impl Api {
     }
 
     /// A user's look at a state.
-    pub(crate) fn view_of(&self, state: State, user: PrincipalId) -> View {
+    pub(crate) fn view_of(&self, state: Arc<State>, user: PrincipalId) -> View {
         let now = self.now(&state);
         View { state, user, now }
     }
@@ -58,7 +59,7 @@ impl Api {
     }
 
     /// The state, as fresh as anybody has seen it, and at least as far as this.
-    pub(crate) async fn fresh(&self, least: LogIndex) -> Result<State, Refusal> {
+    pub(crate) async fn fresh(&self, least: LogIndex) -> Result<Arc<State>, Refusal> {
         let index = self.read_index.index().await?.max(least);
         match timeout(CATCH_UP, self.applied(index)).await {
             Ok(true) => Ok(self.raft.state().1),

@@ -183,5 +183,5 @@ async fn what_breaks_stops_the_member() {
     let late = handle.propose(ADMIN, None, &add_user("late")).await;
     assert_eq!(late, Err(ProposeError::Stopped));
     assert!(handle.fatal().is_some());
-    let _: State = handle.state().1;
+    let _: &State = &handle.state().1;
 }

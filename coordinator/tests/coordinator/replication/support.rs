@@ -241,7 +241,7 @@ impl Member {
     /// Waits until it has applied an entry.
     pub(crate) async fn applied(&self, index: LogIndex) -> State {
         self.handle.applied().wait_for(|applied| *applied >= index).await.unwrap();
-        self.handle.state().1
+        State::clone(&self.handle.state().1)
     }
 }
 

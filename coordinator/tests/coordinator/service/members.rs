@@ -122,7 +122,7 @@ async fn comes<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> 
 /// The voters, once there are so many and no change is under way.
 async fn voters(handle: &Handle, count: usize) {
     comes("voters", || async {
-        let membership = handle.raft().state().1.membership;
+        let membership = handle.raft().state().1.membership.clone();
         (membership.joint.is_none() && membership.voters.len() == count).then_some(())
     })
     .await;
@@ -227,9 +227,9 @@ async fn a_member_restarts_and_catches_up() {
     let (own, other) = (cluster.handle.raft(), others[0].handle().raft());
     let (index, _) = own.state();
     other.applied().wait_for(|applied| *applied >= index).await.unwrap();
-    let hash = |state: yard_core::state::State| (state.history_hash, state.digest);
+    let hash = |state: &yard_core::state::State| (state.history_hash, state.digest);
     if other.state().0 == own.state().0 {
-        assert_eq!(hash(other.state().1), hash(own.state().1));
+        assert_eq!(hash(&other.state().1), hash(&own.state().1));
     }
 }
 

@@ -455,7 +455,7 @@ impl Api {
         let permit = self.dry_runs.enter().await?;
         let work = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
             let _permit = permit;
-            let mut trial = state;
+            let mut trial = Arc::unwrap_or_clone(state);
             let command = Command::Job(JobCommand::Submit(Box::new(submit)));
             let reply = trial.apply(trial.applied, &envelope, &command).reply;
             Ok(reply.map(|reply| match reply {
