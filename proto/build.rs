@@ -61,5 +61,24 @@ fn main() -> Result<(), Box<dyn Error>> {
         .skip_debug([".yard.v1.Secret", ".yard.v1.SecretValue"])
         .emit_rerun_if_changed(false)
         .compile_fds(all)?;
+    for path in ["yard.v1.rs", "yard.internal.v1.rs"].map(|name| out.join(name)) {
+        std::fs::write(&path, share_unary_code(&std::fs::read_to_string(&path)?))?;
+    }
     Ok(())
+}
+
+/// Rewrites the unary methods to use `src/unary.rs`. Tonic has no option for that.
+fn share_unary_code(generated: &str) -> String {
+    const CODEC: &str = "tonic_prost::ProstCodec::default()";
+    assert!(generated.contains(CODEC), "tonic's generated code has changed");
+    // Each method creates its codec, and then makes one call with it.
+    let mut parts = generated.split(CODEC);
+    let mut code = parts.next().unwrap_or_default().to_string();
+    for part in parts {
+        code += if part.contains(".unary(") { "crate::unary::BytesCodec" } else { CODEC };
+        code += &part
+            .replace("self.inner.unary(", "crate::unary::call(&mut self.inner, ")
+            .replace("grpc.unary(method", "grpc.unary(crate::unary::Method::new(method)");
+    }
+    code
 }

@@ -2,6 +2,7 @@
 
 use crate::{Client, ClientError, FileBytes, Logs, Watch, new_request_id};
 use bytes::Bytes;
+use std::pin::Pin;
 use tonic::{Request, Streaming};
 use yard_proto::convert;
 use yard_proto::v1::{self, cluster_service_client, holder_service_client, job_service_client};
@@ -12,6 +13,8 @@ use yard_proto::v1::{sample_service_client, secret_service_client, user_service_
 
 /// Largest answer that is taken, in bytes: a page of jobs with all that belongs to them.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send + 'a>>;
 
 /// Gives a request that changes something its id, once for all tries.
 fn fill(request_id: &mut Bytes) {
@@ -36,18 +39,21 @@ macro_rules! calls {
                     &self,
                     request: v1::$request,
                 ) -> Result<v1::$response, ClientError> {
+                    // An unboxed future would be compiled again in each crate that awaits it.
+                    fn call(client: &Client, request: v1::$request) -> Call<'_, v1::$response> {
+                        Box::pin(client.attempt(move |channel| {
+                            let mut request = Request::new(request.clone());
+                            // So that the server stops when the client no longer waits.
+                            request.set_timeout(client.try_timeout());
+                            async move {
+                                let mut service = $module::$service::new(channel)
+                                    .max_decoding_message_size(ANSWER_BYTES_MAX);
+                                service.$rpc(request).await
+                            }
+                        }))
+                    }
                     calls!(@id $kind request);
-                    self.attempt(|channel| {
-                        let mut request = Request::new(request.clone());
-                        // So that the server stops when nobody waits any more.
-                        request.set_timeout(self.try_timeout());
-                        async move {
-                            let mut client = $module::$service::new(channel)
-                                .max_decoding_message_size(ANSWER_BYTES_MAX);
-                            client.$rpc(request).await
-                        }
-                    })
-                    .await
+                    call(self, request).await
                 }
             )+
         }

@@ -5,6 +5,7 @@
 //! - [`internal`] is the protocol among agents and coordinators.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every call, for tables that must name each of them.
+//! - `unary`: the one implementation of all unary calls.
 //! - `limits`: the limits that this crate enforces.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
@@ -18,6 +19,7 @@ mod descriptor;
 pub mod instance;
 mod limits;
 mod secret;
+mod unary;
 
 /// The public API.
 #[allow(

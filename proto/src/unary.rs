@@ -1,0 +1,98 @@
+//! Unary calls over encoded messages, so that tonic's framing is compiled once instead of for each
+//! method. `build.rs` routes the generated clients and servers through here.
+
+use bytes::{Buf, BufMut, Bytes};
+use prost::Message;
+use tonic::client::GrpcService;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::{Body, BoxFuture, StdError, http};
+use tonic::server::UnaryService;
+use tonic::{Request, Response, Status};
+
+/// Passes messages through unchanged.
+pub(crate) struct BytesCodec;
+
+/// Calls a method.
+pub(crate) async fn call<T, A: Message + Default>(
+    grpc: &mut tonic::client::Grpc<T>,
+    request: Request<impl Message>,
+    path: http::uri::PathAndQuery,
+    codec: BytesCodec,
+) -> Result<Response<A>, Status>
+where
+    T: GrpcService<tonic::body::Body, ResponseBody: Body<Error: Into<StdError>> + Send + 'static>,
+{
+    let response = grpc.unary(request.map(encode), path, codec).await?;
+    let (metadata, bytes, extensions) = response.into_parts();
+    Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
+}
+
+/// A server's method, with its message types erased.
+pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> Reply<Bytes> + Send>);
+
+type Reply<T> = BoxFuture<Response<T>, Status>;
+
+impl Method {
+    pub(crate) fn new<Q: Message + Default, A: Message + 'static>(
+        mut typed: impl UnaryService<Q, Response = A, Future = Reply<A>> + Send + 'static,
+    ) -> Method {
+        Method(Box::new(move |request| {
+            let (metadata, extensions, bytes) = request.into_parts();
+            let call = |message| typed.call(Request::from_parts(metadata, extensions, message));
+            let reply = decode(bytes).map(call);
+            Box::pin(async { Ok(reply?.await?.map(encode)) })
+        }))
+    }
+}
+
+impl UnaryService<Bytes> for Method {
+    type Response = Bytes;
+    type Future = Reply<Bytes>;
+
+    fn call(&mut self, request: Request<Bytes>) -> Reply<Bytes> {
+        self.0(request)
+    }
+}
+
+fn encode(message: impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+/// Fails with the same status as tonic's protobuf codec.
+fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
+    T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+impl Codec for BytesCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = BytesCodec;
+    type Decoder = BytesCodec;
+
+    fn encoder(&mut self) -> BytesCodec {
+        BytesCodec
+    }
+
+    fn decoder(&mut self) -> BytesCodec {
+        BytesCodec
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
