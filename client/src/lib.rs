@@ -45,10 +45,13 @@ pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
 pub use write::{FileWriter, WriteError};
 
+use std::time::UNIX_EPOCH;
 use yard_common::id::RequestId;
 
-/// A new request id.
+/// A new request id: 48 bits of Unix time in milliseconds, and 80 random bits. As with UUIDv7,
+/// concurrent requests then share a page of the coordinator's index, which it copies on write.
 #[must_use]
 pub fn new_request_id() -> RequestId {
-    RequestId::from_u128(rand::random())
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    RequestId::from_u128(now_ms << 80 | rand::random::<u128>() >> 48)
 }
