@@ -65,6 +65,9 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             let queue = get_queue(session, &args.queue).await?;
             let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
             let settings = queue_settings(present.clone(), args)?;
+            if *each_user && (settings != present || args.prefer.is_some()) {
+                say("warning: --each-user applies to quotas; other flags change the whole queue");
+            }
             super::scheduling::set_policy(session, args).await?;
             // Who changes bounds alone need not be asked for the rest.
             if settings != present || !limits::is_named(limits) {
