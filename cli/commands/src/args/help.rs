@@ -180,6 +180,20 @@ mod tests {
     }
 
     #[test]
+    fn the_fast_path_parses_the_examples_like_the_complete_parser() {
+        let mut count = 0;
+        for example in EXAMPLES.lines().flat_map(invocations) {
+            let mut arguments: Vec<OsString> = example.iter().map(Into::into).collect();
+            arguments.insert(2, "--context=other".into());
+            let Some(fast) = crate::args::fast_path::parse(&arguments) else { continue };
+            let complete: Cli = clap::Parser::try_parse_from(&arguments).unwrap();
+            assert_eq!(format!("{fast:?}"), format!("{complete:?}"));
+            count += 1;
+        }
+        assert!(count > 40, "{count}");
+    }
+
+    #[test]
     fn every_command_is_in_exactly_one_group() {
         let root = command();
         let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();

@@ -6,6 +6,7 @@
 
 mod admin;
 mod daemon;
+mod fast_path;
 mod files;
 mod help;
 mod history;
@@ -51,16 +52,6 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// `yard submit` runs in loops, so it does not build the parsers of all other commands. Errors and
-/// help come from the complete parser.
-#[derive(Parser)]
-struct SubmitOnly {
-    #[command(flatten)]
-    global: Global,
-    #[command(flatten)]
-    submit: SubmitArgs,
-}
-
 impl Cli {
     /// Parses the arguments. `-V` prints `version`, and `--version` prints `long_version`.
     ///
@@ -72,10 +63,8 @@ impl Cli {
         words: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
         let words = typos::with_flag_dashes(words);
-        if words.get(1).is_some_and(|name| name == "submit")
-            && let Ok(SubmitOnly { global, submit }) = SubmitOnly::try_parse_from(&words[1..])
-        {
-            return Ok(Cli { global, command: Command::Submit(submit) });
+        if let Some(cli) = fast_path::parse(&words) {
+            return Ok(cli);
         }
         let parse = |command: clap::Command| {
             command.version(version).long_version(long_version).try_get_matches_from(&words)
