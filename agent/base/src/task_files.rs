@@ -31,6 +31,10 @@ pub fn make_task(directory: PathBuf, account: &Account) -> Result<TaskFiles, Pre
 }
 
 fn make_output(directory: &Path) -> Result<(), PrepareError> {
+    // Only a job's first task lacks the parent.
+    if fs::DirBuilder::new().mode(0o700).create(directory).is_ok() {
+        return Ok(());
+    }
     if let Some(parent) = directory.parent() {
         make_dir(parent, 0o711)?;
     }

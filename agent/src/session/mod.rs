@@ -30,6 +30,7 @@ pub(crate) mod metrics;
 pub(crate) mod node_facts;
 pub(crate) mod output;
 mod renewal_call;
+mod report_queue;
 pub(crate) mod stream;
 
 pub(crate) use data::Visits;

@@ -5,6 +5,7 @@
 //! stream and changes nothing.
 
 use super::data::{self, DataCalls};
+use super::report_queue::ReportQueue;
 use super::{Shared, detail, health};
 use crate::accounts::default_login;
 use crate::cluster::Cluster;
@@ -14,7 +15,7 @@ use crate::fatal::Fatal;
 use crate::file_server::Wanted;
 use crate::limits::{
     CLOCK_OFF_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
-    REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX,
+    STREAM_QUEUE_LEN_MAX,
 };
 use crate::setup::SetupRequest;
 use std::collections::BTreeMap;
@@ -145,7 +146,7 @@ struct Stream<'a> {
     route: &'a Route,
     out: mpsc::Sender<AgentMessage>,
     /// Opened by the first welcome.
-    reports: Option<mpsc::Receiver<Report>>,
+    reports: Option<ReportQueue>,
     /// A batch that waits for room.
     batch: Option<Vec<Report>>,
     /// Batches that were sent.
@@ -410,7 +411,7 @@ impl Stream<'_> {
         // Once for each stream: it asks for everything that is not acknowledged.
         if self.reports.is_none() {
             let heard = Sequence(welcome.reported_sequence);
-            self.reports = Some(self.shared.driver.connected(heard).await?);
+            self.reports = Some(ReportQueue::new(self.shared.driver.connected(heard).await?));
         }
         Ok(())
     }
@@ -574,16 +575,9 @@ async fn either_changed<A, B>(
 
 /// The next reports, as many as there are; waits for ever before the stream is welcome. May be
 /// dropped while it waits.
-async fn next_batch(
-    reports: &mut Option<mpsc::Receiver<Report>>,
-) -> Result<Vec<Report>, StreamError> {
+async fn next_batch(reports: &mut Option<ReportQueue>) -> Result<Vec<Report>, StreamError> {
     let Some(reports) = reports else { return std::future::pending().await };
-    let mut batch = vec![reports.recv().await.ok_or(StreamError::Slow)?];
-    while batch.len() < REPORTS_PER_BATCH_MAX {
-        let Ok(report) = reports.try_recv() else { break };
-        batch.push(report);
-    }
-    Ok(batch)
+    reports.next().await.ok_or(StreamError::Slow)
 }
 
 /// Lets a set be obeyed, and goes over to the lease that it brings.

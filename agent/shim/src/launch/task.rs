@@ -511,13 +511,15 @@ pub(super) fn process(
     let path = variables.get("PATH").map_or("", String::as_str);
     let program = words.first().map_or("", String::as_str);
     let texts = |list: Vec<String>| list.iter().map(|one| text(one)).collect::<Result<_, _>>();
+    let variable = |(name, value): (&String, &String)| {
+        let bytes = [name, "=", value, "\0"].concat().into_bytes();
+        CString::from_vec_with_nul(bytes).map_err(|_| PrepareError::Nul(format!("{name}={value}")))
+    };
     Ok(Process {
         local_rank,
         paths: texts(search_path::paths(program, path))?,
         words: texts(words.to_vec())?,
-        variables: texts(
-            variables.iter().map(|(name, value)| format!("{name}={value}")).collect(),
-        )?,
+        variables: variables.iter().map(variable).collect::<Result<_, _>>()?,
         streams,
         cpus: None,
         remark: None,

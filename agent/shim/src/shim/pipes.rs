@@ -13,7 +13,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, fchown, geteuid, mkfifo, pipe2, seteuid};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -46,6 +46,10 @@ pub(super) struct Pipes {
     watches: Vec<i32>,
     /// In which order that went into the files.
     order: Option<OrderRecorder>,
+    /// The directory of the logs, until the first byte creates `order`.
+    directory: Option<PathBuf>,
+    /// See [`Pipes::keep_open`].
+    write_ends: Option<[OwnedFd; 2]>,
 }
 
 #[derive(Debug)]
@@ -172,12 +176,18 @@ impl Pipes {
     ) -> io::Result<OwnedFd> {
         let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
         give(&write, sandbox)?;
-        let flags = OFlag::from_bits_retain(fcntl(&read, FcntlArg::F_GETFL)?);
-        fcntl(&read, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
+        fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let mut to = Sink::new(stream, sandbox)?;
         to.write(first.as_bytes());
         self.add(File::from(read), to, stream, sandbox);
         Ok(write)
+    }
+
+    /// Keeps the write ends of the last process open until its task has finished. Otherwise its
+    /// exit would wake the shim three times: once for each pipe, and with `SIGCHLD`.
+    pub(super) fn keep_open(&mut self, ends: [OwnedFd; 2]) {
+        // A masked stream writes its last bytes when its pipe closes.
+        self.write_ends = self.pipes.iter().all(|pipe| pipe.masked.is_none()).then_some(ends);
     }
 
     /// A pipe with a name, for a process that somebody else starts.
@@ -203,7 +213,7 @@ impl Pipes {
             .and_then(|news| inotify::add_watch(news, name.as_str(), WatchFlags::MODIFY).ok());
         self.watches.extend(watch);
         let (directory, stream) = stream_of(stream).unzip();
-        self.order = self.order.take().or_else(|| directory.map(OrderRecorder::new));
+        self.directory = self.directory.take().or(directory);
         let masked = sandbox.masker.clone().map(MaskedStream::new);
         self.pipes.push(Pipe { from, to, stream, watch, held: Vec::new(), masked });
     }
@@ -221,6 +231,9 @@ impl Pipes {
         self.hear(&mut turns);
         self.read();
         let count = self.pipes.iter().filter(|pipe| !pipe.held.is_empty()).count();
+        if count > 0 && self.order.is_none() {
+            self.order = self.directory.take().map(OrderRecorder::new);
+        }
         if count > 1 {
             self.hear(&mut turns);
             for (at, watch) in turns.iter().enumerate() {
@@ -249,7 +262,7 @@ impl Pipes {
 
     /// Reads from pipes in turn, as far as there is room.
     fn read(&mut self) {
-        let mut bytes = [0; READ_BYTES];
+        let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
         let (mut held, mut read) = (0, 0);
         self.pipes.retain_mut(|pipe| {
             if held >= HELD_BYTES_MAX {
@@ -293,15 +306,15 @@ impl Pipes {
 
 impl Pipe {
     /// Reads what it holds. Returns whether more may come.
-    fn read(&mut self, bytes: &mut [u8]) -> bool {
+    fn read(&mut self, buffer: &mut [MaybeUninit<u8>]) -> bool {
         loop {
-            match self.from.read(bytes) {
-                Ok(count) => {
-                    self.held.extend_from_slice(&bytes[..count]);
-                    return count > 0;
+            match rustix::io::read(&self.from, &mut *buffer) {
+                Ok((bytes, _)) => {
+                    self.held.extend_from_slice(bytes);
+                    return !bytes.is_empty();
                 }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return error.raw_os_error() == Some(Errno::EAGAIN as i32),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return error == rustix::io::Errno::AGAIN,
             }
         }
     }

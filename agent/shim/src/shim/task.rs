@@ -455,7 +455,9 @@ pub(super) fn start_piped(
     let err = open(1, remark).map_err(failed(StartStep::Setup))?;
     let input = process.input.as_ref().unwrap_or(&null);
     let stdio = [input.as_fd(), out.as_fd(), err.as_fd()];
-    start_on(sandbox, process, (stdio, keeps), SessionKind::Group, strict_ms)
+    let pid = start_on(sandbox, process, (stdio, keeps), SessionKind::Group, strict_ms)?;
+    pipes.keep_open([out, err]);
+    Ok(pid)
 }
 
 fn failed(step: StartStep) -> impl Fn(std::io::Error) -> StartError {

@@ -97,11 +97,11 @@ impl LogReplicator {
         }
         self.rounds = self.rounds.wrapping_add(1);
         let shares = self.shares(&attempts, &finished);
-        let holders = |attempt: &Attempt, shares: &[Share]| {
-            shares.iter().filter(|share| share.attempts.contains(attempt)).count()
-        };
         let mut missing: BTreeMap<Attempt, usize> =
-            self.ending.keys().map(|attempt| (*attempt, holders(attempt, &shares))).collect();
+            self.ending.keys().map(|attempt| (*attempt, 0)).collect();
+        for attempt in shares.iter().flat_map(|share| &share.attempts) {
+            missing.entry(*attempt).and_modify(|count| *count += 1);
+        }
         let mut work = JoinSet::new();
         for share in shares {
             work.spawn(share.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));

@@ -1,0 +1,88 @@
+//! Groups a node's reports into batches for the control stream.
+//!
+//! Each batch costs the cluster a log entry and a scheduling round. So reports of very short tasks
+//! wait for the next ones. Any other report is sent immediately, with all before it.
+
+use crate::limits::REPORTS_PER_BATCH_MAX;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+use yard_core::agent::{Report, ReportKind};
+
+/// The longest delay of a report.
+const LINGER: Duration = Duration::from_millis(100);
+
+pub(super) struct ReportQueue {
+    reports: mpsc::Receiver<Report>,
+    batch: Vec<Report>,
+    /// When `batch` must be sent.
+    deadline: Instant,
+}
+
+impl ReportQueue {
+    pub(super) fn new(reports: mpsc::Receiver<Report>) -> ReportQueue {
+        ReportQueue { reports, batch: Vec::new(), deadline: Instant::now() }
+    }
+
+    /// The next batch; none if the driver has closed the queue. Cancelling it loses nothing.
+    pub(super) async fn next(&mut self) -> Option<Vec<Report>> {
+        if self.batch.is_empty() {
+            self.batch.push(self.reports.recv().await?);
+            self.deadline = Instant::now() + LINGER;
+        }
+        while self.batch.len() < REPORTS_PER_BATCH_MAX {
+            let next = match self.batch.iter().all(may_linger) {
+                true => timeout_at(self.deadline, self.reports.recv()).await.ok().flatten(),
+                false => self.reports.try_recv().ok(),
+            };
+            let Some(report) = next else { break };
+            self.batch.push(report);
+        }
+        Some(std::mem::take(&mut self.batch))
+    }
+}
+
+/// Whether several tasks of a chain have started or succeeded since its last report.
+fn may_linger(report: &Report) -> bool {
+    match &report.what {
+        ReportKind::Started(chain) => chain.len() > 1,
+        ReportKind::Exited(exits) => {
+            exits.iter().all(|exit| exit.cause.is_success() && exit.link.tasks.len > 1)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::timeout;
+    use yard_common::ExitCause;
+    use yard_common::id::{AllocationId, AttemptNumber, Sequence, TaskRange};
+    use yard_core::agent::{AssignmentId, ChainLink, Exit};
+
+    fn exited(tasks: u32, cause: ExitCause) -> ReportKind {
+        let link = ChainLink { tasks: TaskRange::between(0, tasks), attempt: AttemptNumber(1) };
+        ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_successes_of_short_tasks_are_delayed() {
+        let (sender, receiver) = mpsc::channel(8);
+        let (mut queue, success) = (ReportQueue::new(receiver), ExitCause::Exited(0));
+        let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
+        for (second, delay) in [
+            (exited(9, success), LINGER),
+            (exited(1, success), LINGER / 2),
+            (exited(9, ExitCause::Exited(1)), LINGER / 2),
+            (ReportKind::Reaped, LINGER / 2),
+        ] {
+            let report = |what| Report { sequence: Sequence(1), assignment, what };
+            let (start, reports) = (Instant::now(), [exited(5, success), second].map(report));
+            sender.try_send(reports[0].clone()).unwrap();
+            timeout(LINGER / 2, queue.next()).await.unwrap_err();
+            sender.try_send(reports[1].clone()).unwrap();
+            assert_eq!((queue.next().await.unwrap(), start.elapsed()), (reports.into(), delay));
+        }
+    }
+}
