@@ -138,6 +138,13 @@ need_trackers() {
   target/uv/bin/uv pip install --quiet --python target/trackers 'mlflow==3.19.*' 'wandb==0.32.*'
 }
 
+# cache_bytecode: Python keeps its bytecode outside the source tree. It then ignores the installed
+# bytecode, so if it could not write any, each process would compile every module again.
+cache_bytecode() {
+  export PYTHONPYCACHEPREFIX="$PWD/target/bytecode"
+  unset PYTHONDONTWRITEBYTECODE
+}
+
 # need_uv: the installer of Python packages that nodes may have, in target/uv.
 need_uv() {
   [ -x target/uv/bin/uv ] || {

@@ -45,6 +45,12 @@ in_background() {
 }
 background=()
 
+# Cargo's arguments for the build of the tests. With YARD_ONE_BUILD, it includes the simulator.
+build=(--workspace)
+if [ -n "${YARD_ONE_BUILD:-}" ]; then
+  build+=(--features yard-sim/mutants --config .ci/simulator.toml)
+fi
+
 # finish: waits for the background steps and prints their output. The outermost script then prints
 # the time of every step, and fails if any of them did.
 finish() {
@@ -96,8 +102,12 @@ run_tests() {
 # mutant_simulator ARGUMENT...: one build serves the seeds, the cuts and the mutants. Its deliberate
 # bugs are off unless they are named.
 mutant_simulator() {
-  env -u RUSTC_WORKSPACE_WRAPPER \
-    cargo run --quiet --profile mutant -p yard-sim --features mutants -- "$@"
+  local program=(cargo run --quiet --profile mutant -p yard-sim --features mutants --)
+  if [ -n "${YARD_ONE_BUILD:-}" ]; then program=(target/debug/yard-sim); fi
+  # A tenth of its time is spent in malloc.
+  local malloc=(tcache_count=4096 hugetlb=1 trim_threshold=268435456 top_pad=16777216)
+  GLIBC_TUNABLES="$(printf 'glibc.malloc.%s:' "${malloc[@]}")" \
+    env -u RUSTC_WORKSPACE_WRAPPER "${program[@]}" "$@"
 }
 
 # try_quickstart: the README's command, with a temporary home.
