@@ -176,11 +176,14 @@ pub enum Verdict {
     Missed,
 }
 
-/// Builds the simulator with all deliberate bugs in it, each asleep.
+/// A simulator with all mutants: this program if it has them, or else a new build.
 ///
 /// # Errors
 /// If cargo cannot be started, or its build fails, with what it said.
 pub fn build(root: &Path) -> std::io::Result<PathBuf> {
+    if cfg!(feature = "mutants") {
+        return std::env::current_exe();
+    }
     let build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--quiet", "--profile", "mutant", "-p", "yard-sim"])
         .args(["--features", "mutants", "--target-dir", "target"])
