@@ -2,6 +2,7 @@
 //! do nothing are run, beside how fast the machine starts and reaps that very program.
 
 use crate::world::{World, cpu_seconds, has_ended, rate, submit};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -40,10 +41,13 @@ pub(crate) fn run() {
 pub(crate) fn best_starts() -> f64 {
     let mut best = 0.0f64;
     for threads in [1, 2, 8] {
-        let starts = starts(threads);
+        let starts = starts(threads, None);
         println!("machine_processes_{threads}_threads {starts:.0} per_second");
         best = best.max(starts);
     }
+    let logs = tempfile::tempdir().expect("there is space");
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    println!("machine_processes_with_logs {:.0} per_second", starts(cores, Some(logs.path())));
     best
 }
 
@@ -68,12 +72,17 @@ pub(crate) async fn submits(world: &World, clients: usize) -> f64 {
     rate(counts.iter().sum(), began)
 }
 
-/// Starts and ends of a program that does nothing, per second.
-fn starts(threads: usize) -> f64 {
+/// Runs of a no-op program per second. With `logs`, each first gets a directory and an empty log
+/// there, as a task does.
+fn starts(threads: usize, logs: Option<&Path>) -> f64 {
     let began = Instant::now();
-    let start = || {
+    let start = |thread| {
         let mut count = 0;
         while began.elapsed() < LONG {
+            if let Some(directory) = logs.map(|logs| logs.join(format!("{thread}.{count}"))) {
+                std::fs::create_dir(&directory).expect("there is space");
+                std::fs::write(directory.join("0.out"), "").expect("there is space");
+            }
             let status = Command::new(NOTHING).stdin(Stdio::null()).status();
             assert!(status.expect("it starts").success());
             count += 1;
@@ -81,7 +90,7 @@ fn starts(threads: usize) -> f64 {
         count
     };
     let count = std::thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|_| scope.spawn(start)).collect();
+        let running: Vec<_> = (0..threads).map(|nth| scope.spawn(move || start(nth))).collect();
         running.into_iter().map(|one| one.join().expect("it counts")).sum()
     });
     rate(count, began)
