@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod node;
 mod ordered;
 mod paged;
 mod run_length;

@@ -1,9 +1,8 @@
-//! A sorted map in buckets behind reference counts.
+//! A sorted map: a B+ tree whose nodes are shared with its clones.
 //!
-//! A directory of buckets, each a sorted run of entries. A change copies at most one bucket and
-//! the directory, and only what a clone shares. Two flat levels hold millions of small entries
-//! with fewer cache misses, and less memory, than a tree of nodes.
+//! A change copies at most one node on each level, and only those that a clone shares.
 
+use crate::node::{Inserted, Node, search};
 use minicbor::decode::{Decoder, Error as DecodeError};
 use minicbor::encode::{Encoder, Error as EncodeError, Write};
 use minicbor::{Decode, Encode};
@@ -12,24 +11,17 @@ use std::ops::{Bound, Index, IndexMut, RangeBounds};
 use std::sync::Arc;
 use yard_common::id::Dense;
 
-/// Entries of a bucket at most.
-const BUCKET: usize = 128;
-
-type Bucket<K, V> = Arc<Vec<(K, V)>>;
-type Directory<K, V> = Vec<(K, Bucket<K, V>)>;
-
 /// A sorted map, cloned in constant time.
 #[derive(Clone, Debug)]
 pub struct Ordered<K, V> {
-    /// Buckets in order, none empty, each with a copy of its first key. Absent when empty, since
-    /// most arrays never need a map.
-    directory: Option<Arc<Directory<K, V>>>,
+    /// Absent when empty, since most arrays never need a map.
+    root: Option<Arc<Node<K, V>>>,
     len: usize,
 }
 
 impl<K, V> Default for Ordered<K, V> {
     fn default() -> Self {
-        Ordered { directory: None, len: 0 }
+        Ordered { root: None, len: 0 }
     }
 }
 
@@ -46,33 +38,28 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         self.len == 0
     }
 
-    fn buckets(&self) -> &[(K, Bucket<K, V>)] {
-        self.directory.as_ref().map_or(&[], |directory| directory.as_slice())
-    }
-
-    /// Bucket and position of the entry, or where it would be.
-    fn locate(&self, order: impl Fn(&K) -> Ordering) -> (usize, Result<usize, usize>) {
-        let buckets = self.buckets();
-        let bucket = buckets.partition_point(|(first, _)| order(first).is_le()).saturating_sub(1);
-        match buckets.get(bucket) {
-            Some((_, entries)) => (bucket, entries.binary_search_by(|(key, _)| order(key))),
-            None => (0, Err(0)),
+    /// See [`Node::leaf`]. Most maps are one leaf, and never pay for the dynamic call.
+    fn leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
+        match self.root.as_deref() {
+            None => (&[], None),
+            Some(Node::Leaf(entries)) => (entries, None),
+            Some(root) => root.leaf(is_before),
         }
     }
 
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &K) -> Option<&V> {
-        self.get_by(|probe| probe.cmp(key))
+        let (entries, _) = self.leaf(&|first| first <= key);
+        Some(&entries[search(entries, key).ok()?].1)
     }
 
     /// The value of the key for which the order is `Equal`; the order must agree with that of
     /// the keys.
     #[must_use]
     pub fn get_by(&self, order: impl Fn(&K) -> Ordering) -> Option<&V> {
-        let (bucket, at) = self.locate(order);
-        let at = at.ok()?;
-        Some(&self.buckets()[bucket].1[at].1)
+        let (entries, _) = self.leaf(&|first| order(first).is_le());
+        Some(&entries[entries.binary_search_by(|(key, _)| order(key)).ok()?].1)
     }
 
     /// Whether there is such a key.
@@ -84,148 +71,136 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The value of a key, to change it.
     #[must_use]
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (bucket, at) = self.locate(|probe| probe.cmp(key));
-        let at = at.ok()?;
-        let directory = Arc::make_mut(self.directory.as_mut()?);
-        Some(&mut Arc::make_mut(&mut directory[bucket].1)[at].1)
+        // A miss must copy nothing.
+        self.get(key)?;
+        Arc::make_mut(self.root.as_mut()?).get_mut(key)
     }
 
     /// Puts a value; returns the one that it replaces.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (bucket, at) = self.locate(|probe| probe.cmp(&key));
-        let directory = Arc::make_mut(self.directory.get_or_insert_with(Arc::default));
-        let at = match at {
-            Ok(at) => {
-                let entry = &mut Arc::make_mut(&mut directory[bucket].1)[at];
-                return Some(std::mem::replace(&mut entry.1, value));
+        let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::with_capacity(1))));
+        let root = Arc::make_mut(root);
+        match root.insert(key, value) {
+            Inserted::Replaced(old) => return Some(old),
+            Inserted::Added(None) => {}
+            Inserted::Added(Some(right)) => {
+                let left = std::mem::replace(root, Node::Leaf(Vec::new()));
+                *root = Node::Branch(vec![left.into_child(), right.into_child()]);
             }
-            Err(at) => at,
-        };
+        }
         self.len += 1;
-        if directory.is_empty() {
-            directory.push((key.clone(), Arc::new(vec![(key, value)])));
-            return None;
-        }
-        let full = directory[bucket].1.len() >= BUCKET;
-        if full && at == BUCKET {
-            // Rising keys fill buckets whole: a split in the middle would leave half of each empty.
-            directory.insert(bucket + 1, (key.clone(), Arc::new(vec![(key, value)])));
-            return None;
-        }
-        let (mut bucket, mut at) = (bucket, at);
-        if full {
-            let upper = Arc::make_mut(&mut directory[bucket].1).split_off(BUCKET / 2);
-            directory.insert(bucket + 1, (upper[0].0.clone(), Arc::new(upper)));
-            if at > BUCKET / 2 {
-                (bucket, at) = (bucket + 1, at - BUCKET / 2);
-            }
-        }
-        if at == 0 {
-            directory[bucket].0 = key.clone();
-        }
-        Arc::make_mut(&mut directory[bucket].1).insert(at, (key, value));
         None
     }
 
     /// Takes an entry out.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let (bucket, at) = self.locate(|probe| probe.cmp(key));
-        let at = at.ok()?;
-        let directory = Arc::make_mut(self.directory.as_mut()?);
-        let entries = Arc::make_mut(&mut directory[bucket].1);
-        let (_, value) = entries.remove(at);
+        self.get(key)?;
+        let value = Arc::make_mut(self.root.as_mut()?).remove(key);
         self.len -= 1;
-        if let Some((first, _)) = entries.first() {
-            if at == 0 {
-                directory[bucket].0 = first.clone();
-            }
-            Self::merge(directory, bucket);
-        } else {
-            directory.remove(bucket);
-        }
         if self.len == 0 {
-            self.directory = None;
+            self.root = None;
         }
-        Some(value)
-    }
-
-    /// Joins a bucket with the next when both are nearly empty, so that removals give memory back.
-    fn merge(directory: &mut Directory<K, V>, bucket: usize) {
-        let room = |b: usize| directory.get(b).map_or(BUCKET, |(_, entries)| entries.len());
-        if room(bucket) + room(bucket + 1) <= BUCKET / 2 {
-            let (_, next) = directory.remove(bucket + 1);
-            let entries = Arc::make_mut(&mut directory[bucket].1);
-            entries.extend(next.iter().cloned());
-        } else if entries_waste(&directory[bucket].1) {
-            Arc::make_mut(&mut directory[bucket].1).shrink_to_fit();
+        while let Some(Node::Branch(children)) = self.root.as_deref()
+            && let [(_, only)] = children.as_slice()
+        {
+            self.root = Some(Arc::clone(only));
         }
+        value
     }
 
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
-        self.buckets().first().map(|(_, entries)| (&entries[0].0, &entries[0].1))
+        self.leaf(&|_| false).0.first().map(split)
     }
 
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
-        let (_, entries) = self.buckets().last()?;
-        entries.last().map(|(key, value)| (key, value))
+        self.leaf(&|_| true).0.last().map(split)
     }
 
     /// The first entry that is not before what is looked for, as the order of the keys has it.
     #[must_use]
     pub fn first_from(&self, is_before: impl Fn(&K) -> bool) -> Option<(&K, &V)> {
-        let buckets = self.buckets();
-        let bucket = buckets.partition_point(|(first, _)| is_before(first)).saturating_sub(1);
-        let (_, entries) = buckets.get(bucket)?;
-        let found = entries.get(entries.partition_point(|(key, _)| is_before(key)));
-        let found = found.or_else(|| buckets.get(bucket + 1)?.1.first());
-        found.map(|(key, value)| (key, value))
+        let (entries, next) = self.leaf(&is_before);
+        let skipped = entries.partition_point(|(key, _)| is_before(key));
+        Iter { map: self, entries: &entries[skipped..], next }.next()
     }
 
     /// The last entry at or before a key.
     #[must_use]
     pub fn floor(&self, key: &K) -> Option<(&K, &V)> {
-        let (bucket, at) = self.locate(|probe| probe.cmp(key));
-        let entry = match at {
-            Ok(at) => &self.buckets()[bucket].1[at],
-            // The directory leads to the last bucket that starts at or before the key.
-            Err(0) => return None,
-            Err(at) => &self.buckets()[bucket].1[at - 1],
+        let (entries, _) = self.leaf(&|first| first <= key);
+        let at = match search(entries, key) {
+            Ok(at) => at,
+            Err(at) => at.checked_sub(1)?,
         };
-        Some((&entry.0, &entry.1))
+        Some(split(&entries[at]))
     }
 
     /// All entries in order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.range(..)
+        let (entries, next) = self.leaf(&|_| false);
+        Iter { map: self, entries, next }
     }
 
     /// The entries within a range of keys, in order.
     pub fn range(&self, range: impl RangeBounds<K>) -> impl Iterator<Item = (&K, &V)> {
-        let before_start = |key: &K| match range.start_bound() {
+        Range { rest: self.iter_from(range.start_bound()), end: range.end_bound().cloned() }
+    }
+
+    fn iter_from(&self, start: Bound<&K>) -> Iter<'_, K, V> {
+        let is_before = |key: &K| match start {
             Bound::Included(start) => key < start,
             Bound::Excluded(start) => key <= start,
             Bound::Unbounded => false,
         };
-        let first = self.buckets().partition_point(|(key, _)| before_start(key)).saturating_sub(1);
-        let skip = self
-            .buckets()
-            .get(first)
-            .map_or(0, |(_, entries)| entries.partition_point(|(key, _)| before_start(key)));
-        let end = range.end_bound().cloned();
-        self.buckets()[first.min(self.buckets().len())..]
-            .iter()
-            .enumerate()
-            .flat_map(move |(i, (_, entries))| &entries[if i == 0 { skip } else { 0 }..])
-            .take_while(move |(key, _)| match &end {
-                Bound::Included(end) => key <= end,
-                Bound::Excluded(end) => key < end,
-                Bound::Unbounded => true,
-            })
-            .map(|(key, value)| (key, value))
+        let (entries, next) = self.leaf(&is_before);
+        let skipped = entries.partition_point(|(key, _)| is_before(key));
+        Iter { map: self, entries: &entries[skipped..], next }
+    }
+}
+
+fn split<K, V>((key, value): &(K, V)) -> (&K, &V) {
+    (key, value)
+}
+
+struct Iter<'a, K, V> {
+    map: &'a Ordered<K, V>,
+    /// The rest of the current leaf.
+    entries: &'a [(K, V)],
+    /// The first key of the next leaf.
+    next: Option<&'a K>,
+}
+
+impl<'a, K: Ord + Clone, V: Clone> Iterator for Iter<'a, K, V> {
+    type Item = (&'a K, &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let ([], Some(next)) = (self.entries, self.next) {
+            (self.entries, self.next) = self.map.leaf(&|first| first <= next);
+        }
+        let [(key, value), rest @ ..] = self.entries else { return None };
+        self.entries = rest;
+        Some((key, value))
+    }
+}
+
+struct Range<'a, K, V> {
+    rest: Iter<'a, K, V>,
+    end: Bound<K>,
+}
+
+impl<'a, K: Ord + Clone, V: Clone> Iterator for Range<'a, K, V> {
+    type Item = (&'a K, &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.rest.next().filter(|(key, _)| match &self.end {
+            Bound::Included(end) => *key <= end,
+            Bound::Excluded(end) => *key < end,
+            Bound::Unbounded => true,
+        })
     }
 }
 
@@ -242,11 +217,6 @@ impl<K: Dense, V: Clone> IndexMut<K> for Ordered<K, V> {
     fn index_mut(&mut self, id: K) -> &mut V {
         self.get_mut(&id).unwrap_or_else(|| panic!("no record {id}: tables disagree"))
     }
-}
-
-/// Whether a bucket holds much more memory than entries.
-fn entries_waste<T>(entries: &Arc<Vec<T>>) -> bool {
-    entries.capacity() > 8 && entries.len() * 4 < entries.capacity()
 }
 
 impl<K: Ord + Clone, V: Clone + PartialEq> PartialEq for Ordered<K, V> {
@@ -280,25 +250,75 @@ where
 {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         let items = d.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
-        let mut left = usize::try_from(items / 2).map_err(DecodeError::message)?;
-        let (mut directory, mut len) = (Directory::new(), 0);
-        let mut last: Option<K> = None;
-        while left > 0 {
-            let count = left.min(BUCKET);
-            let mut entries: Vec<(K, V)> = Vec::new();
-            for _ in 0..count {
-                let key = K::decode(d, ctx)?;
-                let before = entries.last().map(|(key, _)| key).or(last.as_ref());
-                if before.is_some_and(|before| *before >= key) {
-                    return Err(DecodeError::message("keys of a map must rise"));
-                }
-                entries.push((key, V::decode(d, ctx)?));
+        let mut map = Ordered::default();
+        for _ in 0..items / 2 {
+            let key = K::decode(d, ctx)?;
+            if map.last().is_some_and(|(last, _)| *last >= key) {
+                return Err(DecodeError::message("keys of a map must rise"));
             }
-            last = entries.last().map(|(key, _)| key.clone());
-            (left, len) = (left - count, len + count);
-            directory.push((entries[0].0.clone(), Arc::new(entries)));
+            map.insert(key, V::decode(d, ctx)?);
         }
-        let directory = (len > 0).then(|| Arc::new(directory));
-        Ok(Ordered { directory, len })
+        Ok(map)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::FANOUT;
+    use std::collections::BTreeMap;
+    use std::rc::Rc;
+
+    /// Checks the invariant of the tree, and returns its height and first key.
+    fn check(node: &Node<u64, u64>) -> (usize, u64) {
+        assert!((1..=FANOUT).contains(&node.len()));
+        match node {
+            Node::Leaf(entries) => (1, entries[0].0),
+            Node::Branch(children) => {
+                let below: Vec<_> = children.iter().map(|(_, child)| check(child)).collect();
+                let (height, first) = below[0];
+                assert!(children.iter().map(|(key, _)| (height, *key)).eq(below));
+                (height + 1, first)
+            }
+        }
+    }
+
+    #[test]
+    fn a_deep_tree_equals_a_btreemap_while_it_grows_and_shrinks() {
+        let (mut map, mut oracle, mut random) = (Ordered::default(), BTreeMap::new(), 1u64);
+        let (mut clones, mut heights) = (Vec::new(), Vec::new());
+        for step in 0..8_000 {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let key = (random >> 33) % 300;
+            if step % 4_000 < 1_000 && random >> 62 > 0 {
+                assert_eq!(map.insert(key, step), oracle.insert(key, step));
+            } else {
+                assert_eq!(map.remove(&key), oracle.remove(&key));
+            }
+            let key = (random >> 20) % 300;
+            assert_eq!(map.get_mut(&key), oracle.get_mut(&key));
+            assert_eq!(map.floor(&key), oracle.range(..=key).next_back());
+            assert_eq!(map.first_from(|probe| *probe < key), oracle.range(key..).next());
+            assert_eq!((map.len(), map.last()), (oracle.len(), oracle.last_key_value()));
+            let range = (Bound::Excluded(key), Bound::Included(key + 20));
+            assert!(map.range(range).eq(oracle.range(range)));
+            heights.push(map.root.as_deref().map_or(0, |root| check(root).0));
+            if step % 50 == 0 {
+                clones.push((map.clone(), oracle.clone()));
+            }
+        }
+        assert!(clones.iter().all(|(map, oracle)| map.iter().eq(oracle)));
+        assert!(heights.contains(&5) && heights.last() == Some(&0));
+    }
+
+    #[test]
+    fn a_change_under_a_clone_copies_few_keys() {
+        let (mut map, copies) = (Ordered::default(), Rc::new(()));
+        for key in 0..20_000 {
+            map.insert((key, Rc::clone(&copies)), ());
+        }
+        let (_clone, before) = (map.clone(), Rc::strong_count(&copies));
+        map.insert((20_000, Rc::clone(&copies)), ());
+        assert!(Rc::strong_count(&copies) - before <= 10 * FANOUT);
     }
 }

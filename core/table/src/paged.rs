@@ -185,26 +185,37 @@ impl<K: Dense, T: Clone> Table<K, T> {
 
     /// The records from an id on, in order.
     pub fn iter_from(&self, from: K) -> impl Iterator<Item = (K, &T)> {
-        let from = from.index();
-        let first_branch = place(from).0;
-        // A hole has no spot: what comes before it is skipped below.
-        let first_spot = self.spot(first_branch).unwrap_or(0);
-        let branches = self.root.iter().enumerate().skip(first_spot);
-        branches
-            .filter_map(|(spot, branch)| Some((self.number(spot), branch.as_ref()?)))
-            .skip_while(move |(b, _)| *b < first_branch)
-            .flat_map(|(b, branch)| {
-                branch
-                    .iter()
-                    .enumerate()
-                    .filter_map(move |(l, leaf)| Some(((b * BRANCH + l) * LEAF, leaf.as_ref()?)))
-            })
-            .skip_while(move |(base, _)| base + LEAF <= from)
-            .flat_map(|(base, leaf)| {
-                leaf.iter().enumerate().filter_map(move |(s, r)| Some((base + s, r.as_ref()?)))
-            })
-            .skip_while(move |(index, _)| *index < from)
-            .map(|(index, record)| (K::from_index(index), record))
+        let (mut index, mut slots) = (from.index(), <&[Option<T>]>::default());
+        std::iter::from_fn(move || {
+            loop {
+                while let [slot, rest @ ..] = slots {
+                    (index, slots) = (index + 1, rest);
+                    if let Some(record) = slot {
+                        return Some((K::from_index(index - 1), record));
+                    }
+                }
+                (index, slots) = self.slots_from(index)?;
+            }
+        })
+    }
+
+    /// The first slot from an index on that is in a leaf: its index, and the rest of the leaf.
+    #[inline(never)]
+    fn slots_from(&self, mut index: usize) -> Option<(usize, &[Option<T>])> {
+        while index < self.next {
+            let (branch, leaf, slot) = place(index);
+            let Some(spot) = self.spot(branch) else {
+                let hole = self.holes.iter().rfind(|hole| hole.first <= branch)?;
+                index = (hole.first + hole.len) * BRANCH * LEAF;
+                continue;
+            };
+            index = match self.root.get(spot)?.as_ref().map(|leaves| &leaves[leaf]) {
+                Some(Some(slots)) => return Some((index, &slots[slot..])),
+                Some(None) => index - slot + LEAF,
+                None => (branch + 1) * BRANCH * LEAF,
+            };
+        }
+        None
     }
 
     /// The records before an id, from the highest one down.
