@@ -34,7 +34,7 @@ macro_rules! features {
             #[must_use]
             pub fn of_launch(launch: Launch) -> Option<Feature> {
                 let word = || Json::Text(launch.as_str().into());
-                Features::of_field("launch", word).first().copied()
+                Features::NONE.missing_for("launch", &word)
             }
 
             /// What gives the same today, or nearly.
@@ -234,8 +234,9 @@ impl Features {
         Feature::ALL.iter().copied().filter(move |feature| self.has(*feature))
     }
 
-    /// The features that a field with this value needs. `path` is without positions.
-    pub(crate) fn of_field(path: &str, value: impl Fn() -> Json) -> Vec<Feature> {
+    /// The first feature that a field with this value needs, and that is not in the set. `path` is
+    /// without positions.
+    pub(crate) fn missing_for(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
         let path = ["roles.", "any_of."].iter().find_map(|p| path.strip_prefix(p)).unwrap_or(path);
         let needs = |entry: &str| match entry.split_once('=') {
             // Whoever wants nothing of it needs no feature.
@@ -243,7 +244,7 @@ impl Features {
             Some((field, word)) => field == path && value() == Json::Text(word.into()),
         };
         let needs_any = |feature: &Feature| feature.fields().iter().any(|entry| needs(entry));
-        Feature::ALL.iter().copied().filter(needs_any).collect()
+        Feature::ALL.iter().copied().filter(|feature| !self.has(*feature)).find(needs_any)
     }
 }
 
@@ -266,10 +267,10 @@ mod tests {
     #[test]
     fn fields_need_features_by_path_and_word() {
         let word = |word: &str| Json::Text(word.into());
-        let of = |path: &str, value: &str| Features::of_field(path, || word(value));
-        assert_eq!(of("launch", "mpi"), [Feature::LaunchMpi]);
-        assert_eq!(of("launch", "plain"), []);
+        let of = |path: &str, value: &str| Features::NONE.missing_for(path, &|| word(value));
+        assert_eq!(of("launch", "mpi"), Some(Feature::LaunchMpi));
+        assert_eq!(of("launch", "plain"), None);
         assert_eq!(Feature::of_launch(Launch::Horovod), Some(Feature::LaunchOverMpi));
-        assert_eq!(of("roles.resources.mig", "1g.10gb:1"), [Feature::Mig]);
+        assert_eq!(of("roles.resources.mig", "1g.10gb:1"), Some(Feature::Mig));
     }
 }

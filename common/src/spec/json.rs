@@ -65,7 +65,7 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
             c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}') => {
                 write!(f, "\\u{:04x}", c as u32)?;
             }
-            c => write!(f, "{c}")?,
+            c => fmt::Write::write_char(f, c)?,
         }
     }
     f.write_str("\"")

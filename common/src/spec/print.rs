@@ -72,8 +72,7 @@ impl Schema<'_> {
         let path =
             if outer.is_empty() { field.key.into() } else { format!("{outer}.{}", field.key) };
         let mut about = field.about.clone();
-        let needed = Features::of_field(&path, || Json::Text(String::new()));
-        if needed.iter().any(|feature| !self.features.has(*feature)) {
+        if self.features.missing_for(&path, &|| Json::Text(String::new())).is_some() {
             about.insert_str(0, "Not in this version. ");
             let value = value.map_or(String::new(), |value| format!(" {}", flow(value)));
             return self.line(&format!("{margin}{}:{value}", scalar(field.key)), &about);

@@ -352,6 +352,7 @@ impl<'n> MapView<'n> {
     }
 
     /// The value of a field, or its default.
+    #[inline(never)]
     pub(crate) fn field<T: Part>(
         &mut self,
         walk: &mut Walk<'_>,
@@ -369,9 +370,8 @@ impl<'n> MapView<'n> {
                     Some(value) => value.write(Detail::Changed),
                     None => Json::Text(String::new()),
                 };
-                let needed = Features::of_field(&walk.pattern(), written);
-                if let Some(lacking) = needed.into_iter().find(|one| !walk.features.has(*one)) {
-                    // Nobody should mend a field that is refused then in any case.
+                if let Some(lacking) = walk.features.missing_for(&walk.pattern(), &written) {
+                    // Nobody should have to correct a field that is refused in any case.
                     walk.problems.rewind(before);
                     walk.require(lacking, &node.at);
                     return default;
