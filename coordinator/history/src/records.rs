@@ -7,7 +7,7 @@ use crate::database::{HistoryError, Reader, Result, Writer, clamp};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
 use prost::Message;
 use rusqlite::{Row, params};
-use yard_common::id::{JobId, MemberId};
+use yard_common::id::{Incarnation, JobId, LogIndex, MemberId};
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
@@ -42,6 +42,12 @@ impl Reader<'_> {
             |row: &Row<'_>| Ok(HistoryCursor { database_id: row.get(0)?, sequence: row.get(1)? });
         let sql = "SELECT database_id, seq FROM cursors WHERE member = ?";
         Ok(self.rows(sql, [member.0], convert)?.pop().unwrap_or_default())
+    }
+
+    /// The Raft log entry up to which all records are stored. A restore starts a new log.
+    pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
+        let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
+        Ok(LogIndex(self.rows(sql, [incarnation.0], |row| Ok(row.get(0)?))?.pop().unwrap_or(0)))
     }
 
     /// A cursor's position in this database.
@@ -114,6 +120,11 @@ impl Writer<'_> {
             "REPLACE INTO cursors VALUES (?, ?, ?)",
             params![member.0, cursor.database_id, cursor.sequence],
         )
+    }
+
+    /// Sets [`Reader::checkpoint`].
+    pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
+        self.run("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
 
     /// Deletes some of the records from before a cluster time. Metrics stay as long as their job is

@@ -14,6 +14,7 @@ CREATE INDEX records_age ON records (cluster_ms) WHERE cluster_ms IS NOT NULL;
 CREATE INDEX records_recording ON records (recording) WHERE recording IS NOT NULL;
 
 -- How far the changes of each other coordinator were copied. Member 0 has this database's id.
+-- Member -1 has an incarnation, and the entry of its Raft log up to which all records are stored.
 CREATE TABLE cursors (member INTEGER PRIMARY KEY, database_id INTEGER, seq INTEGER);
 
 CREATE TABLE jobs (

@@ -2,7 +2,7 @@
 
 use crate::jobs::{self, Scopes, Search};
 use crate::{DAY_MS, Database, HistoryError, Quotas};
-use yard_common::id::{JobId, MemberId};
+use yard_common::id::{Incarnation, JobId, LogIndex, MemberId};
 use yard_metrics::recording::Recorder;
 use yard_metrics::report::Report;
 use yard_proto::internal::history_record::What;
@@ -188,4 +188,13 @@ fn a_later_schema_is_refused() {
     let open = || Database::open(Some(directory.path()), 1, Quotas::default());
     open().unwrap().write(|db| db.run("PRAGMA user_version = 2", [])).unwrap();
     assert!(matches!(open(), Err(HistoryError::Schema(2))));
+}
+
+#[test]
+fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
+    let database = database(1, &[]);
+    let checkpoint = |number| database.read(|db| db.checkpoint(Incarnation(number))).unwrap().0;
+    assert_eq!(checkpoint(1), 0);
+    database.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(900))).unwrap();
+    assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
 }

@@ -1,7 +1,7 @@
 //! Derives the records of finished jobs, usage and audit from the entries that are applied here.
 //!
 //! Records are written in batches, after the entries. After a crash, the replay of the log derives
-//! the last ones again.
+//! the last ones again. It skips the entries up to a checkpoint in the database.
 
 use super::Concern;
 use crate::api::{ended_attempts, job_details, job_labels};
@@ -9,13 +9,13 @@ use crate::env::run_blocking;
 use crate::limits::{HISTORY_JOB_BYTES_MAX, HISTORY_PENDING_MAX, HISTORY_TASK_RUNS_MAX};
 use crate::member::Member;
 use crate::proposer::{Subscription, SubscriptionError};
-use crate::raft::{AppliedEntry, Update};
+use crate::raft::{AppliedEntry, Transition, Update};
 use prost::Message;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use yard_common::id::JobId;
+use yard_common::id::{JobId, LogIndex};
 use yard_coordinator_history::usage::{self, Lost};
 use yard_coordinator_history::{audit, jobs};
 use yard_core::command::{Command, JobCommand};
@@ -29,6 +29,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(5);
 /// Jobs of the state that one transaction compares with the database.
 const SCAN_JOBS: usize = 1_000;
+/// Log entries from one checkpoint to the next. Each checkpoint costs a flush.
+const CHECKPOINT_ENTRIES: u64 = 256;
 
 pub(super) struct Recorder {
     updates: Subscription,
@@ -40,6 +42,10 @@ pub(super) struct Recorder {
     scan_from: Option<JobId>,
     /// The replay at the start may overrun the subscription with entries that are long recorded.
     has_started: bool,
+    /// The last entry whose records were derived.
+    derived: LogIndex,
+    /// The checkpoint in the database.
+    checkpoint: LogIndex,
 }
 
 impl Recorder {
@@ -50,6 +56,8 @@ impl Recorder {
             pending: Arc::new([]),
             scan_from: Some(JobId(0)),
             has_started: false,
+            derived: LogIndex(0),
+            checkpoint: LogIndex(0),
         }
     }
 
@@ -58,6 +66,7 @@ impl Recorder {
         let mut has_gap = false;
         while let Some(update) = self.updates.try_next() {
             match update {
+                Ok(Update::Entry(entry)) if entry.index <= self.checkpoint => {}
                 Ok(Update::Entry(entry)) => self.entries.push(entry),
                 Ok(Update::Replaced(_)) | Err(SubscriptionError::Lagged(_)) => has_gap = true,
                 Err(SubscriptionError::Stopped) => break,
@@ -68,6 +77,12 @@ impl Recorder {
 }
 
 pub(super) async fn run(member: &Arc<Member>) {
+    let incarnation = member.incarnation;
+    // Without a checkpoint, all of the log is recorded again.
+    if let Ok(index) = member.history.read(move |db| db.checkpoint(incarnation)).await {
+        member.history.recorder.lock().await.checkpoint = index;
+        member.raft.batch_through(index);
+    }
     let mut applied = member.raft.applied();
     loop {
         applied.mark_unchanged();
@@ -106,12 +121,20 @@ pub(crate) async fn flush(member: &Arc<Member>) {
             Ok::<_, io::Error>(pending.iter().cloned().chain(new).collect())
         };
         let Ok(records) = run_blocking(&*member.env, derive).await else { return };
-        (recorder.entries, recorder.pending) = (Vec::new(), records);
+        (recorder.entries, recorder.pending, recorder.derived) = (Vec::new(), records, last);
     }
     if history.put(Arc::clone(&recorder.pending)).await.is_err() {
         return;
     }
     recorder.pending = Arc::new([]);
+    let (incarnation, derived) = (member.incarnation, recorder.derived);
+    // After a gap, the next replay may still find the missing entries.
+    if derived.0 >= recorder.checkpoint.0 + CHECKPOINT_ENTRIES
+        && history.problems().is_empty()
+        && history.write(move |db| db.set_checkpoint(incarnation, derived)).await.is_ok()
+    {
+        recorder.checkpoint = derived;
+    }
     if let Some(from) = recorder.scan_from {
         match scan(member, from).await {
             Ok(next) => recorder.scan_from = next,
@@ -138,7 +161,8 @@ async fn scan(member: &Arc<Member>, from: JobId) -> Result<Option<JobId>, String
 }
 
 fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
-    let (AppliedEntry { index, before, after, .. }, mut records) = (entry, Vec::new());
+    let (index, mut records) = (entry.index, Vec::new());
+    let Some(Transition { before, after }) = &entry.states else { return records };
     for (position, (envelope, command, applied)) in entry.outcomes.iter().enumerate() {
         let cluster_ms = envelope.stamp.cluster_ms;
         if let Some(record) = audit::describe(before, envelope, command, &applied.reply) {

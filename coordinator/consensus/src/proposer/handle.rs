@@ -241,6 +241,12 @@ impl Handle {
         (index, state, Subscription(updates))
     }
 
+    /// Speeds up the replay of the log: subscribers get the entries up to this one in batches, and
+    /// without the states around each. Call it at most once.
+    pub fn batch_through(&self, index: LogIndex) {
+        self.0.shared.batch_through(index);
+    }
+
     /// The index of the last applied entry, as it rises.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<LogIndex> {

@@ -1,4 +1,4 @@
-//! The applied state, and who is told of it.
+//! The applied state, and its subscribers.
 
 use super::rollback::Rollback;
 use crate::consistency::{ScanRequest, StateHashes};
@@ -29,10 +29,23 @@ pub struct AppliedEntry {
     pub index: LogIndex,
     /// Its commands in order, each with what came of it.
     pub outcomes: Vec<(Envelope, Command, Applied)>,
+    /// None for an entry that was replayed in a batch.
+    pub states: Option<Transition>,
+}
+
+/// The states around an entry. To keep them, the next entry must copy the pages that it changes.
+#[derive(Debug)]
+pub struct Transition {
     /// The state before it.
     pub before: Arc<State>,
     /// The state after it.
     pub after: Arc<State>,
+}
+
+impl AppliedEntry {
+    fn into_update(self) -> Option<Update> {
+        (!self.outcomes.is_empty()).then(|| Update::Entry(Arc::new(self)))
+    }
 }
 
 /// The state and how far it is.
@@ -50,6 +63,10 @@ pub(super) struct Inner {
     pub(super) rollback: Rollback,
     /// The last one that did, and the rule.
     pub(super) broken: Option<(LogIndex, String)>,
+    /// Entries up to this one are published in batches, without their [`Transition`].
+    batched_through: LogIndex,
+    /// The current batch: entries that are applied, but not yet published.
+    batch: Vec<AppliedEntry>,
 }
 
 impl Inner {
@@ -112,6 +129,8 @@ impl Shared {
             captured: None,
             rollback: Rollback::default(),
             broken: None,
+            batched_through: LogIndex(0),
+            batch: Vec::new(),
         };
         Shared {
             inner: Arc::new(Mutex::new(inner)),
@@ -159,7 +178,8 @@ impl Shared {
 
     /// What is applied from now on, with the state as of now: nothing falls between the two.
     pub(crate) fn subscribe(&self) -> (LogIndex, State, broadcast::Receiver<Update>) {
-        let inner = self.lock();
+        let mut inner = self.lock();
+        self.publish_batch(&mut inner);
         let updates = self.updates.subscribe();
         (inner.last.map_or(LogIndex(0), |last| last.index), inner.state.clone(), updates)
     }
@@ -214,20 +234,46 @@ impl Shared {
     pub(super) fn install(&self, state: State, meta: SnapshotMeta) {
         let (mut inner, index) = (self.lock(), meta.last.index);
         inner.replace(state, meta);
-        self.publish(&inner, |_, _| Some(Update::Replaced(index)));
+        self.publish(&inner, |_| Some(Update::Replaced(index)));
     }
 
-    /// Shows the state to readers, and notifies subscribers. `update` gets the previous state and
-    /// the new one. The caller holds the lock of `inner`, so that updates arrive in order.
-    pub(super) fn publish(
+    /// No subscriber needs the [`Transition`] of the entries up to this one.
+    pub(crate) fn batch_through(&self, index: LogIndex) {
+        self.lock().batched_through = index;
+    }
+
+    /// Publishes the entry that was just applied, or adds it to the current batch.
+    pub(super) fn publish_entry(&self, inner: &mut Inner, entry: AppliedEntry) {
+        if entry.index > inner.batched_through {
+            return self.publish(inner, |states| {
+                AppliedEntry { states: Some(states), ..entry }.into_update()
+            });
+        }
+        let is_last = entry.index == inner.batched_through;
+        inner.batch.push(entry);
+        if is_last {
+            self.publish_batch(inner);
+        }
+    }
+
+    pub(super) fn publish_batch(&self, inner: &mut Inner) {
+        let batch = std::mem::take(&mut inner.batch);
+        if !batch.is_empty() {
+            self.publish(inner, |_| batch.into_iter().filter_map(AppliedEntry::into_update));
+        }
+    }
+
+    /// Shows the state to readers, and notifies subscribers. The caller holds the lock of `inner`,
+    /// so that updates arrive in order.
+    fn publish<U: IntoIterator<Item = Update>>(
         &self,
         inner: &Inner,
-        update: impl FnOnce(Arc<State>, Arc<State>) -> Option<Update>,
+        updates: impl FnOnce(Transition) -> U,
     ) {
         let index = inner.last.map_or(LogIndex(0), |last| last.index);
         let after = Arc::new(inner.state.clone());
         let (_, before) = std::mem::replace(&mut *self.published(), (index, Arc::clone(&after)));
-        if let Some(update) = update(before, after) {
+        for update in updates(Transition { before, after }) {
             // It fails only without subscribers.
             let _ = self.updates.send(update);
         }

@@ -24,7 +24,7 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use applied::{AppliedEntry, Update};
+pub use applied::{AppliedEntry, Transition, Update};
 pub use fault::{FatalError, Missing};
 pub use held::{Held, held};
 pub use inbound::AnswerError;

@@ -1,6 +1,6 @@
 //! The state machine of Raft: it applies what is committed, and makes and takes snapshots.
 
-use super::applied::{AppliedEntry, Inner, Shared, Update};
+use super::applied::{AppliedEntry, Inner, Shared};
 use super::fault::{FatalError, Fault, Missing};
 use super::types::{Config, Outcomes, RaftEntry, entry_to_ours, position_to_raft, stored_to_raft};
 use crate::env::run_blocking;
@@ -39,6 +39,9 @@ pub(super) struct Builder {
     current: Arc<Mutex<Option<Snapshot>>>,
     fault: Fault,
 }
+
+/// A long replay lets heartbeats and subscribers run after this many entries.
+const ENTRIES_PER_TURN: usize = 64;
 
 /// Before the first entry.
 const START: Position =
@@ -188,10 +191,7 @@ impl StateMachine {
         inner.last = Some(position);
         inner.note(entry);
         self.shared.hear_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-        self.shared.publish(&inner, |before, after| {
-            let entry = AppliedEntry { index, outcomes, before, after };
-            (!entry.outcomes.is_empty()).then(|| Update::Entry(Arc::new(entry)))
-        });
+        self.shared.publish_entry(&mut inner, AppliedEntry { index, outcomes, states: None });
         Ok(replies)
     }
 
@@ -251,12 +251,20 @@ impl RaftStateMachine<Config> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Config>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut applied = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             let outcomes = self.apply_entry(entry).map_err(|error| fail(&self.fault, error))?;
             if let Some(responder) = responder {
+                self.shared.publish_batch(&mut self.shared.lock());
                 responder.send(outcomes);
             }
+            applied += 1;
+            if applied % ENTRIES_PER_TURN == 0 {
+                self.shared.publish_batch(&mut self.shared.lock());
+                tokio::task::yield_now().await;
+            }
         }
+        self.shared.publish_batch(&mut self.shared.lock());
         Ok(())
     }
 

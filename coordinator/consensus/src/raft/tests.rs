@@ -125,3 +125,29 @@ async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
     let (index, rule) = machine.shared.broken().unwrap();
     assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
 }
+
+#[tokio::test]
+async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
+    let (_kept, _, machine) = Builder.build().await.unwrap();
+    let apply = |index| {
+        let tick = (Actor::Leader, Command::Cluster(Cluster::Tick));
+        machine.apply_entry(entry(index, vec![tick])).unwrap();
+    };
+    let (_, _, early) = machine.shared.subscribe();
+    machine.shared.batch_through(LogIndex(4));
+    (1..=2).for_each(apply);
+    assert_eq!(machine.shared.state().0, LogIndex(0));
+    let (index, state, late) = machine.shared.subscribe();
+    assert_eq!((index, state.applied), (LogIndex(2), LogIndex(2)));
+    (3..=6).for_each(apply);
+
+    let all = [(1, None), (2, None), (3, None), (4, None), (5, Some((4, 5))), (6, Some((5, 6)))];
+    for (mut updates, expected) in [(early, &all[..]), (late, &all[2..])] {
+        let mut received = Vec::new();
+        while let Ok(Update::Entry(entry)) = updates.try_recv() {
+            let states = entry.states.as_ref().map(|it| (it.before.applied.0, it.after.applied.0));
+            received.push((entry.index.0, states));
+        }
+        assert_eq!(received, expected);
+    }
+}

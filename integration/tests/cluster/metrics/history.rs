@@ -6,6 +6,11 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use serde_json::{Value, json};
 use std::fs;
+use yard_client::{Client, Options};
+use yard_common::id::Incarnation;
+use yard_coordinator_history::Database;
+use yard_proto::v1::SubmitRequest;
+use yard_runtime::identity::Identity;
 
 fn yard(cluster: &Cluster, line: &str) -> crate::world::yard::Yard {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
@@ -112,6 +117,29 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
         assert_eq!(hours("cpu_hours"), hours("lost_cpu_hours"));
         assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
     }
+}
+
+#[tokio::test]
+async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
+    let cluster = Cluster::start(1);
+    let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev")).unwrap();
+    let client = Client::connect(&Options::new(vec![cluster.port.address()], identity)).unwrap();
+    let submit = async |count| {
+        for _ in 0..count {
+            let spec = "{command: [/bin/true], hold: true, workdir: /}".into();
+            client.submit(SubmitRequest { spec, ..SubmitRequest::default() }).await.unwrap();
+        }
+    };
+    submit(260).await;
+    await_true("the database has a checkpoint", || {
+        let database = Database::open_existing(&cluster.dev("coordinator/history")).unwrap();
+        database.is_some_and(|it| it.read(|db| db.checkpoint(Incarnation(1))).unwrap().0 > 0)
+    });
+    submit(10).await;
+    cluster.kill("coordinator");
+    cluster.start_again();
+    let records = items(&cluster, &["audit", "--limit", "1000"]);
+    assert_eq!(records.iter().filter(|record| record["action"] == "submit").count(), 270);
 }
 
 #[test]
