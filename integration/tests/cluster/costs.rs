@@ -9,6 +9,9 @@ use std::process::{Child, Command};
 use yard_agent::simulated::SimulatedAgent;
 use yard_agent_base::process::descendants;
 
+/// Calls that repeat with each wakeup, and the second line of an interrupted call.
+const UNCOUNTED: [&str; 6] = ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
+
 /// The system calls of the agent and its shims.
 struct Trace {
     strace: Child,
@@ -44,13 +47,9 @@ fn result(call: &str) -> Option<usize> {
     call.rsplit_once("= ")?.1.parse().ok()
 }
 
-#[test]
-fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
-    let cluster = Cluster::start(1);
-    let trace = Trace::start(&cluster, &[]);
-    let tasks = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
-    assert_eq!(cluster.wait(cluster.submit(&["--array", &tasks, "--", "/bin/true"])), 0);
-    let text = trace.text();
+/// The flushes, system calls and journal bytes of the cheapest task that its shim followed with
+/// another.
+fn cheapest_task(text: &str) -> Option<(usize, usize, usize)> {
     let calls: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
     // The shim opens this file once for each task.
     let is_start = |call: &str| call.contains("/0.out\", O_WRONLY|O_CREAT");
@@ -62,14 +61,24 @@ fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
         costs.extend(tasks[1..tasks.len() - 1].iter().map(|task| {
             let named = |name| task.iter().filter(move |call| call.contains(name));
             let bytes: usize = named("pwrite64").filter_map(|call| result(call)).sum();
-            (named("sync(").count(), task.len() - named("resumed>").count(), bytes)
+            let is_counted = |call: &str| !UNCOUNTED.iter().any(|name| call.contains(name));
+            (named("sync(").count(), task.iter().filter(|call| is_counted(call)).count(), bytes)
         }));
     }
-    let (flushes, calls, bytes) = costs.into_iter().min().expect("a shim runs several tasks");
-    assert!(
-        flushes == 0 && calls <= 90 && bytes <= 100,
-        "{flushes} flushes, {calls} calls, {bytes} bytes"
-    );
+    costs.into_iter().min()
+}
+
+#[test]
+fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
+    let cluster = Cluster::start(1);
+    let trace = Trace::start(&cluster, &[]);
+    let tasks = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
+    // A busy machine gets smaller batches, which may have no task without start-up work.
+    let is_cheap = (0..4).any(|_| {
+        assert_eq!(cluster.wait(cluster.submit(&["--array", &tasks, "--", "/bin/true"])), 0);
+        matches!(cheapest_task(&trace.text()), Some((0, ..=66, ..=100)))
+    });
+    assert!(is_cheap, "flushes, calls and bytes: {:?}", cheapest_task(&trace.text()));
 }
 
 #[test]
