@@ -254,7 +254,9 @@ impl Fleet {
 
 pub(crate) async fn await_exit(pid: u32) {
     until("the coordinator exits", async || {
-        std::fs::read_link(format!("/proc/{pid}/exe")).is_err()
+        // Its last thread holds the locks until all memory is released.
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok();
+        status.is_none_or(|text| text.contains("(zombie)") && text.contains("Threads:\t1\n"))
     })
     .await;
 }

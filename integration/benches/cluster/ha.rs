@@ -173,9 +173,7 @@ async fn life(kills: usize, in_order_too: bool, seen: &mut Seen) {
     let world = Arc::new(World::start_with(1, 3));
     let client = world.client();
     // The load exceeds a user's default quota after 200 seconds.
-    let me = client.who_am_i(v1::WhoAmIRequest {}).await.expect("it answers").user;
-    let name = me.unwrap_or_default().name;
-    world.yard(&["user", "set", &name, "--jobs-max", "1000000", "--job-bytes-max", "4GiB"]);
+    world.raise_job_quota().await;
     let pid = running_rank(&world, &client).await;
     let numbers = Arc::new(AtomicU64::new(0));
     let stop = Arc::new(AtomicBool::new(false));

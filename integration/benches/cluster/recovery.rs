@@ -90,10 +90,7 @@ async fn cold_start(members: u16) {
 /// Submits so many jobs that the members write snapshots.
 async fn stalls() {
     let world = Arc::new(World::start_with(1, 3));
-    // More than one user may have unless somebody says so.
-    let me = world.client().who_am_i(v1::WhoAmIRequest {}).await.expect("it answers").user;
-    let (name, jobs) = (me.unwrap_or_default().name, JOBS_OF_SNAPSHOTS.to_string());
-    world.yard(&["user", "set", &name, "--jobs-max", &jobs, "--job-bytes-max", "4GiB"]);
+    world.raise_job_quota().await;
     let looks = Arc::new(AtomicBool::new(true));
     let (looking, dev) = (Arc::clone(&looks), world.dev());
     let looking = std::thread::spawn(move || look_for_snapshots(&dev, &looking));

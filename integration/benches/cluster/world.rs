@@ -104,6 +104,13 @@ impl World {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Allows the user a million jobs.
+    pub(crate) async fn raise_job_quota(&self) {
+        let user = self.client().who_am_i(v1::WhoAmIRequest {}).await.expect("it answers").user;
+        let name = user.unwrap_or_default().name;
+        self.yard(&["user", "set", &name, "--jobs-max", "1000000", "--job-bytes-max", "4GiB"]);
+    }
+
     /// Where the coordinators that began the cluster are.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
