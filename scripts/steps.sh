@@ -104,10 +104,7 @@ run_tests() {
 mutant_simulator() {
   local program=(cargo run --quiet --profile mutant -p yard-sim --features mutants --)
   if [ -n "${YARD_ONE_BUILD:-}" ]; then program=(target/debug/yard-sim); fi
-  # A tenth of its time is spent in malloc.
-  local malloc=(tcache_count=4096 hugetlb=1 trim_threshold=268435456 top_pad=16777216)
-  GLIBC_TUNABLES="$(printf 'glibc.malloc.%s:' "${malloc[@]}")" \
-    env -u RUSTC_WORKSPACE_WRAPPER "${program[@]}" "$@"
+  env -u RUSTC_WORKSPACE_WRAPPER "${program[@]}" "$@"
 }
 
 # try_quickstart: the README's command, with a temporary home.

@@ -7,7 +7,7 @@ use toml::Table;
 
 /// Groups of crates, lowest first, and the groups that each may use. A crate belongs to the longest
 /// directory here that contains it, and may use the other crates of its own group.
-const LAYERS: [(&str, &[&str]); 18] = [
+const LAYERS: [(&str, &[&str]); 19] = [
     ("common", &[]),
     ("core", &["common"]),
     ("core/scheduler", &["common", "core"]),
@@ -16,6 +16,7 @@ const LAYERS: [(&str, &[&str]); 18] = [
     // Only its tests use the scheduler: the agent links it.
     ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
+    ("runtime/allocator", &[]),
     ("client/present", &["common", "proto"]),
     ("client", &["common", "proto", "runtime", "client/present"]),
     ("cli/commands", &["common", "proto", "runtime", "client/present", "client", "portal"]),
@@ -38,7 +39,7 @@ const LAYERS: [(&str, &[&str]); 18] = [
         "provider",
         &["common", "core", "core/autoscaler", "proto", "proto/convert", "runtime", "client"],
     ),
-    ("sim", &["common", "core", "core/scheduler", "core/autoscaler"]),
+    ("sim", &["common", "core", "core/scheduler", "core/autoscaler", "runtime/allocator"]),
     ("fake-nvml", &[]),
     ("cli", &["*"]),
     ("integration", &["*"]),

@@ -14,8 +14,8 @@ const BANNED_CODE: [(&str, &str); 6] = [
 ];
 /// Marks of unfinished work in comments. Each needs an owner.
 const MARKS: [&str; 3] = ["TODO", "FIXME", "XXX"];
-/// The crates that may be unsafe: system calls, and a C interface for tests.
-const UNSAFE_CRATES: [&str; 2] = ["agent/sys/", "fake-nvml/"];
+/// The crates that may be unsafe: system calls, the allocator, and a C interface for tests.
+const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];
 
 /// Banned words in code; a string or comment may name them.
 fn banned_code(file: &File) -> Vec<Finding> {

@@ -131,6 +131,7 @@ struct Schedules {
 }
 
 fn main() -> ExitCode {
+    yard_allocator::use_mimalloc();
     catch_panics();
     let good = match Cli::parse().what {
         What::Run(run) => is_awake(run.mutant.as_deref()) && run_command(&run),

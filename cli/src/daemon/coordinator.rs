@@ -282,6 +282,7 @@ pub(crate) fn remember(
 
 /// Runs until a signal says stop, or something breaks.
 pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, Failure> {
+    yard_allocator::use_mimalloc();
     log(args.log_json)?;
     let mut options = options(&args.settings)?;
     if let Some(listen) = args.listen {
