@@ -9,7 +9,7 @@
 use crate::etcd::Etcd;
 use crate::fleet::await_exit;
 use crate::latency::machine_flushes;
-use crate::world::{World, jobs, percentiles, print, rate, submit};
+use crate::world::{World, jobs, percentiles, print, submit};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,8 +23,12 @@ use yard_proto::v1;
 
 /// In flight at a time.
 const DEPTHS: [usize; 4] = [1, 16, 64, 256];
-/// How long each depth is measured.
-const LONG: Duration = Duration::from_secs(5);
+/// The two systems take turns, because the machine's speed drifts. Each turn starts at the next
+/// server, so that it does not matter which one is the leader.
+const TURNS: usize = 6;
+const TURN: Duration = Duration::from_secs(2);
+/// Lets the background work of one system finish before the other's turn.
+const SETTLE: Duration = Duration::from_millis(300);
 /// Requests that share a connection, here and there.
 const PER_CONNECTION: usize = 16;
 /// Submits per second while leaders die.
@@ -59,25 +63,32 @@ fn held(world: &World, name: &str) -> v1::SubmitRequest {
 
 async fn depths() {
     let world = World::start_with(1, 3);
+    world.raise_job_quota().await;
     let request = held(&world, "depth");
     let bytes = request.encoded_len() + 16;
     println!("request_size {bytes} bytes");
     let etcd = Etcd::start().await;
     for depth in DEPTHS {
-        let clients = connections(depth, |at| world.client_from(at));
-        let submitted = measure(depth, |at| {
-            let (client, request) = (clients[at % clients.len()].clone(), request.clone());
-            async move { drop(client.submit(request).await.expect("it is taken")) }
-        });
-        tell("submit", depth, &submitted.await);
-        let Ok(etcd) = &etcd else { continue };
-        let clients = connections(depth, |at| etcd.client_from(at));
-        let value = vec![b'x'; bytes];
-        let put = measure(depth, |at| {
-            let (client, value) = (clients[at % clients.len()].clone(), value.clone());
-            async move { client.put(value).await }
-        });
-        tell("etcd_put", depth, &put.await);
+        let (mut submits, mut puts) = (Samples::default(), Samples::default());
+        for turn in 0..TURNS {
+            let clients = connections(depth, |at| world.client_from(turn + at));
+            let submitted = measure(&mut submits, depth, |at| {
+                let (client, request) = (clients[at % clients.len()].clone(), request.clone());
+                async move { drop(client.submit(request).await.expect("it is taken")) }
+            });
+            submitted.await;
+            let Ok(etcd) = &etcd else { continue };
+            let clients = connections(depth, |at| etcd.client_from(turn + at));
+            let put = measure(&mut puts, depth, |at| {
+                let client = clients[at % clients.len()].clone();
+                async move { client.put(vec![b'x'; bytes]).await }
+            });
+            put.await;
+        }
+        submits.print("submit", depth);
+        if etcd.is_ok() {
+            puts.print("etcd_put", depth);
+        }
     }
     if let Err(error) = etcd {
         println!("# no etcd to compare with: {error}");
@@ -89,13 +100,22 @@ fn connections<T>(depth: usize, connect: impl Fn(usize) -> T) -> Vec<T> {
     (0..depth.div_ceil(PER_CONNECTION)).map(connect).collect()
 }
 
-fn tell(what: &str, depth: usize, (per_second, took): &(f64, Vec<Duration>)) {
-    println!("{what}s_{depth}_in_flight {per_second:.0} per_second");
-    print(&format!("{what}_{depth}_in_flight"), took);
+#[derive(Default)]
+struct Samples {
+    elapsed: Duration,
+    latencies: Vec<Duration>,
 }
 
-/// Does something again and again, so many at a time. How often per second, and how long each took.
-async fn measure<F, W>(depth: usize, work: F) -> (f64, Vec<Duration>)
+impl Samples {
+    fn print(&self, what: &str, depth: usize) {
+        let per_second = self.latencies.len() as f64 / self.elapsed.as_secs_f64();
+        println!("{what}s_{depth}_in_flight {per_second:.0} per_second");
+        print(&format!("{what}_{depth}_in_flight"), &self.latencies);
+    }
+}
+
+/// Repeats a request for one turn, with `depth` of them in flight.
+async fn measure<F, W>(samples: &mut Samples, depth: usize, work: F)
 where
     F: Fn(usize) -> W,
     W: Future<Output = ()> + Send + 'static,
@@ -117,15 +137,15 @@ where
     for at in 0..depth {
         running.spawn(timed(at));
     }
-    let mut took = Vec::new();
     while let Some(done) = running.join_next().await {
         let (at, one) = done.expect("it does not panic");
-        took.push(one);
-        if began.elapsed() < LONG {
+        samples.latencies.push(one);
+        if began.elapsed() < TURN {
             running.spawn(timed(at));
         }
     }
-    (rate(took.len(), began), took)
+    samples.elapsed += began.elapsed();
+    sleep(SETTLE).await;
 }
 
 /// A submit that was acknowledged.
