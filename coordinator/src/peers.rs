@@ -17,8 +17,9 @@ use crate::timeouts::Timeouts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream};
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -106,6 +107,8 @@ pub(crate) struct Peers {
     timeouts: Timeouts,
     shut_out: ShutOut,
     moves: AddressChanges,
+    /// When each follower last forwarded a write or a read, on the boot clock.
+    forwarded_ms: Mutex<BTreeMap<MemberId, u64>>,
 }
 
 impl Peers {
@@ -125,7 +128,14 @@ impl Peers {
             timeouts,
             shut_out: ShutOut::default(),
             moves: AddressChanges::none(),
+            forwarded_ms: Mutex::default(),
         }
+    }
+
+    /// A follower has forwarded a client's request to this leader.
+    pub(crate) fn note_forwarded(&self, follower: MemberId) {
+        let mut forwarded_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        forwarded_ms.insert(follower, self.env.boot_ms());
     }
 
     /// Where members are that the log has not followed yet.
@@ -476,7 +486,15 @@ fn other_incarnation(own: Incarnation, head: &MetadataMap) -> Option<Incarnation
     (told != own).then_some(told)
 }
 
+/// A follower counts as having waiting clients for this long after it forwarded a request.
+const FORWARDING_MS: u64 = 100;
+
 impl Transport for Peers {
+    fn awaits_commits(&self, follower: MemberId) -> bool {
+        let forwarded_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        forwarded_ms.get(&follower).is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_MS)
+    }
+
     fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let Letter { to, peer, lane, question, body, deadline } = letter;
         let line = match lane {

@@ -14,6 +14,7 @@ mod inbound;
 mod leader_view;
 mod log_store;
 mod network;
+mod piggyback;
 mod rollback;
 mod runtime;
 mod state_machine;
@@ -358,15 +359,12 @@ impl Consensus {
 
     /// Waits until it has stopped by itself, and says why.
     pub(crate) async fn failed(&self) -> String {
-        let mut metrics = self.raft.metrics();
-        loop {
-            match &metrics.borrow_watched().running_state {
-                Err(Fatal::Stopped) | Ok(()) => (),
-                Err(error) => return error.to_string(),
-            }
-            if metrics.changed().await.is_err() {
-                return "the Raft task exited".into();
-            }
+        // These close when the task exits. The complete metrics change with every log entry.
+        let mut roles = self.raft.server_metrics();
+        while roles.changed().await.is_ok() {}
+        match &self.raft.metrics().borrow_watched().running_state {
+            Err(Fatal::Stopped) | Ok(()) => "the Raft task exited".into(),
+            Err(error) => error.to_string(),
         }
     }
 

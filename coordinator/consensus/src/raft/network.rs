@@ -1,6 +1,7 @@
 //! Outgoing Raft messages.
 
 use super::acks::Acks;
+use super::piggyback::piggyback;
 use super::transport::{Lane, Letter, Question, Transport, TransportError};
 use super::types::{
     Config, entry_to_ours, position_to_ours, position_to_raft, vote_to_ours, vote_to_raft,
@@ -11,16 +12,19 @@ use super::wire::{
 };
 use crate::env::{Env, run_blocking};
 use crate::storage::{Peer, Snapshot, StorageError};
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
+use futures_util::stream::{BoxStream, Stream, StreamExt};
 use minicbor::{Decode, Encode};
 use openraft::OptionalSend;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{
+    RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use std::future::Future;
@@ -34,6 +38,8 @@ use yard_common::id::MemberId;
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one piece of a snapshot may take, the last one apart.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+
+type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<Config>, RPCError<Config>>>;
 
 /// Reaches all members.
 #[derive(Clone)]
@@ -213,6 +219,19 @@ impl RaftNetworkV2<Config> for Link {
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
             AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote_to_raft(vote)),
         })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, RPCError<Config>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
+    {
+        let (transport, to, lane) = (Arc::clone(&self.network.transport), self.to, self.lane);
+        let is_urgent = move || !matches!(lane, Lane::Log) || transport.awaits_commits(to);
+        stream_append_sequential(self, piggyback(input, is_urgent).boxed(), option)
     }
 
     async fn vote(

@@ -72,4 +72,9 @@ pub enum TransportError {
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message and brings the answer.
     fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+
+    /// Whether clients of this follower wait until it learns of a commit.
+    fn awaits_commits(&self, _follower: MemberId) -> bool {
+        true
+    }
 }

@@ -74,8 +74,9 @@ impl MemberService for Api {
 
     async fn read_index(
         &self,
-        _: Request<internal::ReadIndexRequest>,
+        request: Request<internal::ReadIndexRequest>,
     ) -> Result<Response<internal::ReadIndexResponse>, Status> {
+        self.peers.note_forwarded(ApiCaller::of(&request).member()?);
         let answer = match self.raft.read_barrier().await {
             Ok(index) => read_index_response::Answer::Index(index.0),
             Err(ReadError::NotLeader { hint }) => {
@@ -92,6 +93,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ForwardRequest>,
     ) -> Result<Response<internal::ForwardResponse>, Status> {
+        self.peers.note_forwarded(ApiCaller::of(&request).member()?);
         Ok(Response::new(self.propose_forwarded(&request.into_inner()).await?))
     }
 
@@ -235,7 +237,9 @@ impl Api {
             async move {
                 // The caller may have been removed since it opened the stream.
                 who.admitted(&api)?;
-                Ok(method(&api, Request::new(request?)).await?.into_inner())
+                let mut request = Request::new(request?);
+                request.extensions_mut().insert(who);
+                Ok(method(&api, request).await?.into_inner())
             }
         })))
     }
