@@ -122,9 +122,9 @@ fn memory(process: Process) -> u64 {
 }
 
 /// More than all that anybody on the way would hold.
-const MUCH: usize = 10_000_000;
-/// How much more memory a part may have with it: a few windows, and far less than all of it.
-const GROWTH_MAX: u64 = 6 << 20;
+const MUCH: usize = 64 << 20;
+/// Allowed growth of a daemon: a few windows, which a coordinator allocates in huge pages.
+const GROWTH_MAX: u64 = 32 << 20;
 
 #[test]
 fn who_types_more_than_is_read_can_still_leave() {
