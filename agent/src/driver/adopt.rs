@@ -4,7 +4,9 @@ use super::shims::Shim;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use yard_agent_base::cgroup::{Group, Support};
 use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::process;
 use yard_agent_base::shim_dir::RECORD;
 use yard_agent_shim::shim::message::{FromShim, State as ShimState};
 use yard_agent_shim::shim::record::History;
@@ -78,6 +80,18 @@ pub(super) fn look(
         adopted.shims.insert(id, shim);
     }
     Ok(adopted)
+}
+
+/// The cgroups of assignments that the agent's directory has no trace of.
+pub(super) fn unrecorded(cgroups: &Support, paths: &Paths, kept: &PersistentState) -> Vec<Group> {
+    let is_unrecorded = |id| !kept.records.contains_key(&id) && !paths.shim(id).exists();
+    let names = cgroups.names().filter(|name| from_tag(name).is_some_and(is_unrecorded));
+    names.map(|name| cgroups.find(&name)).collect()
+}
+
+/// Whether a job's process is in the cgroup. A released shim may still be exiting from it.
+pub(super) fn runs_job(group: &Group) -> bool {
+    group.members().into_iter().any(|pid| !process::runs_as(pid, "shim"))
 }
 
 /// Whether the agent had ordered a shim that still has something to do.

@@ -27,6 +27,7 @@ use yard_agent_base::paths::{Paths, from_tag};
 use yard_agent_base::store::Store;
 use yard_agent_shim::launch::NodeSettings;
 use yard_agent_sys as sys;
+use yard_common::id::Sequence;
 use yard_core::agent::{Action, Agent, AssignmentId, Fence, Input, Lease, PersistentState, Report};
 use yard_runtime::reserved_space::is_full;
 
@@ -56,6 +57,8 @@ pub(super) struct EventLoop {
     pub(super) checked_after_ms: Option<u64>,
     pub(super) standby: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
+    /// Cgroups of unknown assignments, from startup until the first connection.
+    unrecorded: Vec<Group>,
     /// Shims that were let go: their processes, unless an earlier agent started them, and the
     /// groups that they are in to their end.
     pub(super) leaving: Vec<(Option<Child>, Group)>,
@@ -122,6 +125,7 @@ impl EventLoop {
         // Of shims that an earlier agent let go.
         let is_known = |id| adopted.shims.contains_key(&id);
         options.cgroups.remove_empty(|name| from_tag(name).is_some_and(|id| !is_known(id)));
+        let unrecorded = adopt::unrecorded(&options.cgroups, &paths, &kept);
         let quota_monitor = QuotaMonitor::start().map_err(io("start the disk quota monitor"))?;
         let lease = lease_file.read();
         let (agent, actions) = Agent::restore(kept, boot, adopted.found, lease, sys::boot_ms());
@@ -140,6 +144,7 @@ impl EventLoop {
             checked_after_ms: None,
             standby,
             orphans: BTreeMap::new(),
+            unrecorded,
             leaving: Vec::new(),
             released: VecDeque::new(),
             cleaner,
@@ -297,6 +302,22 @@ impl EventLoop {
         }
     }
 
+    fn on_connected(
+        &mut self,
+        heard: Sequence,
+        reports: mpsc::Sender<Report>,
+    ) -> Result<(), DriverError> {
+        // Report numbers reveal a restored directory only if a later report reached the leader.
+        // Otherwise, the agent would start a second copy of an attempt that still runs.
+        if std::mem::take(&mut self.unrecorded).iter().any(adopt::runs_job) {
+            return Err(DriverError::Older { heard });
+        }
+        self.settle()?;
+        self.reports = Some(reports);
+        self.inputs.push_back(Input::Connected(heard));
+        Ok(())
+    }
+
     /// Takes in what was asked. Returns whether to go on.
     fn hear_requests(&mut self) -> Result<bool, DriverError> {
         loop {
@@ -311,11 +332,7 @@ impl EventLoop {
                     let _ = reply.send(());
                 }
                 Ok(Request::Lease(lease)) => self.renew(lease)?,
-                Ok(Request::Connected(heard, reports)) => {
-                    self.settle()?;
-                    self.reports = Some(reports);
-                    self.inputs.push_back(Input::Connected(heard));
-                }
+                Ok(Request::Connected(heard, reports)) => self.on_connected(heard, reports)?,
                 Ok(Request::Disconnected) => self.reports = None,
                 Ok(Request::Acknowledged(up_to)) => {
                     self.inputs.push_back(Input::Acknowledged(up_to));

@@ -90,13 +90,9 @@ pub enum DriverError {
         /// The directory.
         root: PathBuf,
     },
-    /// What is kept is older than what the coordinator has heard; see
-    /// `yard_core::agent::Action::BeginAnew`.
-    #[error(
-        "the agent's state is out of date: the cluster has received {} reports from this node, \
-         more than its directory records",
-        .heard
-    )]
+    /// The directory lacks a report that the coordinator has received, or a job that still runs;
+    /// see `yard_core::agent::Action::BeginAnew`.
+    #[error("the agent's state is out of date: its directory lacks recent jobs of this node")]
     Older {
         /// The last report that it has heard.
         heard: Sequence,

@@ -21,7 +21,7 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     tracing::error!(
         directory = %directory.display(),
         heard = %last_received,
-        "the agent's directory is older than the cluster's record of this node, as after a \
+        "the agent's directory lacks recent jobs of this node, as after a \
          restore from a backup; killing all jobs on this node and resetting its state"
     );
     let work = move || {

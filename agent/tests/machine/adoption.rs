@@ -3,17 +3,18 @@
 
 use crate::machine::world::{
     Agent, HOST, Heard, LONG_MS, Node, Root, assignment, eventually, id, lives, need_cgroups, one,
-    output, set, shim_directory, wanted,
+    options, output, set, shim_directory, wanted,
 };
 use std::path::Path;
 use std::process::Command;
+use yard_agent::driver::{Driver, DriverError};
 use yard_agent_base::cgroup::Support;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::shim::record::History;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::{AttemptNumber, JobId, TaskRange};
+use yard_common::id::{AttemptNumber, JobId, Sequence, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 fn chain(len: u32) -> Chain {
@@ -256,6 +257,31 @@ fn what_no_directory_knows_of_ends_with_its_node_as_root() {
         eventually("both are gone", || !lives(rank) && !lives(shim));
         assert_eq!(is_spared, is_grouped);
     }
+}
+
+#[tokio::test]
+async fn an_unreported_job_reveals_a_restored_directory_as_root() {
+    let root = Root::new();
+    let cgroups = need_cgroups(root.path(), &[]);
+    let name = crate::machine::world::group_name(root.path());
+    let mut agent = Agent::with_cgroup(root.path(), &name);
+    agent.lease(LONG_MS);
+    let detail = assignment("command: sleep 1000");
+    agent.desire(&set(1, vec![wanted(1, one(), DesiredPhase::Run)]), &[(id(1), detail)]);
+    agent.until(&mut Heard::default(), |heard| heard.started(id(1)) == 1);
+    agent.kill();
+    std::fs::remove_dir_all(shim_directory(root.path(), 1)).unwrap();
+    std::fs::remove_file(Paths::new(root.path()).store()).unwrap();
+
+    let connect = async || {
+        let handle = Driver::start(options(root.path(), "n1", cgroups.clone())).await.unwrap();
+        let _reports = handle.connected(Sequence(0)).await.unwrap();
+        handle.shutdown().await
+    };
+    let result = connect().await;
+    assert!(matches!(result, Err(DriverError::Older { heard: Sequence(0) })), "{result:?}");
+    yard_agent::kill_all(root.path(), &cgroups).unwrap();
+    connect().await.unwrap();
 }
 
 #[test]

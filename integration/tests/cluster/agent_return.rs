@@ -110,6 +110,8 @@ fn a_directory_of_an_earlier_time_runs_nothing_again_and_holds_up_no_gang() {
     let gate = Gate::new(&cluster, "unknown");
     let unknown = gate.submit(&cluster, &[&flags[0], &flags[1]]);
     let rank = gate.only_process(0);
+    // Without cgroups, only a report that the backup lacks reveals the restore.
+    await_true("the start is reported", || cluster.job(unknown)["state"] == "Running");
     stop(&cluster, "n1");
     fs::remove_dir_all(&directory).expect("a directory can be removed");
     fs::rename(&backup, &directory).expect("a directory can be renamed");

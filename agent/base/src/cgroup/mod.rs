@@ -212,11 +212,16 @@ impl Support {
         self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
     }
 
+    /// The names of this agent's cgroups in its first hierarchy.
+    pub fn names(&self) -> impl Iterator<Item = String> {
+        let inner = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
+        let groups = inner.filter(|entry| entry.path().is_dir());
+        groups.map(|entry| entry.file_name().to_string_lossy().into_owned())
+    }
+
     /// Every process in a group of this agent, its shims too.
     pub fn members(&self) -> Vec<i32> {
-        // Each of them is in one of each kind.
-        let inner = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
-        inner.flat_map(|entry| self.find(&entry.file_name().to_string_lossy()).members()).collect()
+        self.names().flat_map(|name| self.find(&name).members()).collect()
     }
 
     /// Makes the group of an assignment, or finds it.
