@@ -11,6 +11,7 @@ mod stores;
 mod write_back;
 
 use crate::multi_host::hosts::Hosts;
+use crate::world::await_true;
 use std::fs::{self, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
@@ -84,20 +85,20 @@ fn place(hosts: &Hosts, number: u8) -> String {
     format!("/run/yard/{own}/volumes")
 }
 
-/// Nothing of any volume is left on the machines: no mount, no file, no client.
+/// Waits until no mount, cache or client is left. An agent unmounts after the job has finished.
 fn nothing_is_left(hosts: &Hosts, machines: u8, clients: &[&str]) {
     for number in 1..=machines {
-        let agent = hosts.agent(number).pid;
-        let mounts = fs::read_to_string(format!("/proc/{agent}/mountinfo")).expect("it runs");
+        let table = format!("/proc/{}/mountinfo", hosts.agent(number).pid);
         let place = place(hosts, number);
-        let left: Vec<&str> = mounts.lines().filter(|line| line.contains(&place)).collect();
-        assert_eq!(left, [""; 0], "n{number}");
+        await_true(&format!("n{number} has unmounted {place}"), || {
+            !fs::read_to_string(&table).expect("the agent runs").contains(&place)
+        });
         let caches = hosts.home.path(&format!("n{number}/agent/volumes"));
         assert_eq!(fs::read_dir(caches).into_iter().flatten().count(), 0, "n{number}");
     }
-    let folder = hosts.home.path("");
-    let left = crate::world::process::started_with(&folder);
-    let left = left.iter().map(|process| process.words());
-    let left = left.filter(|words| clients.iter().any(|client| words.starts_with(client)));
-    assert_eq!(left.collect::<Vec<String>>(), [""; 0]);
+    await_true(&format!("{clients:?} have exited"), || {
+        let processes = crate::world::process::started_with(&hosts.home.path(""));
+        let mut commands = processes.iter().map(|process| process.words());
+        !commands.any(|command| clients.iter().any(|client| command.starts_with(client)))
+    });
 }
