@@ -198,6 +198,7 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     follow(cluster, "Raising the level", &cluster.home.next_version(), &|| ());
     cluster.yard(&["config", "set", "next", "set by the new command"]).ok();
     the_old_agent_is_named(cluster);
+    the_raise_is_audited_once(cluster);
     let settings = cluster.yard(&["config", "ls"]).ok().out;
     assert!(settings.contains("set by the new command"), "{settings}");
     too_old(&trio);
@@ -222,6 +223,12 @@ fn the_old_agent_is_named(cluster: &Cluster) {
     cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok().says(&[&finding]);
     let doctor = cluster.yard(&["doctor"]).run();
     assert!(doctor.out.contains(&finding), "{doctor}");
+}
+
+fn the_raise_is_audited_once(cluster: &Cluster) {
+    let audit = cluster.json(&["audit", "--user", "(admin)"]);
+    let records = audit["items"].as_array().expect("a list");
+    assert_eq!(records.iter().map(|record| &record["action"]).collect::<Vec<_>>(), ["raise-level"]);
 }
 
 /// A gang over both nodes, by agents of whatever versions there are.

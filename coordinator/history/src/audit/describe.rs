@@ -20,12 +20,15 @@ pub fn describe(
     command: &Command,
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
+    let raises_level = matches!(command, Command::Cluster(Cluster::RaiseFeatureLevel(_)));
     let user = match (envelope.actor, reply) {
         (Actor::User(_), _) => state.name_of_actor(envelope.actor),
         (Actor::Bearer, Ok(Reply::Login(user) | Reply::Session { user, .. })) => {
             state.name_of_actor(Actor::User(*user))
         }
         (Actor::Bearer, _) => "(token)".into(),
+        // The leader proposes it for an administrator, whom the log does not name.
+        (Actor::Leader, _) if raises_level && envelope.request.is_some() => "(admin)".into(),
         (Actor::Leader | Actor::Node(_), _) => return None,
     };
     let record = match command {
