@@ -38,6 +38,8 @@ pub struct ProcessStat {
     pub zombie: bool,
     /// Whether it was forked and has not called `exec` since.
     pub is_fork: bool,
+    /// The number of its threads. Listing `/proc/PID/task` misses some while threads exit.
+    pub threads: u32,
 }
 
 /// The facts of a process; none if there is no such process.
@@ -52,6 +54,7 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
         parent: fields.get(1)?.parse().ok()?,
         session: fields.get(3)?.parse().ok()?,
         is_fork: fields.get(6)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
+        threads: fields.get(17)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
     })
 }

@@ -73,12 +73,8 @@ impl Running {
     pub(super) fn lives(&self) -> bool {
         // A process that was killed looks dead when its first thread is, while others still hold
         // its sockets and locks.
-        let threads = || {
-            let listed = std::fs::read_dir(format!("/proc/{}/task", self.pid));
-            listed.map_or(0, Iterator::count)
-        };
         let is_same = |stat: &ProcessStat| stat.started == self.started;
-        stat(self.pid).filter(is_same).is_some_and(|stat| !stat.zombie || threads() > 1)
+        stat(self.pid).filter(is_same).is_some_and(|stat| !stat.zombie || stat.threads > 1)
     }
 
     /// Asks it to end, and waits until it has; in the end it is killed.

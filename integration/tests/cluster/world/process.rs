@@ -24,7 +24,7 @@ impl Process {
     pub(crate) fn find(pid: i32) -> Option<Process> {
         let fields = stat(pid)?;
         let started = fields.get(19)?.parse().ok()?;
-        (fields[0] != "Z").then_some(Process { pid, started })
+        (!matches!(fields[0].as_str(), "Z" | "X")).then_some(Process { pid, started })
     }
 
     pub(crate) fn lives(self) -> bool {
@@ -100,8 +100,8 @@ impl Process {
     /// be dead while some of them still hold its files, and the port that it listens at.
     pub(crate) fn await_end(self) {
         await_true(&format!("process {} has ended", self.pid), || {
-            let threads = fs::read_dir(format!("/proc/{}/task", self.pid));
-            !self.lives() && threads.map_or(0, Iterator::count) <= 1
+            let found = yard_agent_base::process::stat(self.pid);
+            found.is_none_or(|it| it.started != self.started || (it.zombie && it.threads <= 1))
         });
     }
 
