@@ -97,14 +97,23 @@ async fn places_with_id(client: &RawClient, job: u64, blocked: u64) -> [bool; 4]
         Some(v1::constraint::What::HeldBy(held)) => held.holders.iter().any(|it| it.job_id == job),
         _ => false,
     };
-    let request = v1::WatchJobsRequest { from_index: 1, ..Default::default() };
-    let events = client.call("JobService/Watch", request.encode_to_vec()).await;
-    let events = events.expect("anyone may watch").into_iter().filter_map(|it| event(&it));
-    let events = format!("{:?}", events.collect::<Vec<_>>());
+    let events = format!("{:?}", retained_events(client).await);
     [
         node.job_ids.contains(&job) || node.shares.iter().any(|share| share.job_id == job),
         nodes.nodes.iter().any(|node| node.job_ids.contains(&job)),
         why.explanation.expect("it is explained").constraints.into_iter().any(is_holder),
         events.contains(&format!("job_id: {job},")),
     ]
+}
+
+/// All job events that the coordinator has. It may lack those from before its start.
+async fn retained_events(client: &RawClient) -> Vec<v1::Event> {
+    let from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
+    let first: v1::WatchResponse = client.get("JobService/Watch", from(1)).await;
+    let oldest = match first.what {
+        Some(v1::watch_response::What::Compacted(compacted)) => compacted.first_index,
+        _ => 1,
+    };
+    let responses = client.call("JobService/Watch", from(oldest).encode_to_vec()).await;
+    responses.expect("anyone may watch").iter().filter_map(|it| event(it)).collect()
 }
