@@ -323,7 +323,11 @@ async fn the_lead_is_handed_over_and_a_member_removed() {
     others[0].stop().await;
     let answer = leader.cluster.remove_member(remove).await.unwrap().into_inner();
     assert_eq!(answer.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
-    voters(&cluster.handle, 2).await;
+    // The follower applies the removal after the leader has replied.
+    comes("the removal", || async {
+        cluster.handle.raft().state().1.has_left(MemberId(2)).then_some(())
+    })
+    .await;
     // Its certificate is refused from now on.
     for address in [others[1].address.to_string(), cluster.address()] {
         let tls = ClientTls::new(&identity).unwrap();
