@@ -5,6 +5,7 @@ use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
+use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
 use yard_common::limits::REPAIR_HOLD_MS;
 use yard_common::state::TaskState;
@@ -147,9 +148,14 @@ fn check(state: &State, plan: &Plan, task: TaskId, left: &[(NodeId, u8)]) -> Res
             Demand::of(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
         };
         let (own, mut room) = (demand(task.job, *group), FreeResources::of(node));
+        let per_gpu = own.gpus.parts().clamp(1, GPU_PARTS.into());
         let has_room = |room: &FreeResources| {
+            // Free parts of different GPUs do not add up.
+            let gpus = node.facts.devices.iter().zip(room.parts.iter());
+            let usable =
+                gpus.filter(|(gpu, free)| own.gpus.accepts(gpu) && u64::from(**free) >= per_gpu);
             room.left(&own.amounts_on(node), own.exclusive).is_ok()
-                && room.parts.iter().copied().map(u64::from).sum::<u64>() >= own.gpus.parts()
+                && usable.count() as u64 * per_gpu >= own.gpus.parts()
         };
         let takes_its_share = |other: &&Placement| {
             let had_room = has_room(&room);
