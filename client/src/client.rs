@@ -79,11 +79,12 @@ impl Options {
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// How long a call is retried.
+    pub(crate) patience: Duration,
 }
 
 struct Shared {
     tls: Arc<ClientTls>,
-    patience: Duration,
     try_timeout: Duration,
     on_wait: fn(&str),
     members: Mutex<Members>,
@@ -122,9 +123,9 @@ impl Client {
         let (index, life) = (options.members_index, options.life);
         let members = Members { route, channels, index, learnt: None, life };
         Ok(Client {
+            patience: options.patience,
             shared: Arc::new(Shared {
                 tls: ClientTls::new(&options.identity)?,
-                patience: options.patience,
                 try_timeout: options.try_timeout,
                 on_wait: options.on_wait,
                 members: Mutex::new(members),
@@ -178,7 +179,7 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let (began, mut told) = (Instant::now(), false);
-        let until = began + self.shared.patience;
+        let until = began + self.patience;
         let mut backoff = BACKOFF;
         let mut tries = RetryState::default();
         loop {

@@ -4,6 +4,7 @@ use crate::error::{RetryDecision, judge};
 use crate::reopen::Reopen;
 use crate::{Client, ClientError};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tonic::Streaming;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::logs_response::What;
@@ -51,6 +52,13 @@ impl Logs {
     #[must_use]
     pub fn on_wait(mut self, report: fn(&str)) -> Logs {
         self.reopen.on_wait = report;
+        self
+    }
+
+    /// Fails as soon as each coordinator has been asked once.
+    #[must_use]
+    pub fn without_retries(mut self) -> Logs {
+        self.client.patience = Duration::ZERO;
         self
     }
 

@@ -93,7 +93,9 @@ impl Following {
         loop {
             let unknown = progress == Progress::Unknown;
             if unknown && (!self.follow || begun.elapsed() > UNKNOWN) {
-                return Err(DataError::not_found("there is no such attempt on this node").into());
+                let message = "the node has no logs of this attempt: it has not started, \
+                               or its logs were deleted";
+                return Err(DataError::not_found(message).into());
             }
             let last_look = !unknown && (!self.follow || progress == Progress::Over);
             let moved = self.poll_streams(progress, answers).await?;

@@ -19,6 +19,13 @@ const ALL_RANKS_MAX: u32 = 8;
 /// Ranks that one command line may name.
 const RANKS_MAX: usize = 1_024;
 
+/// Whether an unavailable log is requested again for a few seconds.
+#[derive(Clone, Copy, PartialEq)]
+enum Retries {
+    Allowed,
+    None,
+}
+
 /// Prints what ranks wrote.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
     let since_wall_ms = args.since.as_deref().map(parse_since).transpose()?.unwrap_or(0);
@@ -29,7 +36,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
     if task.is_none() {
         note_other_tasks(session, chosen.job).await?;
     }
-    logs_of_task(session, args, chosen.job, task, since_wall_ms).await.map(|_| 0)
+    logs_of_task(session, args, chosen.job, task, since_wall_ms, Retries::Allowed).await.map(|_| 0)
 }
 
 /// Prints several tasks one after the other, each after a line on standard error that names it.
@@ -39,22 +46,33 @@ async fn logs_of_tasks(
     chosen: &SelectedJob,
     since_wall_ms: u64,
 ) -> Result<u8, Failure> {
-    let (job, mut code) = (chosen.job, 0);
+    let (job, mut code, mut failed, mut retries) = (chosen.job, 0, 0, Retries::Allowed);
     for Task { index, attempt, .. } in selected(session, chosen).await? {
         say(&format!("==> {job}[{index}] <=="));
         if attempt == 0 && !args.follow {
             say("note: this task has not run");
             continue;
         }
-        match logs_of_task(session, args, job, Some(index), since_wall_ms).await {
+        match logs_of_task(session, args, job, Some(index), since_wall_ms, retries).await {
             Ok(true) => {}
             Ok(false) => break,
-            Err(failure) if failure.exit == exit::UNREACHABLE => return Err(failure),
             Err(failure) => {
+                if failure.exit == exit::UNREACHABLE {
+                    // If the coordinators respond, only a node is down. It may have run thousands
+                    // of these tasks, so the command must not wait for each.
+                    session.client.job(v1::GetJobRequest { job_id: job }).await?;
+                    if !args.follow {
+                        retries = Retries::None;
+                    }
+                }
+                failed += 1;
                 say(failure.render().trim_end());
                 code = failure.exit;
             }
         }
+    }
+    if failed > 0 {
+        say(&format!("error: cannot read the logs of {failed} of the selected tasks"));
     }
     Ok(code)
 }
@@ -66,6 +84,7 @@ async fn logs_of_task(
     job: u64,
     task: Option<u32>,
     mut since_wall_ms: u64,
+    retries: Retries,
 ) -> Result<bool, Failure> {
     if args.tail == Some(0) {
         // No line of what is there; the request's 0 means all of them.
@@ -112,7 +131,7 @@ async fn logs_of_task(
             prepare: args.prepare,
             ..v1::LogsRequest::default()
         };
-        let shown = show(session, &mut printer, request).await;
+        let shown = show(session, &mut printer, request, retries).await;
         // What came before something went wrong is told before that is.
         printer.end();
         printer.flush().await?;
@@ -156,10 +175,14 @@ async fn show(
     session: &Session,
     printer: &mut Printer,
     request: v1::LogsRequest,
+    retries: Retries,
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
     let reader = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
     let mut logs = session.client.logs(request).on_wait(on_stream_wait);
+    if retries == Retries::None {
+        logs = logs.without_retries();
+    }
     while let Some(item) = logs.next().await? {
         if let LogItem::Head(head) = &item {
             attempt = head.attempt;

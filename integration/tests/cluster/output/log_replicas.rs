@@ -18,6 +18,25 @@ fn await_copy(member: &Path, job: u64, end: &[u8]) {
 }
 
 #[test]
+fn a_range_of_tasks_continues_after_logs_that_were_lost_with_their_node() {
+    let cluster = Cluster::start_with_short_lease(1);
+    let job = cluster.submit(&["--array", "0-3", "--", "sh", "-c", "echo task$YARD_TASK_INDEX"]);
+    assert_eq!(cluster.wait(job), 0);
+    let replica = |task| cluster.dev(&format!("coordinator/copies/{job}.{task}.1.0.out"));
+    await_true("all replicas record their final size", || {
+        (0..4).all(|task| std::fs::read(replica(task)).is_ok_and(|it| it.get(64) == Some(&6)))
+    });
+    cluster.kill("n1");
+    await_true("it is lost", || cluster.json(&["node", "show", "n1"])["state"] == "Lost");
+    for task in [0, 2] {
+        std::fs::remove_file(replica(task)).expect("it exists");
+    }
+    let shown = cluster.yard(&["logs", &format!("{job}[0-3]")]).exits(69);
+    assert_eq!(shown.out, "task1\ntask3\n");
+    shown.says(&["node n1 is lost", "cannot read the logs of 2 of the selected tasks"]);
+}
+
+#[test]
 fn the_last_lines_outlive_their_machine() {
     let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "moved");
