@@ -402,8 +402,7 @@ fn the_drill_of_the_documentation_works() {
     let home = Home::new();
     let drill = home.path("drill").display().to_string();
     let script = commands(&page, "## Practice a restore").replace("/tmp/drill", &drill);
-    let typed = script.replace("yard coordinator restore", "yard coordinator restore --yes");
-    assert_ne!(typed, script, "the drill restores");
+    assert!(script.contains("yard coordinator restore"), "the drill restores");
     let folder = home.path("");
     let programs = program().parent().expect("a program lies in a folder").display().to_string();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap_or_default());
@@ -414,7 +413,7 @@ fn the_drill_of_the_documentation_works() {
         command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDRESS");
         command.output().expect("bash can be started")
     };
-    let ran = bash(&typed);
+    let ran = bash(&script);
     let said = String::from_utf8_lossy(&ran.stdout).into_owned();
     let told = String::from_utf8_lossy(&ran.stderr).into_owned();
     bash("yard dev reset --yes");
