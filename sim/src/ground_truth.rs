@@ -90,8 +90,8 @@ pub struct GroundTruth {
     pub lost_way_us: BTreeMap<(usize, usize), Us>,
     /// The members that answered the last renewal of a machine, by the time at which it was sent.
     answers: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
-    /// Machines that have renewed with most of several members.
-    pub know_several: BTreeSet<usize>,
+    /// When each machine first renewed its lease with a majority of several members.
+    pub replicated_since_us: BTreeMap<usize, Us>,
     /// What harmed machines, by machine.
     pub harms: BTreeMap<usize, Vec<MachineFault>>,
     /// Moments at which something broke, by machine; what hits all is under each.
@@ -119,7 +119,7 @@ impl GroundTruth {
             unheard_us: BTreeMap::new(),
             lost_way_us: BTreeMap::new(),
             answers: BTreeMap::new(),
-            know_several: BTreeSet::new(),
+            replicated_since_us: BTreeMap::new(),
             harms: BTreeMap::new(),
             broke_us: BTreeMap::new(),
         }
@@ -236,7 +236,7 @@ impl GroundTruth {
         }
         by.insert(ack.member);
         if !ack.membership.is_alone() && ack.membership.is_majority(|id| by.contains(&id)) {
-            self.know_several.insert(machine);
+            self.replicated_since_us.entry(machine).or_insert(self.now_us);
         }
     }
 

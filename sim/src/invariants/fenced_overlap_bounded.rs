@@ -1,7 +1,7 @@
 //! Of a `fenced` job an older attempt may run on beside a newer one, cut off, for no longer than
 //! its self-kill allows: 60 s after its last renewal, and the time that a kill takes (P2). A
-//! machine that was cut off before it renewed with more than one member has the hour that it was
-//! told.
+//! machine that was cut off before it renewed with more than one member keeps the one-hour limit
+//! of a single coordinator until it does.
 
 use super::{Invariant, Seen};
 use crate::clock::{MS, SECOND};
@@ -31,8 +31,9 @@ impl Invariant for FencedOverlapBounded {
         let newer = |other: &&Run| other.attempt > run.attempt;
         let first = truth.runs_of(run.job, run.task).find(newer);
         let overlap_us = first.map_or(0, |other| truth.now_us.saturating_sub(other.from_us));
-        let knows_several = truth.know_several.contains(&run.machine);
-        if overlap_us > if knows_several { OVERLAP_US_MAX } else { ALONE_US_MAX } {
+        let since_us = truth.replicated_since_us.get(&run.machine);
+        let replicated_us = since_us.map_or(0, |since_us| truth.now_us - since_us);
+        if overlap_us > ALONE_US_MAX || overlap_us.min(replicated_us) > OVERLAP_US_MAX {
             return Err(format!(
                 "{}[{}]#{} ran on for {} ms beside its successor",
                 run.job,

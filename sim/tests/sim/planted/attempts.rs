@@ -195,10 +195,11 @@ fn two_attempts_of_a_fenced_job() {
     assert_eq!(two_attempts_of(IsolationClass::Fenced), None);
 }
 
-/// The older of two attempts ends so long after the newer one began.
-fn an_overlap_of(seconds: u64) -> Found {
+/// The older of two attempts ends so long after the newer one began. Its machine first renewed
+/// with several coordinators at `replicated_at` seconds.
+fn an_overlap_of(seconds: u64, replicated_at: u64) -> Found {
     let mut shown = Shown::of(truth(IsolationClass::Fenced));
-    shown.truth.know_several.insert(0);
+    shown.truth.replicated_since_us.insert(0, replicated_at * SECOND);
     shown.truth.start(run(0, 1, 1));
     shown.truth.start(run(1, 2, 2));
     shown.truth.now_us = seconds * SECOND;
@@ -208,10 +209,17 @@ fn an_overlap_of(seconds: u64) -> Found {
 }
 
 fn an_attempt_that_outlives_its_deadline() -> Found {
-    an_overlap_of(61)
+    an_overlap_of(61, 0)
 }
 
 #[test]
 fn an_attempt_that_ends_at_its_deadline() {
-    assert_eq!(an_overlap_of(60), None);
+    assert_eq!(an_overlap_of(60, 0), None);
+}
+
+#[test]
+fn a_node_cut_off_from_a_single_coordinator_has_an_hour_until_it_reconnects() {
+    assert_eq!(an_overlap_of(72, 71), None);
+    assert_eq!(an_overlap_of(132, 71), Some("fenced_overlap_bounded"));
+    assert_eq!(an_overlap_of(3_700, 3_699), Some("fenced_overlap_bounded"));
 }
