@@ -5,6 +5,7 @@ use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId};
 use yard_common::state::{NodeState, TaskState};
@@ -12,12 +13,33 @@ use yard_core::feature;
 use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Job, Node, State};
 
-/// A machine, whether it takes tasks and is in use, and what it has: when that changes, so may what
-/// is kept.
-type Standing = (NodeId, bool, bool, u64, usize);
+/// What decides whether the scheduler holds a node. Holds may move when any of it changes.
+#[derive(Debug, PartialEq, Eq)]
+struct NodeStatus {
+    id: NodeId,
+    takes_work: bool,
+    is_in_use: bool,
+    amounts: Amounts,
+    healthy_gpus: usize,
+    /// Processes that survived the node's loss may never exit, so holds prefer any other node.
+    shares_in_doubt: usize,
+}
+
+impl NodeStatus {
+    fn of(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
+        NodeStatus {
+            id,
+            takes_work: node.takes_work(now_ms),
+            is_in_use: is_in_use(node),
+            amounts: node.facts.amounts,
+            healthy_gpus: node.healthy().count(),
+            shares_in_doubt: node.leftovers.iter().filter(|(_, share)| share.in_doubt).count(),
+        }
+    }
+}
 
 /// Who is first in line, how many of its tasks wait, and the machines.
-type Line = (JobId, u32, Vec<Standing>);
+type Line = (JobId, u32, Vec<NodeStatus>);
 
 /// Who is first, and the next allocation when it became that.
 #[derive(Debug, Default)]
@@ -62,11 +84,8 @@ impl Invariant for FirstNotOvertaken {
             self.first = None;
             return Ok(());
         }
-        let standing = |(id, node): (NodeId, &Node)| {
-            let (cpus, healthy) = (node.facts.amounts.cpu_milli, node.healthy().count());
-            (id, node.takes_work(*now_ms), is_in_use(node), cpus, healthy)
-        };
-        let line = (id, queued(job), state.nodes.iter().map(standing).collect());
+        let nodes = state.nodes.iter().map(|(id, node)| NodeStatus::of(id, node, *now_ms));
+        let line = (id, queued(job), nodes.collect());
         let next = state.allocations.next_id();
         let since = match &self.first {
             Some((before, since)) if *before == line => *since,

@@ -5,6 +5,7 @@ use super::*;
 use yard_common::Bytes;
 use yard_common::gpu::{DeviceSet, GpuGrant};
 use yard_core::agent::AssignmentId;
+use yard_core::state::{Leftover, Node};
 use yard_scheduler::Planned;
 use yard_sim::ground_truth::Run;
 
@@ -51,8 +52,27 @@ fn a_start_within_a_limit_that_was_set_since() {
     assert_eq!(after_a_limit(true), None);
 }
 
-/// A gang that needs all of both machines waits, and one of them gets other work.
 fn a_gang_that_loses_its_nodes() -> Found {
+    a_gang_is_overtaken(|_| ())
+}
+
+#[test]
+fn a_hold_may_move_when_a_node_gains_disk_or_reaps_a_share_in_doubt() {
+    assert_eq!(a_gang_is_overtaken(|node| node.facts.make_mut().amounts.disk_bytes = 0), None);
+    let id = AssignmentId { allocation: AllocationId(99), group: 0 };
+    let share = Leftover {
+        amounts: Default::default(),
+        gpus: GpuGrant::default(),
+        in_doubt: true,
+        job: JobId(0),
+        chain: Default::default(),
+    };
+    assert_eq!(a_gang_is_overtaken(|node| _ = node.leftovers.insert(id, share)), None);
+}
+
+/// A gang that needs all of both machines waits, and one of them gets other work. `at_first`
+/// changes that machine in the round before.
+fn a_gang_is_overtaken(at_first: impl FnOnce(&mut Node)) -> Found {
     let mut lab = Lab::new();
     let whole = |plan: &mut JobPlan| plan.shape.exclusive = true;
     lab.submit(1, |_| ());
@@ -64,9 +84,10 @@ fn a_gang_that_loses_its_nodes() -> Found {
         let planned = Planned { plan, complete: false, ..Default::default() };
         shown.see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
-    assert_eq!(see(&lab.state), None);
+    let (node, mut before) = (NodeId(1), lab.state.clone());
+    at_first(before.nodes.get_mut(node).expect("the lab has two nodes"));
+    assert_eq!(see(&before), None);
     let job = lab.submit(1, |_| ());
-    let node = NodeId(1);
     let free = lab.state.nodes[node].free_devices().positions().take(1).collect();
     let shares = vec![ShareChoice { node, group: 0, gpus: GpuGrant::whole(free) }];
     let placement = Placement { job, tasks: vec![TaskRange::one(0)], shares };
