@@ -77,6 +77,16 @@ impl Running {
         stat(self.pid).filter(is_same).is_some_and(|stat| !stat.zombie || stat.threads > 1)
     }
 
+    /// Whether it has received `SIGKILL`, which stays pending until the process is reaped.
+    pub(super) fn is_killed(&self) -> bool {
+        let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else {
+            return true;
+        };
+        let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+        let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        mask.is_some_and(|mask| mask & (1 << (Signal::KILL.as_raw() - 1)) != 0)
+    }
+
     /// Asks it to end, and waits until it has; in the end it is killed.
     pub(super) async fn stop(&self, patience: Duration) -> Result<(), Failure> {
         self.signal(Signal::TERM)?;
@@ -120,6 +130,18 @@ impl Running {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_process_counts_as_killed_from_the_signal_until_it_is_gone() {
+        let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
+        let pid = child.id().unwrap() as i32;
+        let running = Running { pid, started: stat(pid).unwrap().started };
+        assert!(!running.is_killed());
+        running.signal(Signal::KILL).unwrap();
+        assert!(running.is_killed());
+        assert!(running.ends_within(Duration::from_secs(30)).await);
+        assert!(running.is_killed());
+    }
 
     #[test]
     fn a_number_alone_is_no_process() {

@@ -63,6 +63,11 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     if !layout.exists() {
         make(layout, &folder).await?;
     }
+    // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
+    let running = super::parts(layout).into_iter().filter_map(|(_, running)| running);
+    for killed in running.filter(process::Running::is_killed) {
+        killed.stop(PATIENCE).await?;
+    }
     for part in layout.coordinators() {
         start_part(layout, &part, &["coordinator", "run"])?;
     }
