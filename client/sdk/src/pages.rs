@@ -8,7 +8,7 @@ use yard_proto::v1;
 /// Rows of one page.
 const PAGE_SIZE: u32 = 1_000;
 /// Rows of one list.
-const ROWS_MAX: usize = 200_000;
+pub(crate) const ROWS_MAX: usize = 200_000;
 
 /// The rows of a list.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
-use crate::pages::{Rows, all_pages};
+use crate::pages::{ROWS_MAX, Rows, all_pages};
 use crate::select::SelectedJob;
 use std::collections::BTreeMap;
 use yard_proto::v1;
@@ -41,10 +41,18 @@ pub async fn selected(cluster: &Cluster, chosen: &SelectedJob) -> Result<Vec<Tas
     };
     let mut tasks: Vec<Task> = tasks.filter(is_named).collect();
     tasks.sort_by_key(|task| task.index);
-    match tasks.is_empty() {
-        true => Err(Error::new(ErrorKind::NotFound, format!("there is no task {chosen}"), "")),
-        false => Ok(tasks),
+    if tasks.is_empty() {
+        return Err(Error::new(ErrorKind::NotFound, format!("there is no task {chosen}"), ""));
     }
+    let mut named = chosen.tasks.iter().flat_map(|range| range.indices());
+    let missing = named.find(|index| tasks.binary_search_by_key(index, |task| task.index).is_err());
+    // A truncated list has its own note.
+    if let Some(index) = missing.filter(|_| runs.len() < ROWS_MAX) {
+        let (job, count) = (chosen.job, tasks.len());
+        cluster
+            .note(format!("job {job} has no task {index}; {chosen} selects {count} of its tasks"));
+    }
+    Ok(tasks)
 }
 
 /// The nodes of the attempts of these tasks, by task and attempt: in rank order, each once.
