@@ -15,6 +15,7 @@
 //! - `decode`: text of files as editors and spreadsheets save them
 //! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, which generates their reference page
+//! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `limits`: every bound of the system, with relations between them checked by the compiler
 //! - `code`: error codes; each has a page in `docs/errors`
 //!
@@ -32,6 +33,7 @@ pub mod decode;
 pub mod egress;
 pub mod environment;
 pub mod gpu;
+pub mod heartbeat;
 pub mod id;
 pub mod image;
 pub mod limits;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
+use yard_common::heartbeat::INTERVAL_MS_MIN;
 use yard_common::id::MemberId;
-use yard_lease::heartbeat::INTERVAL_MS_MIN;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect};
 

@@ -3,8 +3,9 @@
 
 use crate::loss_vote::SUSPECT_MS;
 use crate::outvoting::Outvoting;
-use crate::{LossVote, Outcome, heartbeat, is_suspect};
+use crate::{LossVote, Outcome, is_suspect};
 use std::collections::{BTreeMap, BTreeSet};
+use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
 use yard_core::command::{Cluster, NodeCommand};
@@ -16,6 +17,7 @@ use yard_core::state::{Node, State};
 
 /// How long an agent's word about its lease counts, in milliseconds.
 pub const HELD_MS: u64 = 5_000;
+const _: () = assert!(heartbeat::INTERVAL_MS_MAX < HELD_MS);
 
 /// How long a member may go without an answer before its last word about nodes is no longer
 /// believed, in milliseconds. A leader asks several times within it.

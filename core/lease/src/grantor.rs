@@ -1,8 +1,8 @@
 //! The lease grantor of a member: which renewals it answers, and which leases it may promise away.
 
-use crate::heartbeat;
 use crate::loss_vote::SUSPECT_MS;
 use std::collections::BTreeMap;
+use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_core::lease::membership::{Membership, MembershipId};
 use yard_core::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
@@ -353,5 +353,43 @@ impl Seen {
     /// Since when nothing has come of the node, as far as a member knows that started then.
     fn quiet_from_ms(&self, started_ms: u64) -> u64 {
         self.heard_ms.unwrap_or(started_ms).max(self.awake_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_common::id::LogIndex;
+    use yard_core::lease::MembershipId;
+
+    #[test]
+    fn a_longer_interval_delays_suspicion_but_not_the_end_of_the_lease() {
+        let (node, lease, member) = (NodeId(1), LeaseId(1), MemberId(1));
+        for (announced_ms, suspect_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)] {
+            let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
+            let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
+            grantor.lease_applied(node, lease);
+            let renewal = Renewal { node, lease, sent_ms: 0, lease_ms: 3_000 };
+            grantor.on_renewal(&renewal, 0).unwrap();
+            grantor.on_interval(node, announced_ms);
+            assert_eq!(grantor.silent_ms(node, suspect_ms), SUSPECT_MS);
+            let end_ms = LeaseTimes::DEFAULT.promise_wait_ms();
+            assert!(matches!(grantor.ask(node, lease, end_ms), Judgement::Heard { .. }));
+            assert!(matches!(grantor.ask(node, lease, end_ms + 1), Judgement::Persist(_)));
+        }
+    }
+
+    #[test]
+    fn a_node_that_joins_has_a_lease_duration_for_its_first_heartbeat() {
+        let (node, lease, member) = (NodeId(1), LeaseId(1), MemberId(1));
+        let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
+        let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
+        grantor.lives(60_000);
+        grantor.lease_applied(node, lease);
+        assert!(matches!(
+            grantor.ask(node, lease, 63_000),
+            Judgement::Heard { silent_ms: 3_000, .. }
+        ));
+        assert!(matches!(grantor.ask(node, lease, 63_001), Judgement::Persist(_)));
     }
 }

@@ -7,7 +7,6 @@
 
 pub mod failure_detector;
 pub mod grantor;
-pub mod heartbeat;
 pub mod holder;
 pub mod loss_vote;
 mod outvoting;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use yard_client::Client;
+use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS;
-use yard_lease::heartbeat;
 use yard_proto::v1;
 
 /// Each agent needs three file descriptors.
@@ -62,7 +62,7 @@ impl Fleet {
     async fn start(nodes: usize) -> Fleet {
         let lease_ms =
             std::env::var("YARD_FLEET_LEASE_MS").ok().map(|ms| ms.parse().expect("milliseconds"));
-        let lease_ms = lease_ms.unwrap_or(LEASE_MS.max(4 * heartbeat::proposed_ms(nodes)));
+        let lease_ms = lease_ms.or(heartbeat::recommended_lease_ms(nodes)).unwrap_or(LEASE_MS);
         println!("lease {lease_ms} ms");
         let world = World::start_with(1, 3);
         world.yard(&["dev", "stop"]);

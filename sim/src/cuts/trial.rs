@@ -9,11 +9,11 @@ use crate::invariants::Violation;
 use crate::message::Party;
 use crate::rng::Rng;
 use std::collections::{BTreeMap, VecDeque};
+use yard_common::heartbeat;
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::job::{Isolation, IsolationClass};
 use yard_core::lease::{Ack, LeaseTimes, Poll, Question, Receipt, Renewal, Terms};
-use yard_lease::heartbeat;
 
 const STEP_US: Us = 250 * MS;
 /// How long a trial goes on after its last fault.

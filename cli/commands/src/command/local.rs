@@ -185,6 +185,9 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     findings.extend(of_health(&nodes));
     findings.extend(of_detours(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
+    if let Ok(pools) = super::pools::all(&leader).await {
+        view::doctor::lease_notes(&pools).iter().for_each(|note| say(note));
+    }
     // Coordinators of earlier versions do not have this call.
     if let Ok(machines) = super::scale::list(&leader, "", false).await {
         let kept = machines.rows.iter().filter_map(view::vm::kept);

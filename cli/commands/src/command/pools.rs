@@ -7,12 +7,12 @@ use crate::output::say;
 use crate::session::{Session, all_pages};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_client::Client;
 use yard_present::output::Format;
 use yard_present::text;
 use yard_present::view::access::DEFAULT_WORKSPACE;
 use yard_present::view::{self, managed_pool};
 use yard_proto::v1;
-use yard_sdk::pages::Rows;
 
 /// How long to wait for a connected provider to describe the shapes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,16 +23,20 @@ const IMAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two requests for the description.
 const DESCRIBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// All pools of the cluster.
+pub(super) async fn all(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
+    let pools = all_pages(|page| async move {
+        let answer = client.pools(v1::ListPoolsRequest { page: Some(page) }).await?;
+        Ok((answer.pools, answer.page))
+    });
+    Ok(pools.await?.rows)
+}
+
 /// Runs a subcommand of `yard pool`.
 pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8, Failure> {
     match command {
         PoolCommand::Ls => {
-            let Rows { rows: pools, .. } = all_pages(|page| async move {
-                let request = v1::ListPoolsRequest { page: Some(page) };
-                let answer = session.client.pools(request).await?;
-                Ok((answer.pools, answer.page))
-            })
-            .await?;
+            let pools = all(&session.client).await?;
             session.list(&view::admin::pools(&pools))?;
             pools.iter().for_each(warn_of_images);
         }

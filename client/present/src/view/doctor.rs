@@ -4,6 +4,8 @@ use crate::output::{Format, Listing, Row, column};
 use crate::text;
 use serde_json::json;
 use std::collections::BTreeMap;
+use yard_common::heartbeat;
+use yard_common::limits::LEASE_MS;
 use yard_proto::v1;
 
 /// Difference of clocks from which on it is told, in milliseconds.
@@ -99,6 +101,28 @@ pub fn of_cluster(status: &v1::StatusResponse, now: u64) -> Vec<Finding> {
         findings.push(finding("no node is up, so no job can start", "start the agents"));
     }
     findings
+}
+
+/// Notes about pools whose lease is short for the size of the cluster. They are not findings: with
+/// enough CPU on the coordinators, a short lease is a valid way to detect failures sooner.
+pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
+    let nodes = pools.iter().map(|pool| pool.nodes as usize).sum();
+    let Some(recommended_ms) = heartbeat::recommended_lease_ms(nodes) else { return Vec::new() };
+    let note = |pool: &v1::Pool| {
+        let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
+        let lease_ms = configured_ms.filter(|ms| *ms > 0).unwrap_or(LEASE_MS);
+        let (name, recommended) = (&pool.name, text::duration(recommended_ms));
+        (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
+            format!(
+                "note: pool {name} has a lease of {}, which is short for a cluster of {nodes} \
+                 nodes; busy coordinators may mark healthy nodes Lost. Set longest_lease_ms to at \
+                 least {recommended_ms} on every coordinator, restart them in turn, and run: yard \
+                 pool set {name} --lease {recommended}",
+                text::duration(lease_ms)
+            )
+        })
+    };
+    pools.iter().filter_map(note).take(FINDINGS_MAX).collect()
 }
 
 /// How a copy of a machine becomes a node of its own.
@@ -242,6 +266,21 @@ mod tests {
         let cordon = v1::Cordon { reason: "a and b".into(), machines, ..v1::Cordon::default() };
         let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..node }])[0].fix;
         assert!(fix.starts_with("on the copy") && fix.ends_with("yard node undrain n2"), "{fix}");
+    }
+
+    #[test]
+    fn a_large_cluster_gets_a_note_for_each_used_pool_with_a_short_lease() {
+        let pool = |name: &str, nodes, lease_ms| v1::Pool {
+            name: name.into(),
+            nodes,
+            settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        assert!(lease_notes(&[pool("small", 1_000, 1_000)]).is_empty());
+        let notes = lease_notes(&[pool("a", 900, 0), pool("b", 900, 8_000), pool("empty", 0, 0)]);
+        let [note] = notes.as_slice() else { panic!("{notes:?}") };
+        assert!(note.contains("lease of 3s, which is short for a cluster of 1800 nodes"), "{note}");
+        assert!(note.ends_with("yard pool set a --lease 8s"), "{note}");
     }
 
     #[test]
