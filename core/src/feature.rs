@@ -49,6 +49,7 @@ levels! {
     14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
     15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",
     16 SHARING "0.9.0" "Queue policies, preemption, fair share, reservations and `any_of`.",
+    17 TASK_DEADLINES "0.10.0" "Recalling queued array tasks keeps the current task's deadline.",
 }
 
 /// The highest feature level that this version supports.

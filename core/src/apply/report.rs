@@ -190,7 +190,9 @@ impl State {
             for exit in exits {
                 self.chain_exited(context, id, exit);
             }
-            self.end_if_chain_is_over(context, id);
+            if !self.end_if_chain_is_over(context, id) {
+                self.set_time_limit(context.now_ms, id);
+            }
             return;
         }
         let Some(exit) = exits.first() else { return };
@@ -284,13 +286,13 @@ impl State {
         self.conclude(context, job, part, exit.link.attempt, cause, id);
     }
 
-    /// Ends a chain of which no task is left, or starts the clock of the next task.
-    fn end_if_chain_is_over(&mut self, context: &mut Context, id: AllocationId) {
+    /// Ends a chain of which no task is left. Returns whether it did.
+    fn end_if_chain_is_over(&mut self, context: &mut Context, id: AllocationId) -> bool {
         let allocation = &self.allocations[id];
         if allocation.ended == allocation.len {
             self.step_share(id, 0, AssignmentState::Exited);
             self.end_allocation(context, id);
-            return;
+            return true;
         }
         if let Some(cause) = allocation.cause {
             // The task that was to be stopped is gone; what was told to stop is the next one, if
@@ -306,7 +308,7 @@ impl State {
                 self.move_tasks(context, job, task, running, Phase::Stopping(id), None);
             }
         }
-        self.set_time_limit(context.now_ms, id);
+        false
     }
 
     /// Tasks never started and never will.
@@ -350,7 +352,11 @@ impl State {
         let allocation = &mut self.allocations[id];
         allocation.len = keep;
         allocation.keep = allocation.keep.min(keep);
-        self.end_if_chain_is_over(context, id);
+        let is_over = self.end_if_chain_is_over(context, id);
+        // Earlier levels restart the time limit here, even in place of the deadline for preparing.
+        if !is_over && self.feature_level < feature::TASK_DEADLINES {
+            self.set_time_limit(context.now_ms, id);
+        }
     }
 
     /// No process of a share is left.

@@ -70,6 +70,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::SEARCH, 45),
     (feature::PORTAL, 46),
     (feature::SHARING, 47),
+    (feature::TASK_DEADLINES, 47),
 ];
 
 /// How the state is hashed at a feature level.

@@ -4,13 +4,13 @@ use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::{GpuCount, GpuGrant};
-use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskRange};
+use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::limits::AHEAD_MS;
 use yard_common::state::TaskState;
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::IsolationClass;
+use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::state::TaskStatus;
 
 const SIX: TaskRange = TaskRange { first: 0, len: 6 };
@@ -318,6 +318,42 @@ fn the_time_limit_of_a_task_does_not_end_the_next_of_its_chain() {
         lab.wait(400);
         let ended = ended.or(Some(ExitCause::TimedOut));
         assert_eq!(lab.state.allocations[allocation].cause, ended);
+    }
+}
+
+/// Why the first task of a chain is stopped within `wait_ms` after the others were recalled.
+fn stop_after_recall(
+    level: FeatureLevel,
+    time_limit_ms: Option<u64>,
+    is_started: bool,
+    wait_ms: u64,
+) -> Option<ExitCause> {
+    let mut lab = Lab::at_level(level);
+    let node = lab.join("a", 4, &[]);
+    let job = lab.submit(JobPlan { time_limit_ms, ..array(6) });
+    let allocation = lab.place(job, SIX, &[node]);
+    if is_started {
+        lab.start(node, allocation, 1);
+    }
+    lab.wait(AHEAD_MS);
+    cut(&mut lab, node, allocation, 1);
+    lab.wait(wait_ms);
+    lab.state.allocations[allocation].cause
+}
+
+#[test]
+fn a_recall_keeps_the_deadline_of_the_current_task() {
+    let barrier = Some(ExitCause::PrepareFailed(PrepareStep::Barrier));
+    let limit_ms = Some(AHEAD_MS + 500);
+    let cases = [
+        ("preparing outlasts the time limit", limit_ms, false, 60_000, [barrier, None]),
+        ("preparing hangs", None, false, 3_600_000, [None, barrier]),
+        ("the task reaches its limit", limit_ms, true, 600, [None, Some(ExitCause::TimedOut)]),
+    ];
+    for (case, limit_ms, is_started, wait_ms, expected) in cases {
+        let levels = [feature::SHARING, feature::TASK_DEADLINES];
+        let causes = levels.map(|level| stop_after_recall(level, limit_ms, is_started, wait_ms));
+        assert_eq!(causes, expected, "{case}");
     }
 }
 

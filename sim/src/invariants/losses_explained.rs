@@ -10,6 +10,7 @@ use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_core::event::Event;
+use yard_core::feature;
 
 /// Silence that a lease outlives.
 const SHORT_US: Us = 1_500 * 1_000;
@@ -70,6 +71,15 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
+                // Below this level, a recall applies an array task's time limit to its preparation.
+                Event::AttemptEnded {
+                    job,
+                    cause: ExitCause::PrepareFailed(PrepareStep::Barrier),
+                    ..
+                } if step.state.feature_level < feature::TASK_DEADLINES
+                    && step.state.jobs.get(*job).is_some_and(|job| {
+                        job.plan.array.is_some() && job.plan.time_limit_ms.is_some()
+                    }) => {}
                 Event::AttemptEnded { job, tasks, attempt, cause, allocation }
                     if cause.fault() == Fault::Infra =>
                 {
