@@ -96,11 +96,18 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
         let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
         Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
+    let bad_tasks = || {
+        let fix = format!(
+            "write tasks as 812[3] or 812[0,3-7], with at most {SPEC_ENTRIES_MAX} ascending ranges \
+             and indices below {ARRAY_TASKS_MAX}"
+        );
+        Error::invalid(format!("invalid job reference {text:?}"), fix)
+    };
     let (text, is_best) = strip_best(text);
     let (head, tasks) = match text.split_once('[').filter(|_| !is_best) {
         Some((head, rest)) => {
             let list = rest.strip_suffix(']').ok_or_else(bad)?;
-            (head, ranges(list).ok_or_else(bad)?)
+            (head, ranges(list).ok_or_else(bad_tasks)?)
         }
         None => (text, Vec::new()),
     };
@@ -278,6 +285,12 @@ mod tests {
             }
             Err(error) => format!("{:?} {}", error.kind, error.message),
         }
+    }
+
+    #[test]
+    fn an_index_beyond_the_limit_is_rejected_with_that_limit() {
+        let error = format!("{:?}", parse("train[3-4000000000]").unwrap_err());
+        assert!(error.contains(&format!("indices below {ARRAY_TASKS_MAX}")), "{error}");
     }
 
     #[test]

@@ -48,9 +48,11 @@ pub async fn selected(cluster: &Cluster, chosen: &SelectedJob) -> Result<Vec<Tas
     let missing = named.find(|index| tasks.binary_search_by_key(index, |task| task.index).is_err());
     // A truncated list has its own note.
     if let Some(index) = missing.filter(|_| runs.len() < ROWS_MAX) {
-        let (job, count) = (chosen.job, tasks.len());
-        cluster
-            .note(format!("job {job} has no task {index}; {chosen} selects {count} of its tasks"));
+        let count = tasks.len();
+        cluster.note(format!(
+            "{chosen} includes indices that the job does not have, such as {index}; it selects \
+             {count} of its tasks"
+        ));
     }
     Ok(tasks)
 }

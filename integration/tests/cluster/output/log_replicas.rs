@@ -34,7 +34,7 @@ fn a_range_of_tasks_continues_after_logs_that_were_lost_with_their_node() {
     let shown = cluster.yard(&["logs", &format!("{job}[0-5]")]).exits(69);
     assert_eq!(shown.out, "task1\ntask3\n");
     shown.says(&["node n1 is lost", "cannot read the logs of 2 of the selected tasks"]);
-    shown.says(&["has no task 4", "[0-5] selects 4 of its tasks"]);
+    shown.says(&["does not have, such as 4", "selects 4 of its tasks"]);
 }
 
 #[test]
