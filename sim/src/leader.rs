@@ -427,7 +427,11 @@ impl World {
             return self.send(Party::Member(at), Party::Machine(machine), goodbye);
         };
         let rebooted = record.facts.boot != hello.inventory.boot;
-        let changed = *record.facts != *hello.inventory;
+        // A coordinator commits a reboot after the stream's second message. Here, that round trip
+        // takes no time, and only requires that the agent still has the stream.
+        let agent = self.machines[machine].agent.as_ref();
+        let is_confirmed = agent.is_some_and(|agent| agent.connection().0 == stream);
+        let changed = *record.facts != *hello.inventory && (is_confirmed || !rebooted);
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
             generation: record.generation,

@@ -68,6 +68,7 @@ pub(crate) fn control(
         inbound,
         out: VecDeque::new(),
         agent: None,
+        is_confirmed: false,
         said: None,
         reads_packed_gang: false,
         level: feature::INITIAL,
@@ -140,6 +141,8 @@ struct Session {
     out: VecDeque<CoordinatorMessage>,
     /// The boot that the agent speaks for; none before its hello.
     agent: Option<BootId>,
+    /// Whether the agent has sent more than its first hello, which it does only on an open stream.
+    is_confirmed: bool,
     /// What the agent says its machine has.
     said: Option<Inventory>,
     reads_packed_gang: bool,
@@ -254,7 +257,24 @@ impl Session {
         self.out.push_back(message(what));
     }
 
+    /// Commits a reboot that the first hello announced, ahead of the reports that follow it.
+    async fn confirm(&mut self) -> Result<(), End> {
+        self.is_confirmed = true;
+        let (_, state) = self.member.raft.state();
+        let node = state.nodes.get(self.node).ok_or("this node was removed")?;
+        if self.agent != Some(node.facts.boot) {
+            self.tell_facts(&state, node);
+            while let Some(updating) = self.updating.take() {
+                self.on_updated(updating.await)?;
+            }
+        }
+        Ok(())
+    }
+
     async fn on_message(&mut self, message: AgentMessage) -> Result<(), End> {
+        if self.agent.is_some() && !self.is_confirmed {
+            self.confirm().await?;
+        }
         match message.what {
             Some(Said::Hello(hello)) => self.on_hello(&hello).await,
             Some(Said::Reports(reports)) => {
@@ -380,6 +400,11 @@ impl Session {
     /// Has what the agent said written down, as far as all members know it.
     fn tell_facts(&mut self, state: &State, node: &Node) {
         self.level = state.feature_level;
+        // A reboot ends all attempts of the node, and a first hello may be the delayed message of
+        // an agent that has since been replaced.
+        if !self.is_confirmed && self.agent != Some(node.facts.boot) {
+            return;
+        }
         let said = self.said.clone().map(|said| said.at_level(self.level));
         if let Some(said) = said.filter(|said| *node.facts != *said) {
             self.wanted = Some(said);

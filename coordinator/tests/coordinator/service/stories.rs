@@ -195,12 +195,32 @@ async fn a_machine_that_booted_anew_gets_no_set_from_before() {
     agent.inventory.boot = BootId::from_u128(2);
     let mut stream = agent.connect(&cluster).await;
     stream.welcome().await;
+    stream.say(agent.hello(Default::default())).await;
     let (after, _) = stream.desired().await;
     assert!(after.fence > before.fence);
     let old = before.assignments[0].id;
     assert!(after.assignments.iter().all(|one| one.id != old), "{after:?}");
     let job = admin.job(submitted.job_id).await.unwrap();
     assert_eq!(job.attempt, 2);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_delayed_hello_from_an_earlier_boot_ends_no_attempt() {
+    let cluster = Cluster::start().await;
+    let mut admin = cluster.admin();
+    let mut agent = Agent::new(&cluster, "n1").await;
+    admin.submit(JOB).await.unwrap();
+    let (before, _) = agent.connect(&cluster).await.desired().await;
+    let current = std::mem::replace(&mut agent.inventory.boot, BootId::from_u128(2));
+    let mut delayed = agent.connect(&cluster).await;
+    delayed.welcome().await;
+    delayed.leave().await;
+    // This write is applied after anything that the delayed stream has proposed.
+    admin.join_token().await;
+    agent.inventory.boot = current;
+    let (after, _) = agent.connect(&cluster).await.desired().await;
+    assert_eq!(after.assignments[0].id, before.assignments[0].id);
     cluster.stop().await;
 }
 
