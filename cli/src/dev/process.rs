@@ -80,7 +80,7 @@ impl Running {
     /// Whether it has received `SIGKILL`, which stays pending until the process is reaped.
     pub(super) fn is_killed(&self) -> bool {
         let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else {
-            return true;
+            return false;
         };
         let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
         let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
