@@ -50,6 +50,7 @@ levels! {
     15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",
     16 SHARING "0.9.0" "Queue policies, preemption, fair share, reservations and `any_of`.",
     17 TASK_DEADLINES "0.10.0" "Recalling queued array tasks keeps the current task's deadline.",
+    18 BUDGETS "0.11.0" "Budgets, limits on wasted machine time, and sign-on links by subject.",
 }
 
 /// The highest feature level that this version supports.

@@ -71,6 +71,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::PORTAL, 46),
     (feature::SHARING, 47),
     (feature::TASK_DEADLINES, 47),
+    (feature::BUDGETS, 47),
 ];
 
 /// How the state is hashed at a feature level.

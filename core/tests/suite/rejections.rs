@@ -61,9 +61,9 @@ fn refusals() -> Vec<(Rejection, &'static str)> {
     let text = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     all.push((bad, text));
-    let level = Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(19)));
+    let level = Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(20)));
     let level = lab.refused(Actor::Leader, level);
-    let text = "this operation needs feature level 18, but the cluster is at level 17; upgrade \
+    let text = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
     all.push((level, text));
 
