@@ -133,6 +133,8 @@ calls! {
         change remove_machine = remove(RemoveMachineRequest) -> Changed;
         /// Asks a pool's provider whether it could create the pool's VMs.
         read check_pool = check_pool(CheckPoolRequest) -> CheckPoolResponse;
+        /// Asks providers which VMs exist.
+        read vms = list_vms(ListVmsRequest) -> ListVmsResponse;
     }
 }
 

@@ -140,7 +140,7 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
             let vms = yard_present::text::count(service.unknown_machines.len() as u64, "VM");
             let message = format!(
                 "{name} found {vms} with this cluster's tag that the cluster has no record of and \
-                 never deletes; `yard service ls` has the names"
+                 does not delete automatically; `yard service ls` has the names"
             );
             raise(ErrorCode::UnknownMachines, message);
         }

@@ -24,26 +24,29 @@ pub(crate) fn machines(state: &State, service: PrincipalId) -> impl Iterator<Ite
     live.filter(move |machine| machine.provider == service)
 }
 
-/// Refuses an instance that cannot see the service's machines: it would report them as gone while
-/// they keep running.
+/// Refuses an instance that cannot see the service's VMs: it would report them as gone while they
+/// keep running.
 pub(crate) fn check_account(
     state: &State,
     service: PrincipalId,
     instance: &Instance,
 ) -> Result<(), Close> {
-    let account = state.services.get(&service).and_then(|service| service.account.as_deref());
-    match account {
-        Some(account)
-            if account != &*instance.account && machines(state, service).next().is_some() =>
-        {
-            Err(Close::Refuse(format!(
-                "this instance uses the account {:?}, but the service has machines in the account \
-                 {account:?}; configure that account, or add another service for this one",
-                instance.account
-            )))
-        }
-        Some(_) | None => Ok(()),
-    }
+    let Some(record) = state.services.get(&service) else { return Ok(()) };
+    let Some(account) = record.account.as_deref().filter(|old| **old != *instance.account) else {
+        return Ok(());
+    };
+    let what = if machines(state, service).next().is_some() {
+        "machines"
+    } else if !record.unknown_machines.is_empty() {
+        "unknown VMs"
+    } else {
+        return Ok(());
+    };
+    Err(Close::Refuse(format!(
+        "this instance uses the account {:?}, but the service has {what} in the account \
+         {account:?}; configure that account, or add another service for this one",
+        instance.account
+    )))
 }
 
 /// The encoded work of a service.

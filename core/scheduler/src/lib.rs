@@ -63,6 +63,7 @@ pub use explain::{
     Avoided, Basis, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
     RepairNumbers, Start, explain,
 };
+pub use growth::{CandidateShape, candidate_shapes};
 pub use growth::{Forecast, Misfit, NewMachines, PoolWait, WaitCause, could_provide, forecast};
 pub use hold::{HeldShare, Hold, HoldKind};
 pub use lint::{Rule, Violation, lint};

@@ -122,6 +122,9 @@ pub fn rule(command: &Command) -> Rule {
         {
             of_provision(command).since(feature::PORTAL)
         }
+        Command::Provision(command @ ProvisionCommand::DeleteUnknown(..)) => {
+            of_provision(command).since(feature::BUDGETS)
+        }
         Command::Provision(command) => of_provision(command).since(feature::PROVISIONING),
     }
 }
@@ -133,7 +136,7 @@ fn of_provision(command: &ProvisionCommand) -> Rule {
         ProvisionCommand::Configure { create: Some(_), .. } => OPERATOR.new_work(),
         // Scaling in must work even if a coordinator's disk is nearly full.
         ProvisionCommand::Configure { create: None, .. } => OPERATOR,
-        ProvisionCommand::Forget(_) => OPERATOR,
+        ProvisionCommand::Forget(_) | ProvisionCommand::DeleteUnknown(..) => OPERATOR,
         ProvisionCommand::Order(_) => LEADER.new_work(),
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Keep(_)

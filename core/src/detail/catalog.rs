@@ -553,6 +553,13 @@ catalog! {
         key "service_used_by_pool {pool}"
         message "pool {pool} gets its machines from it; remove the pool, or give it another \
                  provider with `yard pool set {pool} --provider NAME`";
+    no_unknown_vm(name)
+        key "no_unknown_vm {name}"
+        message "the provider has reported no unknown VM {name}; `yard service ls` lists them";
+    foreign_vm(name)
+        key "foreign_vm {name}"
+        message "the VM {name} has this cluster's tag, but the cluster generates no such name and \
+                 so did not create it; delete the VM, or remove its tag, with the cloud's tools";
     account_differs(old, new)
         key "account_differs {old} {new}"
         message "responsible for machines in {old}, but this instance manages {new} and would \

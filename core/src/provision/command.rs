@@ -88,6 +88,10 @@ pub enum ProvisionCommand {
     /// confirm that. It is rejected while the machine's node is up.
     #[n(10)]
     Forget(#[n(0)] MachineId),
+    /// An operator has an unknown VM of a provider service deleted. It is rejected unless the
+    /// service has reported the VM, and the cluster could have generated its name.
+    #[n(20)]
+    DeleteUnknown(#[n(0)] PrincipalId, #[n(1)] Box<str>),
 }
 
 /// Machines of one shape in one zone.

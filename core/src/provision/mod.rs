@@ -27,12 +27,12 @@ pub use command::{NewMachine, Observation, Order, ProvisionCommand};
 pub use machine::{
     Bootstrap, Evacuation, Machine, MachinePhase, OrderId, Reason, RunningJobs, Unsaved,
 };
-pub use name::{is_machine_name, machine_name};
+pub use name::{is_generated_name, is_machine_name, machine_name};
 pub use pool::{
     Backoff, Capacity, CapacityOrder, ErrorKind, MachineTime, ManagedPool, Offering, PoolError,
     ProviderError, Provisioning, Resources, ShapeChoice, ShapeFacts,
 };
-pub use protocol::{Intent, PoolCheck, ProviderHello, ProviderWork, Wanted};
+pub use protocol::{Intent, PoolCheck, ProviderHello, ProviderWork, VmQuery, Wanted};
 pub use service::{Instance, Service, ServiceKind};
 pub use vm::{ListedVm, VmState};
 pub use work::work_for;

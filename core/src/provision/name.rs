@@ -31,6 +31,15 @@ pub fn is_machine_name(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
+/// Whether [`machine_name`] could have returned this text.
+#[must_use]
+pub fn is_generated_name(text: &str) -> bool {
+    let Some((_, digits)) = text.rsplit_once('-') else { return false };
+    is_machine_name(text)
+        && digits.len() == RANDOM_DIGITS
+        && digits.bytes().all(|digit| DIGITS.contains(&digit))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -41,10 +50,13 @@ mod tests {
         for pool in ["gpu", "7b", "a_b", "a_", "a--b", "", "é", &"9".repeat(63), &cut_at_hyphen] {
             for random in [0, u64::MAX] {
                 let name = machine_name(pool, random);
-                assert!(is_machine_name(&name) && !name.contains("--"), "{name}");
+                assert!(is_generated_name(&name) && !name.contains("--"), "{name}");
             }
         }
         assert_eq!(&*machine_name("7b_train", 33), "vm-7b-train-0000000000011");
         assert_ne!(machine_name("gpu", 0), machine_name("gpu", 1 << 63));
+        for foreign in ["head", "gpu-1", "gpu-3f9k2m0c7tq1x-copy", "my-configuration"] {
+            assert!(!is_generated_name(foreign), "{foreign}");
+        }
     }
 }

@@ -33,6 +33,18 @@ pub struct ProviderWork {
     /// The unknown machines that the cluster has on record.
     #[n(4)]
     pub unknown: Vec<Box<str>>,
+    /// Those of them that an operator wants deleted.
+    #[n(5)]
+    pub discarded: Option<Vec<Box<str>>>,
+}
+
+/// Asks which VMs exist. It is a map, so that no [`PoolCheck`] can be mistaken for it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct VmQuery {
+    /// The cluster, whose id is the tag of its VMs.
+    #[n(0)]
+    pub cluster: ClusterId,
 }
 
 /// Asks whether the VMs of a pool could be created.

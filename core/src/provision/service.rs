@@ -30,12 +30,31 @@ pub struct Service {
     /// instance with another account is refused: it would create them all again.
     #[n(3)]
     pub account: Option<Box<str>>,
-    /// Sorted names of machines that have this cluster's tag but no intent. They are never deleted.
+    /// Sorted names of machines that have this cluster's tag but no intent.
     #[n(4)]
     pub unknown_machines: Vec<Box<str>>,
     /// When `active` last changed, in `cluster_ms`.
     #[n(5)]
     pub changed_ms: u64,
+    /// Those of `unknown_machines` that an operator wants deleted, sorted; never an empty list.
+    #[n(6)]
+    pub discarded: Option<Vec<Box<str>>>,
+}
+
+impl Service {
+    /// Whether an operator wants the unknown VM with this name deleted.
+    #[must_use]
+    pub fn is_discarded(&self, name: &str) -> bool {
+        self.discarded.iter().flatten().any(|discarded| **discarded == *name)
+    }
+
+    /// Replaces the unknown VMs. The request to delete one ends when the VM is gone.
+    pub(crate) fn set_unknown(&mut self, names: Vec<Box<str>>) {
+        let mut discarded = self.discarded.take().unwrap_or_default();
+        discarded.retain(|name| names.contains(name));
+        self.discarded = (!discarded.is_empty()).then_some(discarded);
+        self.unknown_machines = names;
+    }
 }
 
 /// One running process of a service.

@@ -37,10 +37,12 @@ pub fn work_for(
         .collect();
     shapes.sort_unstable();
     shapes.dedup();
-    let unknown = state.services.get(&service).map(|service| service.unknown_machines.clone());
+    let record = state.services.get(&service);
+    let unknown = record.map(|record| record.unknown_machines.clone()).unwrap_or_default();
+    let discarded = record.and_then(|record| record.discarded.clone());
     // A state without a cluster has no machines either.
     let cluster = state.cluster.unwrap_or(ClusterId::from_u128(0));
-    ProviderWork { cluster, intents, deleted, shapes, unknown: unknown.unwrap_or_default() }
+    ProviderWork { cluster, intents, deleted, shapes, unknown, discarded }
 }
 
 /// What is to be done with a machine; none: it is deleted.

@@ -145,6 +145,7 @@ fn who_of_provision(command: &ProvisionCommand) -> &'static str {
     match command {
         ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => "A",
         ProvisionCommand::Configure { .. } | ProvisionCommand::Forget(_) => "AO",
+        ProvisionCommand::DeleteUnknown(..) => "AO",
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Order(_)
         | ProvisionCommand::Keep(_)
@@ -169,6 +170,7 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::Reboot(machine, Reason::Unhealthy),
         ProvisionCommand::Observe(Vec::new()),
         ProvisionCommand::Forget(machine),
+        ProvisionCommand::DeleteUnknown(service, "gpu-3f9k2m0c7tq1x".into()),
     ];
     let configure = |create| machines::configure("gpu", create, machines::provisioning(service), 0);
     all.into_iter().map(Command::Provision).chain([true, false].map(configure)).collect()

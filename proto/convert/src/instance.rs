@@ -2,11 +2,18 @@
 
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;
-use yard_core::provision::{Instance, Observation, PoolCheck, ProviderHello, ProviderWork};
+use yard_core::provision::{
+    Instance, Observation, PoolCheck, ProviderHello, ProviderWork, VmQuery,
+};
 
 impl Payload for PoolCheck {
     const NAME: &'static str = "pool check";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
+}
+
+impl Payload for VmQuery {
+    const NAME: &'static str = "VM query";
+    const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 }
 
 impl Payload for ProviderHello {

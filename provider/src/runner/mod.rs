@@ -1,14 +1,17 @@
 //! Runs the calls that the reconciler plans, and sends its observations to the leader.
 
+mod inventory;
+
 use crate::check::{self, Report};
 use crate::config::{Config, Context};
 use crate::driver::{Driver, NewVm, VmKey, VmState};
 use crate::error::transient;
 use crate::{first_boot, text};
+use inventory::DeleteErrors;
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use yard_autoscaler::reconcile::{Action, Call, Reconciler, Reply, VmRef};
@@ -16,6 +19,7 @@ use yard_convert::wire::{Payload, PayloadError};
 use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_BYTES_MAX};
 use yard_core::provision::{
     ErrorKind, Instance, Observation, PoolCheck, ProviderError, ProviderHello, ProviderWork,
+    VmQuery,
 };
 use yard_proto::instance::QUERY_TIMEOUT;
 use yard_proto::v1::CheckPoolResponse;
@@ -40,23 +44,34 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
     tracing::info!(driver = config.driver, account = &*instance.account, "provider starting");
     let hello = ProviderHello { instance }.to_payload().map_err(unreadable)?;
     let limit = Duration::from_millis(config.call_timeout_ms);
-    let caller = Arc::new(Caller { driver, first_boot: config.first_boot, limit });
+    let delete_errors = DeleteErrors::default();
+    let caller = Arc::new(Caller { driver, first_boot: config.first_boot, limit, delete_errors });
+    let reconciler = Reconciler::new(settings.polling());
+    let list_now = Notify::new();
     let (active, work) = watch::channel(None);
     tokio::select! {
         result = service.run(hello, &active) => result,
-        result = reconcile(Reconciler::new(settings.polling()), caller.clone(), work) => result,
-        () = answer_checks(&service, &caller.driver) => Ok(()),
+        result = reconcile(reconciler, caller.clone(), work, &list_now) => result,
+        () = answer_queries(&service, &caller, &list_now) => Ok(()),
     }
 }
 
-async fn answer_checks(service: &Service, driver: &Arc<dyn Driver>) {
+async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_now: &Notify) {
     let mut queries = service.queries();
     loop {
         // The leader reports a query that is not answered.
         let Ok(query) = queries.recv().await else { continue };
-        let (Ok(pool), driver) = (PoolCheck::from_payload(&query.payload), driver.clone()) else {
+        let caller = caller.clone();
+        if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
+            // The record of unknown VMs should not lag behind what the operator is shown.
+            list_now.notify_one();
+            tokio::spawn(async move {
+                query.answer(inventory::list(&caller, cluster).await.encode_to_vec().into());
+            });
             continue;
-        };
+        }
+        let Ok(pool) = PoolCheck::from_payload(&query.payload) else { continue };
+        let driver = caller.driver.clone();
         tokio::spawn(async move {
             let mut report = Report::default();
             if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool, &mut report)).await.is_err() {
@@ -78,6 +93,7 @@ async fn reconcile(
     mut reconciler: Reconciler,
     caller: Arc<Caller>,
     mut work: watch::Receiver<Option<Active>>,
+    list_now: &Notify,
 ) -> Result<(), ServiceError> {
     let start = Instant::now();
     let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -120,6 +136,7 @@ async fn reconcile(
                 })?;
                 reconciler.finish(id, result, now_ms());
             }
+            () = list_now.notified() => reconciler.list_now(now_ms()),
             () = sleep_until(wake.unwrap_or(start)), if wake.is_some() => {}
         }
     }
@@ -130,6 +147,7 @@ struct Caller {
     driver: Arc<dyn Driver>,
     first_boot: first_boot::Settings,
     limit: Duration,
+    delete_errors: DeleteErrors,
 }
 
 impl Caller {
@@ -146,6 +164,9 @@ impl Caller {
             Err(transient(format!("{action} timed out after {limit_ms} ms (call_timeout_ms)")))
         });
         let (result, elapsed_ms) = (result.map_err(clean), started.elapsed().as_millis());
+        if let Action::Delete(vm) = &call.action {
+            self.delete_errors.record(&vm.name, result.as_ref().err());
+        }
         match &result {
             Ok(_) if is_change => {
                 tracing::info!(call = action, elapsed_ms, "driver call succeeded")

@@ -7,7 +7,9 @@ async fn boot_log(program: &str, limit_ms: u64) -> Result<Reply, ProviderError> 
     let (first_boot, limit) = (first_boot::Settings::default(), Duration::from_millis(limit_ms));
     let action = Action::BootLog(VmRef { name: "a".into(), zone: None });
     let call = Call { id: CallId(1), cluster: ClusterId::from_u128(1), action };
-    Caller { driver: script(program), first_boot, limit }.call(&call).await
+    Caller { driver: script(program), first_boot, limit, delete_errors: DeleteErrors::default() }
+        .call(&call)
+        .await
 }
 
 #[tokio::test]

@@ -185,6 +185,23 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
     findings
 }
 
+/// A finding if the coordinators that have answered run different versions.
+pub fn of_versions(members: &[v1::Member]) -> Option<Finding> {
+    let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for member in members.iter().filter(|member| !member.version.is_empty()) {
+        versions.entry(&member.version).or_default().push(format!("coordinator {}", member.id));
+    }
+    if versions.len() < 2 {
+        return None;
+    }
+    let each = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
+    let problem =
+        format!("the coordinators run different versions: {}", each.collect::<Vec<_>>().join("; "));
+    let fix = "finish the upgrade or roll it back, one coordinator at a time; see \
+               docs/operating/upgrade.md";
+    Some(finding(problem, fix))
+}
+
 /// What a coordinator wants to be seen to.
 pub fn of_alarm(alarm: &v1::Alarm) -> Finding {
     let problem = match alarm.member_id {
@@ -281,6 +298,16 @@ mod tests {
         let [note] = notes.as_slice() else { panic!("{notes:?}") };
         assert!(note.contains("lease of 3s, which is short for a cluster of 1800 nodes"), "{note}");
         assert!(note.ends_with("yard pool set a --lease 8s"), "{note}");
+    }
+
+    #[test]
+    fn coordinators_of_different_versions_are_named() {
+        let member =
+            |id, version: &str| v1::Member { id, version: version.into(), ..Default::default() };
+        let members = [member(1, "0.11.0"), member(2, ""), member(3, "0.10.0")];
+        assert_eq!(of_versions(&members[..2]), None);
+        let problem = of_versions(&members).unwrap().problem;
+        assert!(problem.ends_with("0.10.0 on coordinator 3; 0.11.0 on coordinator 1"), "{problem}");
     }
 
     #[test]

@@ -220,8 +220,8 @@ fn unknown_vms(provider: &str, names: &[String]) -> String {
     let more = if names.len() > SHOWN_MAX { " ..." } else { "" };
     format!(
         "provider {provider} has {} with this cluster's tag, for example from before a restore: \
-         {shown}{more}\n  fix: the cluster never deletes unknown VMs; delete them with the \
-         cloud's own tools\n",
+         {shown}{more}\n  fix: unknown VMs are not deleted automatically; copy what you need \
+         from them, and run `yard machine rm NAME --force`\n",
         text::count(names.len() as u64, "unknown VM")
     )
 }

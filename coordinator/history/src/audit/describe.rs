@@ -271,6 +271,10 @@ fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
         ProvisionCommand::Delete { machine, .. } => on("remove", Object::Machine(*machine)),
         ProvisionCommand::Reboot(machine, _) => on("reboot", Object::Machine(*machine)),
         ProvisionCommand::Forget(machine) => on("forget", Object::Machine(*machine)),
+        ProvisionCommand::DeleteUnknown(id, name) => {
+            let details = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
+            record("remove", &format!("machine {name}"), &details)
+        }
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Order(_)
         | ProvisionCommand::Observe(_) => return None,

@@ -167,6 +167,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.MachineService/CheckPool", Cluster(Operator)),
     ("/yard.v1.MachineService/Get", Somewhere(Viewer)),
     ("/yard.v1.MachineService/List", Somewhere(Viewer)),
+    ("/yard.v1.MachineService/ListVms", Cluster(Operator)),
     ("/yard.v1.MachineService/Remove", Cluster(Operator)),
     ("/yard.v1.MetricService/Latest", Somewhere(Viewer)),
     ("/yard.v1.MetricService/Read", Somewhere(Viewer)),
@@ -232,6 +233,7 @@ const BESIDE: &[&str] = &[
     "/yard.v1.JobService/ReadFile",
     "/yard.v1.JobService/Remove",
     "/yard.v1.JobService/WriteFiles",
+    "/yard.v1.MachineService/ListVms",
     "/yard.v1.NodeService/SetupLog",
     "/yard.v1.SampleService/Latest",
 ];

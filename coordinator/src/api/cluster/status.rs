@@ -143,6 +143,7 @@ impl Api {
             flush_p99_us: self.raft.flush_p99_us(),
             leads,
             feature_level_max: self.build.feature_level_max.0,
+            longest_lease_ms: Some(self.leases.longest().lease_ms()),
         }
     }
 
@@ -171,6 +172,7 @@ impl Api {
                 Some(Ok(about)) => {
                     member.version.clone_from(&about.version);
                     member.feature_level_max = Some(about.feature_level_max);
+                    member.longest_lease_ms = about.longest_lease_ms;
                     member.applied_index = Some(about.applied_index);
                     member.flush_p99_us = about.flush_p99_us;
                     member.certificate_expires_wall_ms = Some(about.certificate_expires_wall_ms);

@@ -1,6 +1,7 @@
 //! The calls about the machines of managed pools.
 
 mod check;
+mod vms;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -22,6 +23,7 @@ serve!(MachineService [] {
     get: v1::GetMachineRequest => v1::GetMachineResponse = get_machine;
     remove: v1::RemoveMachineRequest => v1::Changed = remove_machine;
     check_pool: v1::CheckPoolRequest => v1::CheckPoolResponse = check_pool;
+    list_vms: v1::ListVmsRequest => v1::ListVmsResponse = list_vms;
 });
 
 impl View {
@@ -42,7 +44,9 @@ impl View {
                 "machine",
                 &format!("{name} is a node that was installed by hand; use `yard node` for it"),
             ),
-            None => Refusal::no_such("machine", name.chars().take(100).collect::<String>()),
+            None => vms::not_a_machine(&self.state, name).unwrap_or_else(|| {
+                Refusal::no_such("machine", name.chars().take(100).collect::<String>())
+            }),
         })
     }
 }
@@ -111,6 +115,12 @@ impl Api {
         request: v1::RemoveMachineRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(who, None).await?;
+        if request.force
+            && !request.forget
+            && let Some(command) = vms::deletion(&view.state, &request.machine)?
+        {
+            return self.changed(who, &request.request_id, Command::Provision(command)).await;
+        }
         let (machine, record) = view.machine_named(&request.machine)?;
         let running = RunningJobs::from_number_or_default("running", request.running)?;
         let (reason, force) = (Reason::Operator, request.force);

@@ -9,7 +9,8 @@ use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::provisioning::metrics::pools_of;
 use crate::provisioning::provider::machines;
-use tonic::Streaming;
+use tonic::{Code, Streaming};
+use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
 use yard_core::command::{Command, Scope};
 use yard_core::provision::{Instance, ProvisionCommand, Service, ServiceKind};
@@ -84,7 +85,24 @@ impl Api {
         who: &ApiCaller,
         request: v1::RemoveServiceRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let remove = ProvisionCommand::RemoveService(self.service_id(who, &request.service).await?);
+        let name = &request.service;
+        let state = self.view(who, None).await?.state;
+        let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
+        let unknown = &state.services[id].unknown_machines;
+        // Apply refuses a provider that a pool uses, and `force` does not change that.
+        if !request.force && !unknown.is_empty() && state.pools_of_provider(id).next().is_none() {
+            let message = format!(
+                "cannot remove service {name}: nothing else would report its unknown VMs, {}; \
+                 delete them, or use `yard service rm {name} --force` to leave them running",
+                unknown.join(", ")
+            );
+            return Err(Refusal::new(
+                Code::FailedPrecondition,
+                ErrorCode::UnknownMachines,
+                message,
+            ));
+        }
+        let remove = ProvisionCommand::RemoveService(id);
         self.changed(who, &request.request_id, Command::Provision(remove)).await
     }
 

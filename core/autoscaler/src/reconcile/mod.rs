@@ -66,6 +66,8 @@ pub struct Reconciler {
     deleted: Vec<Box<str>>,
     /// [`ProviderWork::unknown`].
     unknown_on_record: Vec<Box<str>>,
+    /// [`ProviderWork::discarded`].
+    discarded: Vec<Box<str>>,
     /// The last report of unknown VMs that differed from the record.
     unknown_reported: (Vec<Box<str>>, Repeat),
     shapes: BTreeMap<Box<str>, Query>,
@@ -106,6 +108,7 @@ impl Reconciler {
             vms: BTreeMap::new(),
             deleted: Vec::new(),
             unknown_on_record: Vec::new(),
+            discarded: Vec::new(),
             unknown_reported: Default::default(),
             shapes: BTreeMap::new(),
             list: Query::default(),
@@ -119,7 +122,8 @@ impl Reconciler {
 
     /// Replaces the work.
     pub fn set_work(&mut self, work: ProviderWork, now_ms: u64) {
-        let ProviderWork { cluster, intents, deleted, shapes, unknown } = work;
+        let ProviderWork { cluster, intents, deleted, shapes, unknown, discarded } = work;
+        self.discarded = discarded.unwrap_or_default();
         let visibility_ms = self.settings.visibility_ms;
         let mut old = std::mem::take(&mut self.vms);
         for intent in intents {
@@ -161,6 +165,13 @@ impl Reconciler {
         self.unknown_reported = Default::default();
     }
 
+    /// Lists the VMs now rather than at the next interval, unless lists are failing.
+    pub fn list_now(&mut self, now_ms: u64) {
+        if self.list.failures == 0 {
+            self.list.due_ms = self.list.due_ms.min(now_ms);
+        }
+    }
+
     /// Takes the result of a call.
     pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
         let Some(Running { kind, subject, started_ms }) = self.running.remove(&id) else { return };
@@ -191,7 +202,10 @@ impl Reconciler {
             Goal::Purge => !vm.is_at_rest(),
             Goal::Unknown => vm.exists != Some(false) || recorded.contains(name),
         });
-        for vm in self.vms.values_mut() {
+        for (name, vm) in &mut self.vms {
+            if vm.goal == Goal::Unknown {
+                vm.set_discarded(self.discarded.contains(name), now_ms);
+            }
             vm.report(now_ms, &mut step.observations);
         }
         let unknown_ms = self.report_unknown(now_ms, &mut step.observations);

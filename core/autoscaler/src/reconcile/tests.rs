@@ -58,7 +58,14 @@ fn intent(name: &str, wanted: Wanted) -> Intent {
 
 fn no_work() -> ProviderWork {
     let cluster = ClusterId::from_u128(1);
-    ProviderWork { cluster, intents: vec![], deleted: vec![], shapes: vec![], unknown: vec![] }
+    ProviderWork {
+        cluster,
+        intents: vec![],
+        deleted: vec![],
+        shapes: vec![],
+        unknown: vec![],
+        discarded: None,
+    }
 }
 
 fn work(wanted: Wanted) -> ProviderWork {
@@ -208,6 +215,35 @@ fn only_a_vm_that_stays_without_an_intent_is_reported_and_none_is_deleted() {
     rig.run(120_000, cloud(VmState::NotFound, &[]));
     assert_eq!(rig.sent_ms(&Observation::Unknown(vec![])), [120_000]);
     assert_eq!(rig.times_of("delete old"), []);
+}
+
+#[test]
+fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
+    let listed = ["old", "other"];
+    let recorded = ProviderWork { unknown: listed.map(Into::into).into(), ..no_work() };
+    let discarding = ProviderWork { discarded: Some(vec!["old".into()]), ..recorded.clone() };
+    let mut rig = Rig::new(0, recorded.clone());
+    rig.run(10_000, cloud(VmState::Running, &listed));
+    rig.set_work(discarding.clone());
+    let running = cloud(VmState::Running, &listed);
+    rig.run(20_000, |action| match action {
+        Action::Delete(_) => Err(error(ErrorKind::Invalid)),
+        _ => running(action),
+    });
+    let tries = rig.times_of("delete old");
+    assert!(tries[0] == 10_000 && tries.len() > 1, "{tries:?}");
+
+    // A planned retry does not outlive the request.
+    rig.set_work(recorded);
+    rig.run(100_000, &running);
+    assert_eq!(rig.times_of("delete old"), tries);
+    assert_eq!(rig.observations, []);
+
+    rig.set_work(discarding);
+    rig.run(101_000, &running);
+    rig.run(110_000, cloud(VmState::NotFound, &listed));
+    assert_eq!(rig.observations[0].1, Observation::Unknown(vec!["other".into()]));
+    assert_eq!(rig.times_of("delete other"), []);
 }
 
 #[test]

@@ -31,7 +31,7 @@ pub(super) enum Goal {
     Intent(Intent),
     /// It is listed although its machine was deleted: a create call took effect late.
     Purge,
-    /// The work does not name it. It is only checked for existence.
+    /// It has no intent. It is checked for existence, and deleted only if an operator asks for it.
     Unknown,
 }
 
@@ -44,6 +44,8 @@ pub(super) struct Vm {
     pub(super) awaited: Option<CallId>,
     /// The result of the last `get` of an unknown VM.
     pub(super) exists: Option<bool>,
+    /// Whether it is unknown, and an operator wants it deleted.
+    is_discarded: bool,
     /// The next call, and when it is due.
     next: Option<(Kind, u64)>,
     /// From when on the provider shows the VM, if it exists.
@@ -71,6 +73,7 @@ impl Vm {
             goal,
             awaited: None,
             exists: None,
+            is_discarded: false,
             next: None,
             visible_ms: now_ms + visibility_ms,
             poll_ms: POLL_FIRST_MS,
@@ -125,6 +128,15 @@ impl Vm {
         } else if self.wanted() == Some(&Wanted::Watch { reachable: false }) {
             self.poll_ms = POLL_BOOTING_MS;
             self.poll(now_ms);
+        }
+    }
+
+    /// Starts or stops deleting an unknown VM. Either begins with a `get`.
+    pub(super) fn set_discarded(&mut self, is_discarded: bool, now_ms: u64) {
+        if self.is_discarded != is_discarded {
+            self.is_discarded = is_discarded;
+            self.awaited = None;
+            self.next = Some((Kind::Get, now_ms));
         }
     }
 
@@ -293,6 +305,9 @@ impl Vm {
         match self.wanted() {
             None if self.goal == Goal::Unknown && !mutant!("unknown_deleted") => {
                 self.exists = Some(exists);
+                if exists && self.is_discarded {
+                    self.delete_again(&state, now_ms);
+                }
             }
             None | Some(Wanted::Delete { .. }) if exists => self.delete_again(&state, now_ms),
             None | Some(Wanted::Delete { .. }) => self.conclude_deleted(),

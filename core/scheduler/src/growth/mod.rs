@@ -5,15 +5,18 @@
 //! that let it start: machines that are on their way, then draining ones, then new ones.
 //!
 //! - `supply`: whether a pool's shapes suit a job, and whether the pool can order now
+//! - `candidates`: the shapes that may be ordered for a job, for their prices
 //! - `world`: a copy of the state with a node for each machine that may come
 //! - `turns`: the turns of repairs, jobs and spares
 //! - `grow`: the choice of machines for one task
 
+mod candidates;
 mod grow;
 pub(crate) mod supply;
 mod turns;
 mod world;
 
+pub use candidates::{CandidateShape, candidate_shapes};
 pub use supply::could_provide;
 
 use crate::cache::Cache;

@@ -52,6 +52,7 @@ impl State {
             }
             ProvisionCommand::Observe(observations) => self.observe(context, observations),
             ProvisionCommand::Forget(machine) => self.forget_machine(context, *machine),
+            ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown(context, *id, name),
         }
     }
 

@@ -132,7 +132,7 @@ impl State {
         names.dedup();
         names.truncate(UNKNOWN_MACHINES_MAX);
         if self.services[service].unknown_machines != names {
-            self.services[service].unknown_machines = names;
+            self.services[service].set_unknown(names);
             context.changed(Object::Service(service));
         }
     }

@@ -1,4 +1,4 @@
-//! Services and their active instances.
+//! Services, their active instances and their unknown VMs.
 
 use super::validation::check_instance;
 use crate::apply::Context;
@@ -6,7 +6,7 @@ use crate::apply::validation::{legal_name, room};
 use crate::command::{Actor, LimitScope, Object, Rejection, Reply, Scope};
 use crate::detail;
 use crate::limits::SERVICES_MAX;
-use crate::provision::{Instance, Service, ServiceKind};
+use crate::provision::{Instance, Service, ServiceKind, is_generated_name};
 use crate::state::State;
 use yard_common::id::PrincipalId;
 
@@ -31,6 +31,7 @@ impl State {
             changed_ms: context.now_ms,
             account: None,
             unknown_machines: Vec::new(),
+            discarded: None,
         };
         self.services.insert(id, service);
         context.changed(Object::Service(id));
@@ -63,6 +64,33 @@ impl State {
         Ok(Reply::Done)
     }
 
+    pub(super) fn delete_unknown(
+        &mut self,
+        context: &mut Context,
+        id: PrincipalId,
+        name: &str,
+    ) -> Result<Reply, Rejection> {
+        let object = Object::Service(id);
+        let service = self.services.get(&id).ok_or(Rejection::NotFound(object))?;
+        if !service.unknown_machines.iter().any(|unknown| **unknown == *name) {
+            return Err(Rejection::invalid(
+                "machine",
+                detail::no_unknown_vm(detail::quote(name, 80)),
+            ));
+        }
+        // Anybody with access to the cloud account can copy the cluster's tag to another VM.
+        if !is_generated_name(name) {
+            return Err(Rejection::invalid("machine", detail::foreign_vm(detail::quote(name, 80))));
+        }
+        if !service.is_discarded(name) {
+            let discarded = self.services[id].discarded.get_or_insert_default();
+            discarded.push(name.into());
+            discarded.sort_unstable();
+            context.changed(object);
+        }
+        Ok(Reply::Done)
+    }
+
     pub(super) fn set_instance(
         &mut self,
         context: &mut Context,
@@ -88,7 +116,7 @@ impl State {
                 self.managed_pools[pool].shapes.fill_with(Default::default);
                 self.measure_pool(pool);
             }
-            self.services[id].unknown_machines.clear();
+            self.services[id].set_unknown(Vec::new());
         }
         self.activate(context, id, instance);
         Ok(Reply::Done)

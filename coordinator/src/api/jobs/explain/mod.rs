@@ -3,6 +3,7 @@
 
 mod failure_report;
 mod findings;
+mod leases;
 pub(super) mod message;
 mod policies;
 pub(super) mod pool_waits;
@@ -135,6 +136,7 @@ impl Api {
                 .any(|note| note == remark || note.strip_prefix("warning: ") == Some(remark))
         });
         remarks.extend(notes);
+        remarks.extend(self.lease_warnings(&view.state, job, status).await);
         remarks.extend(policies::remarks(view, job, task, status));
         remarks.extend(crate::api::services::portal::warnings(&view.state, id, self.env.wall_ms()));
         if job.plan.reports_progress() {

@@ -4,6 +4,7 @@ mod default_workspace;
 mod image_defaults;
 mod input_binding;
 mod old_agents;
+mod prices;
 mod quota_warning;
 mod unknown_names;
 pub(super) mod unsatisfiable;
@@ -270,10 +271,11 @@ impl Api {
                 || image_defaults::could_derive_from(text, &read.spec, &read.env_of_machine)
         };
         let job = view.state.jobs.get(id).filter(|job| is_it(&job.spec) && found(job, id));
-        let Some(canonical_spec) = job.map(|job| job.spec.to_string()) else { return Err(refusal) };
+        let Some(job) = job else { return Err(refusal) };
         Ok(SubmitResponse {
             job_id: id.0,
-            canonical_spec,
+            canonical_spec: job.spec.to_string(),
+            prices: prices::of_job(&view.state, &job.plan, job.queue),
             applied_index: view.applied_index(),
             ..SubmitResponse::default()
         })
@@ -518,6 +520,7 @@ fn answer_to(
         canonical_spec: submit.spec.to_string(),
         isolation: submit.plan.isolation.class.to_proto().into(),
         cut_off_ms: state.cut_off_ms(&submit.plan, submit.queue),
+        prices: prices::of_job(state, &submit.plan, submit.queue),
         ..SubmitResponse::default()
     }
 }

@@ -51,7 +51,7 @@ const DENIED: &[(&str, &str)] = &[
          SetSetting SetQueuePolicy SetScheduler SetShare CreateReservation RemoveReservation",
     ),
     ("ImageService", "List ListLogins Pull Remove SetLogin"),
-    ("MachineService", "CheckPool Remove"),
+    ("MachineService", "CheckPool ListVms Remove"),
     (
         "NodeService",
         "Check ConfirmDead CreateJoinToken Drain Maintenance Remove SetNotice SetupLog Undrain",

@@ -1,0 +1,67 @@
+//! Pools whose lease is longer than a coordinator grants.
+
+use super::doctor::{Finding, finding};
+use crate::text;
+use yard_proto::v1;
+
+/// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
+pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Finding> {
+    let (id, longest_ms) = limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
+    if lease_ms <= longest_ms {
+        return None;
+    }
+    let longest = text::duration(longest_ms);
+    let problem = format!(
+        "pool {pool} has a lease of {}, but coordinator {id} grants at most {longest}, so its \
+         nodes may be marked Lost sooner",
+        text::duration(lease_ms)
+    );
+    let fix = format!(
+        "set longest_lease_ms = {lease_ms} or more on every coordinator and restart them in turn, \
+         or run `yard pool set {pool} --lease {longest_ms}ms`"
+    );
+    Some(finding(problem, fix))
+}
+
+/// The findings of `yard doctor`: refused leases, or else limits that differ between coordinators.
+pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
+    let of_pool = |pool: &v1::Pool| refused(&pool.name, pool.settings.as_ref()?.lease_ms, members);
+    let mut findings: Vec<Finding> = pools.iter().filter_map(of_pool).collect();
+    let values = || limits(members).map(|(_, longest_ms)| longest_ms);
+    if findings.is_empty() && values().min() != values().max() {
+        let each = limits(members).map(|(id, ms)| format!("{ms} on coordinator {id}"));
+        findings.push(finding(
+            format!("longest_lease_ms differs: {}", each.collect::<Vec<_>>().join(", ")),
+            "set the same value on every coordinator, and restart them in turn",
+        ));
+    }
+    findings
+}
+
+/// The id and the `longest_lease_ms` of each coordinator that has reported it.
+fn limits(members: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
+    members.iter().filter_map(|member| Some((member.id, member.longest_lease_ms?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_any_coordinator_counts() {
+        let member =
+            |id, longest_lease_ms| v1::Member { id, longest_lease_ms, ..Default::default() };
+        let members = [member(1, Some(20_000)), member(2, Some(3_000)), member(3, None)];
+        let pool = |lease_ms| v1::Pool {
+            name: "cloud".into(),
+            settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        let found = findings(&[pool(0), pool(10_000)], &members);
+        let [only] = &found[..] else { panic!("{found:?}") };
+        assert!(only.problem.contains("10s, but coordinator 2 grants at most 3s"), "{only:?}");
+        let differs = "longest_lease_ms differs: 20000 on coordinator 1, 3000 on coordinator 2";
+        assert_eq!(findings(&[pool(3_000)], &members)[0].problem, differs);
+        assert_eq!(findings(&[pool(3_000)], &members[1..]), []);
+    }
+}

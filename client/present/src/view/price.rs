@@ -1,0 +1,91 @@
+//! The hourly prices of the VMs that a job may start.
+
+use super::vm::one_line;
+use crate::text;
+use std::cmp::Reverse;
+use yard_proto::v1;
+
+/// The shapes that get a note of their own. The cheapest of the others are only counted.
+const NOTES_MAX: usize = 6;
+
+/// A note for each shape that a managed pool may order for a job.
+pub fn notes(prices: &[v1::VmPrice]) -> Vec<String> {
+    let mut prices: Vec<&v1::VmPrice> = prices.iter().collect();
+    if prices.len() <= NOTES_MAX {
+        return prices.into_iter().map(note).collect();
+    }
+    prices.sort_by_key(|price| Reverse(price.price_micros.max(price.fallback_price_micros)));
+    let others = text::count((prices.len() - NOTES_MAX) as u64, "more shape");
+    let rest = format!(
+        "the job also fits {others} with a lower price or none; `yard pool show POOL` has the \
+         prices"
+    );
+    prices.into_iter().take(NOTES_MAX).map(note).chain([rest]).collect()
+}
+
+fn note(price: &v1::VmPrice) -> String {
+    let vms = match price.vms_max {
+        1 => "1 VM".into(),
+        count => format!("up to {count} VMs"),
+    };
+    let capacity = text::capacity(price.capacity).to_lowercase();
+    let mut note = format!(
+        "the job may start {vms} in pool {} ({}, {capacity}): {}",
+        price.pool,
+        one_line(&price.shape),
+        rate(price.price_micros, price.vms_max)
+    );
+    if price.fallback {
+        note +=
+            &format!("; on-demand fallback: {}", rate(price.fallback_price_micros, price.vms_max));
+    }
+    note
+}
+
+fn rate(price_micros: Option<u64>, vms: u32) -> String {
+    let Some(micros) = price_micros else { return "no price is set".into() };
+    let each = text::price(micros);
+    if vms == 1 {
+        return format!("{each}/h");
+    }
+    format!("{each}/h each, at most {}/h in total", text::price(micros.saturating_mul(vms.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn price(shape: &str, price_micros: Option<u64>) -> v1::VmPrice {
+        v1::VmPrice {
+            pool: "gpu".into(),
+            shape: shape.into(),
+            capacity: v1::Capacity::Spot.into(),
+            price_micros,
+            vms_max: 1,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_note_has_the_total_and_the_fallback() {
+        let gang = v1::VmPrice { vms_max: 4, fallback: true, ..price("big", Some(920_000)) };
+        assert_eq!(
+            notes(&[gang, price("small", None)]),
+            [
+                "the job may start up to 4 VMs in pool gpu (big, spot): 0.92/h each, at most \
+                 3.68/h in total; on-demand fallback: no price is set",
+                "the job may start 1 VM in pool gpu (small, spot): no price is set",
+            ]
+        );
+    }
+
+    #[test]
+    fn the_most_expensive_of_many_shapes_are_shown() {
+        let prices: Vec<_> =
+            (0..=NOTES_MAX as u64).map(|units| price("any", Some(units * 1_000_000))).collect();
+        assert_eq!(notes(&prices[1..]).len(), NOTES_MAX);
+        let shown = notes(&prices);
+        assert!(shown[0].ends_with(": 6.00/h"), "{shown:?}");
+        assert!(shown[NOTES_MAX].contains("also fits 1 more shape "), "{shown:?}");
+    }
+}

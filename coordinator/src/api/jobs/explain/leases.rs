@@ -1,0 +1,58 @@
+//! Warns about a job's pools whose lease is longer than a coordinator grants.
+
+use crate::api::Api;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::timeout;
+use yard_common::id::PoolId;
+use yard_core::fit::may_use_pool;
+use yard_core::state::{Job, Phase, State, TaskStatus};
+use yard_present::view::lease;
+use yard_proto::v1;
+
+/// How long an explanation waits for the other coordinators' settings.
+const ASK_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl Api {
+    /// A warning for each such pool in which the task runs, or may run.
+    pub(super) async fn lease_warnings(
+        &self,
+        state: &State,
+        job: &Job,
+        status: &TaskStatus,
+    ) -> Vec<String> {
+        if matches!(status.phase, Phase::Succeeded | Phase::Cancelled) {
+            return Vec::new();
+        }
+        let mut pools = pools_of_task(state, job, status);
+        pools.retain(|id| state.pools[*id].set.lease_ms > 0);
+        if pools.is_empty() {
+            return Vec::new();
+        }
+        let statuses = match timeout(ASK_TIMEOUT, self.ask_members(false)).await {
+            Ok(statuses) => statuses,
+            Err(_) => self.ask_members(true).await,
+        };
+        let members = statuses.into_iter().map(|(id, about)| v1::Member {
+            id: id.0,
+            longest_lease_ms: about.ok().and_then(|about| about.longest_lease_ms),
+            ..Default::default()
+        });
+        let members: Vec<_> = members.collect();
+        let refused = pools.into_iter().filter_map(|id| {
+            lease::refused(&state.pools[id].name, state.pools[id].set.lease_ms, &members)
+        });
+        refused.map(|finding| format!("warning: {}; {}", finding.problem, finding.fix)).collect()
+    }
+}
+
+fn pools_of_task(state: &State, job: &Job, status: &TaskStatus) -> BTreeSet<PoolId> {
+    if let Some(allocation) = status.phase.allocation().and_then(|id| state.allocations.get(id)) {
+        let nodes = allocation.shares.iter().filter_map(|share| state.nodes.get(share.node));
+        return nodes.map(|node| node.pool).collect();
+    }
+    let of_queue = state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools[..]);
+    let is_allowed =
+        |id: &PoolId| job.plan.alternatives().any(|shape| may_use_pool(shape, of_queue, *id));
+    state.pools.iter().map(|(id, _)| id).filter(is_allowed).collect()
+}

@@ -1,0 +1,34 @@
+//! The deletion of VMs that the cluster has no record of.
+
+use super::*;
+use yard_core::feature;
+
+fn report(cloud: &mut Cloud, names: &[&str]) {
+    let names = names.iter().map(|name| (*name).into()).collect();
+    let observe = ProvisionCommand::Observe(vec![Observation::Unknown(names)]);
+    cloud.lab.ok(Actor::User(cloud.provider), Command::Provision(observe));
+}
+
+#[test]
+fn only_a_reported_vm_with_a_generated_name_is_deleted() {
+    let mut cloud = Cloud::new();
+    let provider = cloud.provider;
+    let delete =
+        |name: &str| Command::Provision(ProvisionCommand::DeleteUnknown(provider, name.into()));
+    let name = machine_name("gpu", 7);
+    assert_eq!(requires(&delete(&name)), feature::BUDGETS);
+    assert!(cloud.refusal(delete(&name)).contains("has reported no unknown VM"));
+    report(&mut cloud, &[&name, "database"]);
+    assert!(cloud.refusal(delete("database")).contains("did not create it"));
+    assert_eq!(cloud.work().discarded, None);
+    for _ in 0..2 {
+        cloud.lab.ok(cloud.lab.user(), delete(&name));
+    }
+    report(&mut cloud, &[&name]);
+    assert_eq!(cloud.work().discarded, Some(vec![name.clone()]));
+
+    // The request does not apply to a VM that has the name later.
+    report(&mut cloud, &[]);
+    report(&mut cloud, &[&name]);
+    assert_eq!(cloud.work().discarded, None);
+}
