@@ -91,5 +91,5 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Provider {{ $labels.service }} has VMs that the cluster never deletes
+          summary: Provider {{ $labels.service }} has VMs that the cluster has no record of
           description: Run `yard explain Y3011`.

@@ -54,6 +54,7 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
         .client
         .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
         .await?;
+    viewer.add_warnings(view::price::notes(&answer.prices));
     viewer.add_warnings(answer.warnings.iter().map(view::submission::warning));
     Ok(match dry_run {
         true => done(viewer, "the job is valid; it was not submitted".into()),

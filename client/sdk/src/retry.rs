@@ -194,6 +194,7 @@ async fn submit(
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
     let made = code::submit(cluster, request, fresh).await?;
+    crate::submit::report_prices(|notice| cluster.notify(notice), &made);
     for warning in &made.warnings {
         cluster.warn(view::submission::warning(warning));
     }

@@ -95,8 +95,14 @@ pub async fn send(
     }
     let answer = send_request(cluster, prepared, code.as_ref(), false).await?;
     code.iter().filter_map(|code| code.summary()).for_each(|line| cluster.note(line));
+    report_prices(notify, &answer);
     report_warnings(notify, prepared, code.as_deref(), &answer.warnings, false)?;
     Ok(answer)
+}
+
+/// Passes the hourly prices of the VMs that a job may start to `notify`. They are no warnings.
+pub fn report_prices(notify: impl Fn(Notice), answer: &v1::SubmitResponse) {
+    view::price::notes(&answer.prices).into_iter().map(Notice::Note).for_each(notify);
 }
 
 /// The files that are uploaded with a job, if it has any.

@@ -32,6 +32,7 @@ mod coordinator_disk;
 mod costs;
 mod cuts;
 mod dev;
+mod doctor;
 mod documents;
 mod drained_gang;
 mod exec;

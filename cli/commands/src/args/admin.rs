@@ -1,6 +1,6 @@
 //! Commands for administration: nodes, pools, queues, users, settings.
 
-use super::{ProvisioningArgs, ScaleArgs};
+use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use yard_common::spec::time::{DurationMs, read_rfc3339};
@@ -130,6 +130,8 @@ pub enum PoolCommand {
     },
     /// Resize a managed pool to a fixed number of machines
     Scale(ScaleArgs),
+    /// Scale managed pools to zero, wait, and list the VMs that remain, including unknown ones
+    Stop(StopPoolsArgs),
     /// Delete a pool that has no nodes or machines
     Rm {
         /// Pool name

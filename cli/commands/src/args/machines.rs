@@ -1,6 +1,6 @@
 //! Arguments for managed pools and their machines.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use yard_common::spec::time::DurationMs;
 
 /// How a pool gets its machines.
@@ -102,6 +102,30 @@ pub struct ScaleArgs {
     pub wait: MachineWaitArgs,
 }
 
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("which").required(true).args(["pools", "all"]))]
+pub struct StopPoolsArgs {
+    /// Pool names
+    #[arg(value_name = "POOL")]
+    pub pools: Vec<String>,
+    /// Stop all managed pools, and check all providers
+    #[arg(long)]
+    pub all: bool,
+    /// Action for jobs that run in the pools
+    #[arg(long, value_enum, value_name = "ACTION", default_value = "requeue")]
+    pub running: RunningJobs,
+    /// Delete the machines immediately: jobs get no checkpoint request, and outputs, logs and file
+    /// server data that exist only there are lost; unknown VMs are only listed
+    #[arg(long, conflicts_with = "running")]
+    pub force: bool,
+    /// Stop waiting after this time, and exit with 124; the pools keep shrinking
+    #[arg(long, value_name = "DURATION", default_value = "15m")]
+    pub timeout: DurationMs,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
 /// Whether and how long to wait for machines.
 #[derive(Debug, Args)]
 pub struct MachineWaitArgs {
@@ -135,7 +159,7 @@ pub enum MachineCommand {
 
 #[derive(Debug, Args)]
 pub struct MachineRmArgs {
-    /// Machine names
+    /// Machine names; with --force, also names of unknown VMs from `yard service ls`
     #[arg(required = true)]
     pub machines: Vec<String>,
     /// Action for jobs that run on the machines

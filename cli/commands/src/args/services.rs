@@ -24,11 +24,15 @@ pub enum ServiceCommand {
         #[arg(value_name = "NAME")]
         service: String,
     },
-    /// Remove a service that no pool uses, and disconnect its instances
+    /// Remove a service that has no pools and no VMs, and disconnect its instances
     Rm {
         /// Service name
         #[arg(value_name = "NAME")]
         service: String,
+        /// Remove a provider even if it has VMs, or cannot list them; they keep costing money, and
+        /// are no longer reported
+        #[arg(long)]
+        force: bool,
     },
 }
 

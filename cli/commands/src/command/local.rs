@@ -11,7 +11,7 @@ use yard_client::{Client, Options};
 use yard_portal::device::Approval;
 use yard_present::view::doctor::{
     EXPIRY_MS, Finding, expiry, finding, of_alarm, of_cluster, of_cordons, of_detours, of_health,
-    of_members, of_shortages,
+    of_members, of_shortages, of_versions,
 };
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -127,6 +127,7 @@ pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
     // An error ends the examination, and is its last finding.
     if let Err(failure) = examine(global, &mut findings).await {
         findings.push(finding(failure.message, failure.hint));
+        say("note: the remaining checks did not run");
     }
     put(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
     Ok(u8::from(!findings.is_empty()))
@@ -162,14 +163,16 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     // All other checks need a quorum, and so do their fixes.
     if let Some(alarm) = view::cluster::quorum_alarm(&status) {
         findings.push(of_alarm(alarm));
+        say("note: the remaining checks did not run, because they need a quorum");
         return Ok(());
     }
     let asked_at = now_wall_ms();
     findings.extend(of_cluster(&status, asked_at));
     findings.extend(of_members(&status));
+    findings.extend(of_versions(&status.members));
     findings.extend(status.alarms.iter().map(of_alarm));
-    // It needs a cluster-wide role, and a coordinator that has the call.
-    if let Ok(data) = client.replication_status(v1::ReplicationStatusRequest::default()).await {
+    let data = client.replication_status(v1::ReplicationStatusRequest::default()).await;
+    if let Some(data) = checked("stored data", data.map_err(Failure::from), findings) {
         findings.extend(view::replication::findings(&data));
     }
     // Only the leader knows how it reaches nodes.
@@ -185,21 +188,43 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     findings.extend(of_health(&nodes));
     findings.extend(of_detours(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
-    if let Ok(pools) = super::pools::all(&leader).await {
+    if let Some(pools) = checked("pools", super::pools::all(&leader).await, findings) {
+        findings.extend(view::lease::findings(&pools, &status.members));
+        for member in status.members.iter().filter(|member| member.longest_lease_ms.is_none()) {
+            say(&format!(
+                "note: did not check longest_lease_ms of coordinator {}, which did not report it",
+                member.id
+            ));
+        }
         view::doctor::lease_notes(&pools).iter().for_each(|note| say(note));
     }
-    // Coordinators of earlier versions do not have this call.
-    if let Ok(machines) = super::scale::list(&leader, "", false).await {
+    if let Some(machines) =
+        checked("machines", super::scale::list(&leader, "", false).await, findings)
+    {
         let kept = machines.rows.iter().filter_map(view::vm::kept);
         findings.extend(kept.map(|(problem, fix)| finding(problem, fix)));
     }
-    // Only operators see who there is.
-    if let Ok(users) = super::users::all(&client).await {
+    if let Some(users) = checked("administrators", super::users::all(&client).await, findings) {
         let left = ends.saturating_sub(now_wall_ms());
         let own = identity.peer().principal.number();
         findings.extend(of_administrators(&users, own, left));
     }
     Ok(())
+}
+
+/// The input of a check, or else reports that the check did not run. A missing role is no problem
+/// of the cluster, so it gives only a note.
+fn checked<T>(what: &str, input: Result<T, Failure>, findings: &mut Vec<Finding>) -> Option<T> {
+    match input {
+        Ok(input) => return Some(input),
+        Err(Failure { exit: exit::DENIED, message, .. }) => {
+            say(&format!("note: did not check {what}: {message}"));
+        }
+        Err(Failure { message, hint, .. }) => {
+            findings.push(finding(format!("cannot check {what}: {message}"), hint));
+        }
+    }
+    None
 }
 
 /// Whether anybody can let people in when the logins of today have run out or are lost. That there
@@ -235,6 +260,16 @@ mod tests {
         let draft = Draft::read(JOB_FILE.as_bytes(), Some("job.yaml"));
         let spec = draft.validate(&Features::NONE).unwrap();
         assert_eq!(spec.name(), "hello");
+    }
+
+    #[test]
+    fn a_check_that_fails_is_a_finding_unless_it_needs_another_role() {
+        let mut findings = Vec::new();
+        for code in [exit::DENIED, exit::UNREACHABLE] {
+            let failure = Failure::new(code, "no answer", "retry");
+            assert_eq!(checked::<()>("pools", Err(failure), &mut findings), None);
+        }
+        assert_eq!(findings, [finding("cannot check pools: no answer", "retry")]);
     }
 
     #[test]

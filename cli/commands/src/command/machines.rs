@@ -3,6 +3,7 @@
 use super::pools::get_pool;
 use super::provisioning;
 use super::scale::{self, Progress};
+use super::unknown_vms::{self, UnknownVm};
 use crate::args::{MachineCommand, MachineRmArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
@@ -34,20 +35,47 @@ async fn get(session: &Session, name: &str) -> Result<v1::Machine, Failure> {
     Ok(answer.machine.unwrap_or_default())
 }
 
-async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
-    // A mistyped name is found before anything is removed.
+/// The machines and unknown VMs to remove. A mistyped name is found before anything is removed.
+async fn resolve(
+    session: &Session,
+    args: &MachineRmArgs,
+) -> Result<(Vec<v1::Machine>, Vec<UnknownVm>), Failure> {
     let mut machines = Vec::new();
+    let mut unknown = Vec::new();
     for name in &args.machines {
-        let machine = get(session, name).await?;
-        match machine.state() {
-            MachineState::Deleted => say(&format!("{name}: already deleted")),
-            _ => machines.push(machine),
+        let absent = match get(session, name).await {
+            Ok(machine) if machine.state() != MachineState::Deleted => {
+                machines.push(machine);
+                continue;
+            }
+            Ok(_) => Ok(()),
+            Err(failure) if failure.exit == exit::NOT_FOUND => Err(failure),
+            Err(failure) => return Err(failure),
+        };
+        if args.force
+            && let Some(vm) = unknown_vms::find(session, name).await?
+        {
+            unknown.push(vm);
+            continue;
         }
+        absent?;
+        say(&format!("{name}: already deleted"));
     }
+    Ok((machines, unknown))
+}
+
+async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
+    let (machines, unknown) = resolve(session, args).await?;
     if args.forget {
         return forget(session, &machines, args.yes).await;
     }
-    let losses: Vec<String> = machines.iter().filter(|_| args.force).filter_map(loss).collect();
+    let mut losses: Vec<String> = machines.iter().filter(|_| args.force).filter_map(loss).collect();
+    losses.extend(unknown.iter().map(|UnknownVm { name, provider }| {
+        format!(
+            "{name}: the cluster has no record of this VM of provider {provider}; all data on it \
+             will be lost, even if a copy of this cluster uses it"
+        )
+    }));
     if !losses.is_empty() {
         losses.iter().for_each(|loss| say(loss));
         confirm("Delete without draining?", args.yes)?;
@@ -69,6 +97,9 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
             say(&format!("{name}: draining and saving its outputs and logs; {fate}"));
         }
     }
+    for vm in &unknown {
+        unknown_vms::delete(session, vm).await?;
+    }
     let pools: std::collections::BTreeSet<&str> = machines.iter().map(|it| &*it.pool).collect();
     for pool in pools {
         note_replacements(session, pool).await?;
@@ -77,6 +108,9 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         let mut progress = Progress::new(&args.wait);
         for machine in &machines {
             await_deleted(session, &machine.name, &mut progress).await?;
+        }
+        for vm in &unknown {
+            unknown_vms::await_deleted(session, vm, &mut progress).await?;
         }
     }
     Ok(())
@@ -95,7 +129,7 @@ async fn forget(session: &Session, machines: &[v1::Machine], yes: bool) -> Resul
 }
 
 /// What a forced removal loses; none if the machine has no node, and so neither jobs nor data.
-fn loss(machine: &v1::Machine) -> Option<String> {
+pub(super) fn loss(machine: &v1::Machine) -> Option<String> {
     if !machine.has_node || machine.state() == MachineState::Deleting {
         return None;
     }

@@ -1,6 +1,6 @@
 //! `yard pool`.
 
-use super::{pool_networks, provisioning, scale, setup};
+use super::{lease, pool_networks, provisioning, scale, setup, stop_pools, unknown_vms};
 use crate::args::{PoolArgs, PoolCommand};
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -44,23 +44,30 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Create(args) => {
             create(session, args).await?;
             note_shared_volumes(args);
+            lease::warn_if_refused(session, args).await;
             check_fallback(session, args).await?;
             pool_networks::report(session, args).await?;
         }
         PoolCommand::Set(args) => {
             set(session, args).await?;
             note_shared_volumes(args);
+            lease::warn_if_refused(session, args).await;
             check_fallback(session, args).await?;
             pool_networks::report(session, args).await?;
             check_image(session, args).await?;
         }
         PoolCommand::Check { pool } => return check(session, pool).await,
         PoolCommand::Scale(args) => scale::scale(session, args).await?,
+        PoolCommand::Stop(args) => return stop_pools::stop(session, args).await,
         PoolCommand::Rm { pool } => {
+            let managed = get_pool(session, pool).await?.managed;
             if let Err(failure) = remove(session, pool).await {
                 return Err(with_emptying_hint(session, pool, failure).await);
             }
             say(&format!("pool {pool} removed"));
+            if let Some(settings) = managed.and_then(|managed| managed.settings) {
+                unknown_vms::warn(session, &settings.provider).await;
+            }
         }
     }
     Ok(0)

@@ -1,5 +1,6 @@
 //! `yard service`: the identities of processes that work for the cluster.
 
+use super::unknown_vms;
 use crate::args::{ServiceCommand, ServiceKindName, ServiceTokenArgs};
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -38,12 +39,7 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
         }
         ServiceCommand::Token(args) => token(session, args).await?,
         ServiceCommand::Revoke { service } => revoke(session, service).await?,
-        ServiceCommand::Rm { service } => {
-            let request =
-                v1::RemoveServiceRequest { service: service.clone(), ..Default::default() };
-            session.client.remove_service(request).await?;
-            say(&format!("service {service} removed"));
-        }
+        ServiceCommand::Rm { service, force } => remove(session, service, *force).await?,
     }
     Ok(0)
 }
@@ -82,6 +78,37 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     let (server, file) = (text::quoted(&server), text::quoted(&file));
     say(&format!("The token can be used once, and expires at {ends}.\n{first}"));
     say(&format!("  yard {kind} --config {kind}.toml --server {server} --token-file {file}"));
+    Ok(())
+}
+
+/// Removes a service. Without `force`, a provider must first show that it has no VM.
+async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failure> {
+    let services = session.client.services(v1::ListServicesRequest {}).await?.services;
+    // The cluster refuses a provider that a pool uses, with a better message.
+    let is_unused_provider = services.iter().any(|service| {
+        service.name == name
+            && service.kind() == v1::ServiceKind::Provider
+            && service.pools.is_empty()
+    });
+    let findings =
+        if is_unused_provider { unknown_vms::findings(session, name).await? } else { Vec::new() };
+    unknown_vms::print(&findings);
+    if !findings.is_empty() && !force {
+        return Err(Failure::new(
+            exit::REFUSED,
+            format!(
+                "cannot remove service {name}: it may still have VMs, and nothing else would \
+                 report them"
+            ),
+            "resolve the warnings above, or add --force to leave the VMs running",
+        ));
+    }
+    let request = v1::RemoveServiceRequest { service: name.into(), force, ..Default::default() };
+    session.client.remove_service(request).await?;
+    say(&format!("service {name} removed"));
+    if !findings.is_empty() {
+        say("warning: the cluster no longer reports or deletes its VMs; use the cloud's tools");
+    }
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::code::CodeBundle;
 use yard_sdk::draft::{self, PreparedJob, UncheckedJob};
-use yard_sdk::submit::{report_warnings, send, send_request};
+use yard_sdk::submit::{report_prices, report_warnings, send, send_request};
 use yard_sdk::{Error, ErrorKind};
 
 /// Reads and checks a job.
@@ -58,6 +58,7 @@ pub(crate) async fn dry_run(global: &Global, source: &SubmissionArgs) -> Result<
     let warnings = match answer {
         Ok(answer) => {
             print_isolation(&answer);
+            report_prices(print_notice, &answer);
             let spec = JobSpec::from_json(&answer.canonical_spec).ok();
             if let Some(spec) = spec.as_ref().filter(|it| it.workspace != prepared.spec.workspace) {
                 prepared = prepared.in_workspace(spec.workspace.as_str())?;
@@ -105,6 +106,7 @@ pub(crate) async fn plan(
     let prepared = prepare(global, source).await?;
     let code = yard_sdk::submit::scan(&prepared)?;
     let answer = send_request(session, &prepared, code.as_ref(), true).await?;
+    report_prices(print_notice, &answer);
     report_warnings(print_notice, &prepared, code.as_deref(), &answer.warnings, source.strict)?;
     let too_old =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");

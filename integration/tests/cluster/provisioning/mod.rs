@@ -4,9 +4,11 @@ mod crashes;
 mod demand;
 mod evacuation;
 mod pools;
+mod prices;
 mod providers;
 mod services;
 mod stock_image;
+mod teardown;
 
 use crate::world::process::{self, Process};
 use crate::world::{Cluster, await_some};

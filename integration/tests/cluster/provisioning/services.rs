@@ -173,7 +173,9 @@ fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
     for command in ["revoke", "rm"] {
         let instance = start_instance(&cluster.home, &cluster.port.address(), command, "a");
         await_standby(&cluster.home, 0);
-        cluster.yard(&["service", command, "cloud"]).ok();
+        // The provider lists a stray VM.
+        let force = if command == "rm" { &["--force"][..] } else { &[] };
+        cluster.yard(&[&["service", command, "cloud"], force].concat()).ok();
         assert_eq!(instance.end().says(&["was removed, or", "was revoked"]).code, 78);
     }
     cluster.yard(&["service", "token", "cloud"]).exits(66);

@@ -1,0 +1,126 @@
+//! No VM keeps running unnoticed when pools and their provider are stopped and removed.
+
+use super::providers::{add_command_service, start_command_service};
+use super::{await_machines, create_local_pool, local_vms, machines};
+use crate::documents::root;
+use crate::world::gate::Gate;
+use crate::world::yard::Yard;
+use crate::world::{COORDINATOR, Cluster, await_true, private_folder};
+use serde_json::json;
+use std::fs;
+
+/// The name of a VM that the cluster could have ordered.
+const ORPHAN: &str = "gpu-3f9k2m0c7tq1x";
+
+/// The example's cloud. It lists two unknown VMs at first, and cannot delete while `locked` exists.
+const CLOUD: &str = r#"
+import sys
+sys.path.insert(0, EXAMPLE)
+import provider
+
+class Cloud(provider.Cloud):
+    def list_vms(self, request):
+        tagged = self.root / request["cluster"]
+        if not tagged.exists():
+            for name in ("gpu-3f9k2m0c7tq1x", "database"):
+                (tagged / name).mkdir(parents=True)
+        return super().list_vms(request)
+
+    def delete(self, request):
+        if (self.root / "locked").exists():
+            raise provider.Failure("invalid", "the VM is locked")
+        return super().delete(request)
+
+provider.Cloud = Cloud
+provider.main()
+"#;
+
+fn yard(cluster: &Cluster, line: &str) -> Yard {
+    cluster.yard(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn add_cloud(cluster: &Cluster) {
+    private_folder(&cluster.home.path("vms"));
+    let script = cluster.home.path("cloud.py");
+    let example = format!("{:?}", root().join("examples/provider"));
+    fs::write(&script, CLOUD.replace("EXAMPLE", &example)).expect("a file can be written");
+    add_command_service(cluster, &script);
+}
+
+fn await_unknown(cluster: &Cluster, names: &[&str]) {
+    await_true("the unknown VMs are reported", || {
+        cluster.json(&["service", "ls"])["items"][0]["unknown_machines"] == json!(names)
+    });
+}
+
+#[test]
+fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
+    let cluster = Cluster::start(1);
+    add_cloud(&cluster);
+    let provider = start_command_service(&cluster);
+    yard(&cluster, "pool create gpu --provider cloud --shape small").ok();
+    await_true("the provider is connected", || {
+        cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
+    });
+    // The provider reports unknown VMs only after some seconds, so these commands must ask it.
+    let stopped = yard(&cluster, "pool stop --all --yes -o json").exits(1).json();
+    assert_eq!(stopped["vms"][1]["name"], ORPHAN, "{stopped}");
+    yard(&cluster, "pool rm gpu").ok().says(&[&format!("yard machine rm {ORPHAN} --force")]);
+    yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "database", "--force"]);
+
+    yard(&cluster, "machine rm database --force --yes").exits(1).says(&["did not create it"]);
+    yard(&cluster, &format!("machine rm {ORPHAN} --force")).exits(64).says(&["--yes"]);
+    yard(&cluster, &format!("machine rm {ORPHAN}")).exits(66).says(&["no record", "--force"]);
+    let lock = cluster.home.path("vms/locked");
+    fs::write(&lock, "").expect("a file can be written");
+    yard(&cluster, &format!("machine rm {ORPHAN} --force --yes")).ok();
+    await_true("the failed deletion is reported", || {
+        yard(&cluster, "pool stop --all --timeout 0s").exits(124).out.contains("the VM is locked")
+    });
+
+    // The request and the record outlast both the provider and the leader.
+    drop(provider);
+    cluster.kill(COORDINATOR);
+    cluster.start_again();
+    yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "no instance is connected"]);
+    fs::remove_file(lock).expect("it exists");
+    let _provider = start_command_service(&cluster);
+    await_unknown(&cluster, &["database"]);
+    assert!(yard(&cluster, "audit").ok().out.contains(ORPHAN));
+    yard(&cluster, "service rm cloud --force").ok().says(&["database", "no longer reports"]);
+}
+
+#[test]
+fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
+    let cluster = Cluster::start(1);
+    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("it exists");
+    fs::write(cluster.dev("coordinator.toml"), settings + "evacuated_mib = 1\n")
+        .expect("a file can be written");
+    cluster.kill(COORDINATOR);
+    cluster.start_again();
+    create_local_pool(&cluster, "busy", &["--min", "1", "--max", "3"]);
+    create_local_pool(&cluster, "full", &["--max", "1"]);
+    let gate = Gate::new(&cluster, "job");
+    let running = gate.submit(&cluster, &["--pool", "busy"]);
+    assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
+    gate.starts(0, 1);
+    let full = await_machines(&cluster, "full", 1, "Idle").remove(0);
+
+    yard(&cluster, "pool stop busy typo --yes").exits(66);
+    yard(&cluster, "pool stop --all").exits(64).says(&["stopped and requeued", "--yes"]);
+    assert_eq!(cluster.json(&["pool", "show", "busy"])["managed"]["max"], 3);
+    let stopped = yard(&cluster, "pool stop --all --yes -o json").exits(1);
+    let report = stopped.says(&["to undo: yard pool set busy --min 1 --max 3"]).json();
+    let kept = &report["vms"][0];
+    assert_eq!((&kept["name"], &kept["status"]), (&json!(full), &json!("Kept")), "{report}");
+    assert_eq!(local_vms(&cluster).len(), 1);
+
+    let forced = yard(&cluster, "pool stop --all --force --yes").ok();
+    assert_eq!(forced.says(&[&full, "will be lost"]).out, "no VM is left\n");
+    assert!(local_vms(&cluster).is_empty() && machines(&cluster, "").is_empty());
+    assert_eq!(cluster.job(running)["state"], "Queued");
+
+    cluster.kill("provider-local");
+    let unchecked = yard(&cluster, "pool stop --all --timeout 0s").exits(124);
+    assert!(unchecked.out.starts_with("cannot confirm that no VM is left"), "{unchecked}");
+}
