@@ -8,7 +8,8 @@ use yard_common::spec::time::{DurationMs, read_rfc3339};
 /// A time in the past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PastTime {
-    Ago(DurationMs),
+    /// In milliseconds before now.
+    Ago(u64),
     /// In milliseconds since 1970.
     At(u64),
 }
@@ -16,7 +17,7 @@ pub enum PastTime {
 impl PastTime {
     pub(crate) fn wall_ms(self) -> u64 {
         match self {
-            PastTime::Ago(duration) => yard_sdk::now_wall_ms().saturating_sub(duration.ms()),
+            PastTime::Ago(ms) => yard_sdk::now_wall_ms().saturating_sub(ms),
             PastTime::At(wall_ms) => wall_ms,
         }
     }
@@ -30,12 +31,27 @@ impl FromStr for PastTime {
         let time = ["", "Z", "T00:00:00Z", "-01T00:00:00Z"]
             .iter()
             .find_map(|end| read_rfc3339(&format!("{text}{end}")));
-        let duration = || {
-            text.parse().map(PastTime::Ago).map_err(|_| {
-                "write a valid date such as 2027-01-31, or a duration such as 7d".into()
-            })
-        };
-        time.map_or_else(duration, |wall_ms| Ok(PastTime::At(wall_ms)))
+        if let Some(wall_ms) = time {
+            return Ok(PastTime::At(wall_ms));
+        }
+        let fix = "write a valid date such as 2027-01-31, or a duration such as 7d";
+        match age_ms(text.strip_suffix(" ago").unwrap_or(text)) {
+            Ok(ms) => Ok(PastTime::Ago(ms)),
+            Err(_) if text.contains('-') || !text.starts_with(char::is_numeric) => Err(fix.into()),
+            Err(problem) => Err(problem),
+        }
+    }
+}
+
+/// Reads a duration. Unlike that of a job, it may exceed 400 days if it is one number with a unit.
+fn age_ms(text: &str) -> Result<u64, String> {
+    let parse = |text: &str| text.parse().map(DurationMs::ms);
+    let unit = text.trim_start_matches(|digit: char| digit.is_ascii_digit());
+    let count = text[..text.len() - unit.len()].parse::<u64>();
+    let is_unit = unit.trim_start().chars().all(|letter| letter.is_ascii_alphabetic());
+    match (count, parse(&format!("1{unit}"))) {
+        (Ok(count), Ok(unit_ms)) if is_unit => Ok(count.saturating_mul(unit_ms)),
+        _ => parse(text),
     }
 }
 
@@ -184,7 +200,21 @@ mod tests {
         for text in ["1971-01", "1971-01-01", "1971-01-01T00:00:00", "1971-01-01T02:00:00+02:00"] {
             assert_eq!(text.parse(), Ok(PastTime::At(365 * 86_400_000)), "{text}");
         }
-        assert_eq!("1-12".parse(), Ok(PastTime::Ago("36h".parse().unwrap())));
-        assert!("2027-02-30".parse::<PastTime>().is_err());
+        assert_eq!("1-12".parse(), Ok(PastTime::Ago(36 * 3_600_000)));
+        for text in ["2027-02-30", "2027-13", "yesterday", ""] {
+            assert!(text.parse::<PastTime>().unwrap_err().contains("valid date"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_duration_may_reach_back_for_years() {
+        for (text, days) in
+            [("3650d", 3_650), ("3650 days ago", 3_650), ("100w", 700), ("1d24h", 2)]
+        {
+            assert_eq!(text.parse(), Ok(PastTime::Ago(days * 86_400_000)), "{text}");
+        }
+        assert_eq!("99999999999999d".parse::<PastTime>().unwrap().wall_ms(), 0);
+        assert!("2y".parse::<PastTime>().unwrap_err().contains("write days: 365d"));
+        assert!("30".parse::<PastTime>().unwrap_err().contains("the unit is missing"));
     }
 }

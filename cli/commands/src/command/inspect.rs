@@ -61,7 +61,7 @@ async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failu
     let history = args.all || args.since.is_some() || args.until.is_some();
     // A duration counts from the cluster's clock, not from that of this machine.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {
-        Some(PastTime::Ago(duration)) => (Some(duration.ms()), 0),
+        Some(PastTime::Ago(ms)) => (Some(ms), 0),
         Some(PastTime::At(_)) | None => ((!history).then_some(DAY_MS), since_wall_ms),
     };
     let request = v1::ListJobsRequest {

@@ -7,7 +7,6 @@ use crate::output::say;
 use crate::output_writer::Pipe;
 use crate::session::{Session, on_stream_wait};
 use yard_client::LogItem;
-use yard_common::spec::time::{DurationMs, read_rfc3339};
 use yard_proto::v1;
 use yard_sdk::follow::{last_run, next_attempt};
 use yard_sdk::now_wall_ms;
@@ -266,12 +265,9 @@ fn parse_ranks(list: &str) -> Result<Vec<u32>, Failure> {
 
 /// A moment, or how long ago.
 fn parse_since(text: &str) -> Result<u64, Failure> {
-    let ago = text.parse::<DurationMs>().ok();
-    let at = ago.map(|ago| now_wall_ms().saturating_sub(ago.ms()));
-    at.or_else(|| read_rfc3339(text)).ok_or_else(|| {
-        let hint = "write 10m or 2027-01-31T08:00:00Z";
-        Failure::usage(format!("{text:?} is neither a duration nor a time"), hint)
-    })
+    let invalid =
+        |fix: String| Failure::usage(format!("--since {text:?} is not a valid time"), fix);
+    text.parse().map(crate::args::PastTime::wall_ms).map_err(invalid)
 }
 
 #[cfg(test)]
