@@ -36,8 +36,9 @@ fn mistakes_in_policies_and_topology_are_reported() {
     yard("scheduler set --topology rakc").ok().says(&["no node has a label with the key"]);
     yard("scheduler set --topology rack=7").exits(1).says(&["is not a label key"]);
     yard("queue set default --each-user --preemption true").exits(64).says(&["--each-user"]);
-    yard("queue set default --each-user --priority 1").ok().says(&["the whole queue"]);
-    yard("queue set default --priority 0").ok();
+    yard("queue set default --each-user --priority 1").exits(64).says(&["--priority changes the"]);
+    yard("queue set default --each-user --gpus-max 1 --starts false").exits(64).says(&["--starts"]);
+    yard("queue set default --each-user").exits(64).says(&["needs a quota"]);
     yard("queue set default --aging 0s").exits(64).says(&["at least 1s, or none"]);
     yard("reserve --nodes 1 --for 1h --workspace default").exits(64).says(&["--from"]);
     let alternative =

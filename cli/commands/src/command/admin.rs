@@ -1,7 +1,7 @@
 //! Queues and workspaces.
 
 use super::limits;
-use crate::args::{QueueArgs, QueueCommand, WorkspaceCommand};
+use crate::args::{LimitArgs, QueueArgs, QueueCommand, WorkspaceCommand};
 use crate::failure::Failure;
 use crate::output::say;
 use crate::session::{Session, all_pages};
@@ -58,16 +58,12 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             say(&format!("queue {} created", args.queue));
         }
         QueueCommand::Set { queue: args, limits, each_user } => {
-            if *each_user && super::scheduling::policy_of(args).is_some() {
-                let problem = "--each-user applies to quotas; scheduling flags apply to the queue";
-                return Err(Failure::usage(problem, "set them in separate commands"));
+            if *each_user {
+                check_per_user_flags(args, limits)?;
             }
             let queue = get_queue(session, &args.queue).await?;
             let (present, name) = (queue.settings.unwrap_or_default(), args.queue.clone());
             let settings = queue_settings(present.clone(), args)?;
-            if *each_user && (settings != present || args.prefer.is_some()) {
-                say("warning: --each-user applies to quotas; other flags change the whole queue");
-            }
             super::scheduling::set_policy(session, args).await?;
             // Who changes bounds alone need not be asked for the rest.
             if settings != present || !limits::is_named(limits) {
@@ -90,6 +86,44 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
         }
     }
     Ok(0)
+}
+
+/// Refuses `--each-user` with a setting of the whole queue, or without a quota.
+fn check_per_user_flags(args: &QueueArgs, quotas: &LimitArgs) -> Result<(), Failure> {
+    let QueueArgs {
+        queue,
+        priority,
+        pools,
+        accepts,
+        starts,
+        job_priority_max,
+        time_limit_default,
+        time_limit_max,
+        prefer,
+        policy: _,
+    } = args;
+    let flags = [
+        ("--priority", priority.is_some()),
+        ("--pools", pools.is_some()),
+        ("--accepts", accepts.is_some()),
+        ("--starts", starts.is_some()),
+        ("--job-priority-max", job_priority_max.is_some()),
+        ("--time-limit-default", time_limit_default.is_some()),
+        ("--time-limit-max", time_limit_max.is_some()),
+        ("--prefer", prefer.is_some()),
+        ("a scheduling flag", super::scheduling::policy_of(args).is_some()),
+    ];
+    if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) {
+        return Err(Failure::usage(
+            format!("--each-user applies only to quotas, and {flag} changes the whole queue"),
+            format!("to change all of {queue}, use a separate command without --each-user"),
+        ));
+    }
+    if !limits::is_named(quotas) {
+        let fix = "add --gpus-max, --tasks-max, --jobs-max or --job-bytes-max";
+        return Err(Failure::usage("--each-user needs a quota", fix));
+    }
+    Ok(())
 }
 
 /// Does what the command line says.
