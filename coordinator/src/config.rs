@@ -109,7 +109,7 @@ fn history(root: &mut Section<'_>) -> HistoryOptions {
     let default = HistoryOptions::default();
     root.about("Days for which finished jobs, metrics, usage and audit records are kept");
     let days = root.number("history_days", default.days, 30..=36_600);
-    root.about("Size, in MiB, at which the history database stores nothing new");
+    root.about("Size, in MiB, at which the history database evicts old metrics and jobs");
     let mib = root.number("history_mib", default.bytes_max >> 20, 1..=DISK_MIB_MAX);
     root.about("Disk space, in MiB, for each user's metrics; above it, old series are downsampled");
     let user_mib =

@@ -182,12 +182,19 @@ const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_BYTES_MAX);
 
 /// The default retention period of the history.
 pub const HISTORY_DAYS: u64 = 366;
-/// The default size at which the history database stores nothing new, and reports that.
+/// The default size at which the history database evicts metrics and job records.
 pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
-/// Free disk space that the history database leaves to the Raft log.
+/// Free disk space below which the history database evicts instead of growing.
 pub const HISTORY_SPARED_BYTES: u64 = 256 << 20;
-/// Records that wait while the database cannot be written. More are dropped, with a warning.
-pub const HISTORY_PENDING_MAX: usize = 20_000;
+/// The size to which the history database may grow even then.
+pub const HISTORY_LOW_DISK_BYTES: u64 = 16 << 20;
+/// Free disk space below which the history database is not written. The cluster refuses new work
+/// before that, so each accepted change still gets its audit record.
+pub const HISTORY_FLOOR_BYTES: u64 = 32 << 20;
+/// Bytes of records after which the recorder stores them, before it derives more.
+pub const HISTORY_BATCH_BYTES_MAX: usize = 4 << 20;
+/// The same in log entries.
+pub const HISTORY_BATCH_ENTRIES_MAX: usize = 2_000;
 /// Bytes of a job's attempts in the history. The oldest attempts are left out.
 pub const HISTORY_JOB_BYTES_MAX: usize = 256 << 10;
 /// Ranges of tasks with the same result that the history keeps of a job.

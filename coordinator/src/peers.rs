@@ -40,12 +40,18 @@ use yard_proto::internal::{
     ReadOutputResponse, RecallRequest, RepairRequest, RepairResponse, SealingKeyRequest,
     SealingKeyResponse, SweepRequest, forward_response, read_index_response,
 };
-use yard_proto::internal::{HistoryCursor, HistoryPage};
+use yard_proto::internal::{
+    FetchHistoryRequest, FetchHistoryResponse, ForwardReadRequest, ForwardReadResponse,
+    HistoryCursor, HistoryPage,
+};
 use yard_runtime::identity::Principal;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect, channel_over};
 
 /// How long a member may take to write the files of a job to its disk.
 const PUT: Duration = Duration::from_secs(5 * 60);
+
+/// How long the leader may take for a forwarded read. An explanation queries agents.
+const FORWARDED_READ: Duration = Duration::from_secs(15);
 
 /// How long a piece of a stored file may take in the background. The coordinator may have to read
 /// a large file first, to verify it.
@@ -378,6 +384,28 @@ impl Peers {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.read_history(self.request(after));
         self.within(to, PULL, call).await
+    }
+
+    /// Reads single records of a coordinator's history database.
+    pub(crate) async fn fetch_history(
+        &self,
+        to: MemberId,
+        address: &str,
+        request: FetchHistoryRequest,
+    ) -> Result<FetchHistoryResponse, PeerError> {
+        let mut client = self.client(to, address, Purpose::Code)?;
+        self.within(to, PULL, client.fetch_history(self.request(request))).await
+    }
+
+    /// Has the leader answer a user's read.
+    pub(crate) async fn forward_read(
+        &self,
+        to: MemberId,
+        address: &str,
+        request: ForwardReadRequest,
+    ) -> Result<ForwardReadResponse, PeerError> {
+        let mut client = self.client(to, address, Purpose::Code)?;
+        self.within(to, FORWARDED_READ, client.forward_read(self.request(request))).await
     }
 
     /// Opens the inventory of a coordinator. It answers before it has listed anything.

@@ -328,7 +328,6 @@ fn remembered(dir: &DataDir, env: &Arc<dyn Env>, peers: &Peers) -> (AttemptJourn
 fn go_on(member: &Arc<Member>, folder: PathBuf, journal: AttemptJournal, tasks: &mut Tasks) {
     let stop = || member.stop.clone();
     tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(member), journal, stop()));
-    tasks.spawn("history", history::run(Arc::clone(member), stop()));
     tasks.spawn("leases", leases::live(Arc::clone(member), stop()));
     tasks.spawn("catching up", catch_up::run(Arc::clone(member), stop()));
     tasks.spawn("leader", leader::run(Arc::clone(member), stop()));
@@ -398,8 +397,9 @@ impl Service {
         let data = proposer::Options { identity: own, folder, disk, round_trip_ms, build };
         let (raft, replay) =
             proposer::Service::start_subscribed(data, Arc::clone(&env), peers.clone()).await?;
-        let history = History::new(dir.history.clone(), Arc::clone(&env), options.history, replay);
         let handle = raft.handle();
+        let history =
+            History::new(dir.history.clone(), Arc::clone(&env), options.history, handle.clone());
         let (index, state, updates) = handle.subscribe();
         let (leases, promiser) =
             Leases::new(own.member, options.lease, Arc::clone(&env), &handle, &state);
@@ -453,6 +453,7 @@ impl Service {
         tasks.spawn("reads", confirmer.run(stop.clone()));
         tasks.spawn("health", report(Arc::clone(&member), reporter, stop.clone()));
         tasks.spawn("server", serve(server, incoming, stop));
+        tasks.spawn("history", history::run(Arc::clone(&member), replay, member.stop.clone()));
         go_on(&member, options.folder, journal, &mut tasks);
         let handle = Handle { member: Arc::clone(&member), listen, asked };
         tracing::info!(member = %own.member, cluster = %own.cluster, %listen, "API is listening");

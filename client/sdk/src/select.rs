@@ -255,6 +255,7 @@ async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
 }
 
 async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
+    let mut warnings = Vec::new();
     // One's own job goes before one of somebody else.
     for (history, mine) in [(false, true), (false, false), (true, true), (true, false)] {
         let request = v1::ListJobsRequest {
@@ -265,12 +266,14 @@ async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
             newest_first: true,
             ..v1::ListJobsRequest::default()
         };
-        if let Some(job) = cluster.client.jobs(request).await?.jobs.first() {
+        let answer = cluster.client.jobs(request).await?;
+        if let Some(job) = answer.jobs.first() {
             return Ok(job.id);
         }
+        warnings = answer.warnings;
     }
-    let fix = "list the jobs: yard ls --all";
-    Err(Error::new(ErrorKind::NotFound, format!("there is no job with the name {name}"), fix))
+    warnings.insert(0, format!("there is no job with the name {name}"));
+    Err(Error::new(ErrorKind::NotFound, warnings.join("; "), "list the jobs: yard ls --all"))
 }
 
 #[cfg(test)]

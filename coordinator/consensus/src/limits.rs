@@ -19,6 +19,9 @@ pub const READS_WAITING_MAX: usize = 65_536;
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Bytes of the log after which a snapshot is taken, unless the last snapshot is larger.
 pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
+/// Bytes by which the log may grow while a snapshot waits for the history recorder. Beyond it the
+/// log is compacted, and the history has a gap.
+pub const LOG_HELD_BYTES_MAX: u64 = 256 << 20;
 /// Entries kept behind a snapshot, for members that are a little late.
 pub const LOG_KEPT_ENTRIES: u64 = 1_000;
 /// Bytes of entries read at a time, and sent in one message, unless a single one is larger.

@@ -1,5 +1,6 @@
 //! Connections and transactions. One writer and any number of readers work concurrently.
 
+use crate::damage::DamagedRows;
 use crate::limits::{IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX, USER_METRIC_BYTES_MAX};
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior};
@@ -27,9 +28,16 @@ pub enum HistoryError {
     /// A later version has written it.
     #[error("its schema is {0}, and this version supports only {SCHEMA_VERSION}")]
     Schema(i64),
-    /// A checksum does not match.
-    #[error("a record is damaged")]
-    Damaged,
+}
+
+impl HistoryError {
+    /// Whether the structure of the file is damaged, and not only a record in it.
+    #[must_use]
+    pub fn is_corruption(&self) -> bool {
+        use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase};
+        let HistoryError::Sqlite(error) = self else { return false };
+        matches!(error.sqlite_error_code(), Some(DatabaseCorrupt | NotADatabase))
+    }
 }
 
 /// The disk space for metrics.
@@ -54,10 +62,14 @@ pub struct Database {
     writer: Mutex<Connection>,
     readers: Mutex<Vec<Connection>>,
     quotas: Quotas,
+    damaged: DamagedRows,
 }
 
 /// A transaction that sees one state of the database.
-pub struct Reader<'a>(pub(crate) &'a Connection);
+pub struct Reader<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) damaged: &'a DamagedRows,
+}
 
 /// A transaction that may write.
 pub struct Writer<'a> {
@@ -89,14 +101,11 @@ impl Database {
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON;
              PRAGMA cache_size = -16384; PRAGMA journal_size_limit = 16777216",
         )?;
-        let database = Database { path, writer: writer.into(), readers: Mutex::default(), quotas };
-        database.write(|db| {
-            if db.schema_version()? == 0 {
-                db.0.execute_batch(include_str!("schema.sql"))?;
-                db.run("INSERT INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])?;
-            }
-            Ok(())
-        })?;
+        let database = Database::new(path, writer, quotas);
+        // A database that another process has locked can still be opened and read.
+        if !database.reader(&lock(&database.writer)).is_current()? {
+            database.write(|db| db.migrate(id))?;
+        }
         Ok(database)
     }
 
@@ -107,31 +116,45 @@ impl Database {
             return Ok(None);
         }
         let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-        let has_schema = Reader(&connection).schema_version()? > 0;
-        let (writer, readers, quotas) = (connection.into(), Mutex::default(), Quotas::default());
-        Ok(has_schema.then_some(Database { path: None, writer, readers, quotas }))
+        let database = Database::new(None, connection, Quotas::default());
+        let has_schema = database.read(|db| db.schema_version())? > 0;
+        Ok(has_schema.then_some(database))
+    }
+
+    /// How many damaged records were found, and are not known to be repaired.
+    pub fn damaged_records(&self) -> usize {
+        self.damaged.len()
     }
 
     /// Runs a transaction. It is durable when this returns, or has no effect if `work` fails.
     pub fn write<T>(&self, work: impl FnOnce(&Writer<'_>) -> Result<T>) -> Result<T> {
         let mut connection = lock(&self.writer);
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let value = work(&Writer { reader: Reader(&transaction), quotas: self.quotas })?;
+        let value = work(&Writer { reader: self.reader(&transaction), quotas: self.quotas })?;
         transaction.commit()?;
         Ok(value)
     }
 
     /// Runs queries.
     pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
-        let Some(path) = &self.path else { return work(&Reader(&lock(&self.writer))) };
+        let Some(path) = &self.path else { return work(&self.reader(&lock(&self.writer))) };
         let idle = lock(&self.readers).pop();
         let mut connection = idle.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
-        let value = work(&Reader(&*connection.transaction()?))?;
+        let value = work(&self.reader(&*connection.transaction()?))?;
         let mut readers = lock(&self.readers);
         if readers.len() < IDLE_READERS_MAX {
             readers.push(connection);
         }
         Ok(value)
+    }
+
+    fn new(path: Option<PathBuf>, writer: Connection, quotas: Quotas) -> Database {
+        let damaged = DamagedRows::default();
+        Database { path, writer: writer.into(), readers: Mutex::default(), quotas, damaged }
+    }
+
+    fn reader<'a>(&'a self, connection: &'a Connection) -> Reader<'a> {
+        Reader { connection, damaged: &self.damaged }
     }
 }
 
@@ -143,6 +166,17 @@ impl Reader<'_> {
             * pragma("PRAGMA page_size")?)
     }
 
+    /// The size of the file, including the space of deleted records.
+    pub fn file_bytes(&self) -> Result<u64> {
+        let pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        Ok(pragma("PRAGMA page_count")? * pragma("PRAGMA page_size")?)
+    }
+
+    fn is_current(&self) -> Result<bool> {
+        let extension = "SELECT 1 FROM sqlite_schema WHERE name = 'gaps'";
+        Ok(self.schema_version()? > 0 && self.value::<bool>(extension, [])?.is_some())
+    }
+
     fn schema_version(&self) -> Result<i64> {
         match self.value("PRAGMA user_version", [])?.unwrap_or(0) {
             version @ 0..=SCHEMA_VERSION => Ok(version),
@@ -152,7 +186,12 @@ impl Reader<'_> {
 
     /// The first column of the first row. None: there is no row, or the value is NULL.
     pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
-        Ok(self.0.prepare_cached(sql)?.query_row(params, |row| row.get(0)).optional()?.flatten())
+        Ok(self
+            .connection
+            .prepare_cached(sql)?
+            .query_row(params, |row| row.get(0))
+            .optional()?
+            .flatten())
     }
 
     pub(crate) fn rows<T>(
@@ -161,13 +200,21 @@ impl Reader<'_> {
         params: impl Params,
         convert: impl FnMut(&Row<'_>) -> Result<T>,
     ) -> Result<Vec<T>> {
-        self.0.prepare_cached(sql)?.query_and_then(params, convert)?.collect()
+        self.connection.prepare_cached(sql)?.query_and_then(params, convert)?.collect()
     }
 }
 
 impl Writer<'_> {
+    fn migrate(&self, id: u64) -> Result<()> {
+        if self.schema_version()? == 0 {
+            self.connection.execute_batch(include_str!("schema.sql"))?;
+        }
+        self.connection.execute_batch(include_str!("extension.sql"))?;
+        self.run("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])
+    }
+
     pub(crate) fn run(&self, sql: &str, params: impl Params) -> Result<()> {
-        self.0.prepare_cached(sql)?.execute(params)?;
+        self.connection.prepare_cached(sql)?.execute(params)?;
         Ok(())
     }
 }
@@ -184,6 +231,6 @@ fn connect(path: &Path, flags: OpenFlags) -> Result<Connection> {
     Ok(connection)
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,9 @@
 //! Finished jobs, and their experiments.
 
 use crate::DAY_MS;
-use crate::database::{HistoryError, Reader, Result, Writer, clamp};
-use crate::records::decode;
+use crate::database::{Reader, Result, Writer, clamp};
 use rusqlite::types::Value;
-use rusqlite::{Row, params, params_from_iter};
+use rusqlite::{params, params_from_iter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use yard_common::id::{JobId, WorkspaceId};
@@ -39,6 +38,15 @@ pub struct Search {
     pub ids: Range<u64>,
     /// The size of the page.
     pub rows_max: usize,
+}
+
+/// Why the history does not have the record of a job that once existed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// It was evicted for space.
+    Evicted,
+    /// The copy in this database is damaged.
+    Damaged,
 }
 
 /// Experiments by name and scope.
@@ -122,8 +130,33 @@ impl Writer<'_> {
 impl Reader<'_> {
     /// The record of a job, if it is in one of these workspaces.
     pub fn job(&self, id: JobId, scopes: &Scopes) -> Result<Option<JobRecord>> {
-        let sql = "SELECT body FROM jobs JOIN records USING (seq) WHERE id = ?";
-        Ok(self.rows(sql, [clamp(id.0)], job_in)?.pop().filter(|job| scopes.contains(&job.scope)))
+        let job = self.record(&key(id))?.and_then(job_in);
+        Ok(job.filter(|job| scopes.contains(&job.scope)))
+    }
+
+    /// Why [`Reader::job`] has found nothing. None: the job is unknown, was removed, or is in
+    /// another workspace.
+    pub fn absence(&self, id: JobId, scopes: &Scopes) -> Result<Option<Absence>> {
+        let scope: Option<String> =
+            self.value("SELECT scope FROM jobs WHERE id = ?", [clamp(id.0)])?;
+        if let Some(scope) = scope {
+            return Ok(scopes.contains(&scope).then_some(Absence::Damaged));
+        }
+        if self.version(&key(id))?.is_some() {
+            return Ok(None);
+        }
+        Ok(self
+            .evicted_job(id)?
+            .filter(|job| scopes.contains(&job.scope))
+            .map(|_| Absence::Evicted))
+    }
+
+    /// Whether a finished job of the state should be recorded again.
+    pub fn lacks_job(&self, id: JobId) -> Result<bool> {
+        match self.value("SELECT seq FROM records WHERE key = ?", [key(id)])? {
+            Some(seq) => Ok(self.damaged.contains(seq)),
+            None => Ok(self.evicted_job(id)?.is_none()),
+        }
     }
 
     /// One page of jobs.
@@ -138,10 +171,8 @@ impl Reader<'_> {
         let bounds = [first.max(ids.start), end.min(ids.end), period[0], period[1]];
         let mut values = bounds.map(|number| Value::from(clamp(number))).to_vec();
         let sql = search_sql(search, &mut values);
-        values.push(clamp(*rows_max as u64).into());
-        let job =
-            |row: &Row<'_>| job_in(row)?.details.and_then(|it| it.job).ok_or(HistoryError::Damaged);
-        self.rows(&sql, params_from_iter(values), job)
+        let found = self.records(&sql, params_from_iter(values), *rows_max)?;
+        Ok(found.into_iter().filter_map(|record| job_in(record)?.details?.job).collect())
     }
 
     /// The experiments after a name. It stops at the first new name beyond `rows_max` rows.
@@ -152,7 +183,7 @@ impl Reader<'_> {
         rows_max: usize,
     ) -> Result<Experiments> {
         let sql = "SELECT experiment, scope, state, id FROM jobs WHERE experiment > ? ORDER BY 1";
-        let (mut query, mut found) = (self.0.prepare_cached(sql)?, Experiments::new());
+        let (mut query, mut found) = (self.connection.prepare_cached(sql)?, Experiments::new());
         let mut rows = query.query([after])?;
         while let Some(row) = rows.next()? {
             let (name, scope): (String, String) = (row.get(0)?, row.get(1)?);
@@ -210,15 +241,15 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
     };
     let order = if request.newest_first { "DESC" } else { "ASC" };
     format!(
-        "SELECT body FROM {tables} CROSS JOIN records USING (seq)
+        "SELECT body, seq, key FROM {tables} CROSS JOIN records USING (seq)
          WHERE {id} >= ? AND {id} < ? AND ended_ms >= ? AND ended_ms < ? {conditions}
-         ORDER BY {id} {order} LIMIT ?"
+         ORDER BY {id} {order}"
     )
 }
 
-fn job_in(row: &Row<'_>) -> Result<JobRecord> {
-    match decode(row)?.what {
-        Some(What::Job(job)) => Ok(job),
-        _ => Err(HistoryError::Damaged),
+fn job_in(record: HistoryRecord) -> Option<JobRecord> {
+    match record.what {
+        Some(What::Job(job)) => Some(job),
+        _ => None,
     }
 }

@@ -7,17 +7,23 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `database`, `schema.sql` | connections, transactions and the schema |
+//! | `database`, `schema.sql`, `extension.sql` | connections, transactions and the schema |
 //! | `records` | storing records, reading changes, and retention |
 //! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
+//! | [`progress`] | the log entries that are recorded, and the gaps among them |
+//! | [`eviction`] | the size limit |
+//! | [`damage`] | finding and repairing damaged records |
 //! | [`limits`] | the limits that this crate enforces |
 #![forbid(unsafe_code)]
 
 pub mod audit;
+pub mod damage;
 mod database;
+pub mod eviction;
 pub mod jobs;
 pub mod limits;
 pub mod metrics;
+pub mod progress;
 mod records;
 #[cfg(test)]
 mod tests;

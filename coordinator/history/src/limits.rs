@@ -18,3 +18,9 @@ pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 /// Connections that stay open for later reads.
 pub const IDLE_READERS_MAX: usize = 4;
+/// Job records and jobs' metrics that one transaction evicts. Later ones continue the work.
+pub const EVICTIONS_MAX: usize = 500;
+/// Damaged records that are remembered for repair. Further ones are found again by a later scrub.
+pub const DAMAGED_RECORDS_MAX: usize = 10_000;
+/// Bytes of records that one step of a scrub verifies.
+pub const SCRUB_STEP_BYTES_MAX: usize = 4 << 20;

@@ -3,11 +3,11 @@
 //! **Invariant:** a record that adds nothing gets no sequence number, so coordinators that copy
 //! each other's changes come to rest.
 
-use crate::database::{HistoryError, Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, clamp};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
 use prost::Message;
-use rusqlite::{Row, params};
-use yard_common::id::{Incarnation, JobId, LogIndex, MemberId};
+use rusqlite::{Params, Row, params};
+use yard_common::id::{JobId, MemberId};
 use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
@@ -18,18 +18,52 @@ pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// The verified bytes in the first column.
-pub(crate) fn unseal<'a>(row: &'a Row<'_>) -> Result<&'a [u8]> {
-    let parts = row.get_ref(0)?.as_blob().ok().and_then(<[u8]>::split_last_chunk);
-    let intact = parts.filter(|(bytes, sum)| crc32fast::hash(bytes).to_le_bytes() == **sum);
-    intact.map(|(bytes, _)| bytes).ok_or(HistoryError::Damaged)
+pub(crate) fn unseal<'a>(row: &'a Row<'_>) -> Option<&'a [u8]> {
+    let (bytes, sum) = row.get_ref(0).ok()?.as_blob().ok()?.split_last_chunk()?;
+    (crc32fast::hash(bytes).to_le_bytes() == *sum).then_some(bytes)
 }
 
-/// The record in the first column.
-pub(crate) fn decode(row: &Row<'_>) -> Result<HistoryRecord> {
-    HistoryRecord::decode(unseal(row)?).map_err(|_| HistoryError::Damaged)
+/// The record in the first column. None: its checksum is wrong.
+pub(crate) fn decode(row: &Row<'_>) -> Option<HistoryRecord> {
+    HistoryRecord::decode(unseal(row)?).ok()
 }
 
 impl Reader<'_> {
+    /// The record in a row that starts with `body, seq, key`. None: it is damaged, and is now noted
+    /// for repair.
+    pub(crate) fn intact(&self, row: &Row<'_>) -> Result<Option<HistoryRecord>> {
+        let key = row.get_ref(2)?.as_str().unwrap_or_default();
+        let record = decode(row).filter(|record| record.key == key);
+        if record.is_none() {
+            self.damaged.insert(row.get(1)?);
+        }
+        Ok(record)
+    }
+
+    /// The first intact records of a query for `body, seq, key`. A `LIMIT` would count damaged
+    /// rows, and the shorter page would seem to be the last.
+    pub(crate) fn records(
+        &self,
+        sql: &str,
+        params: impl Params,
+        rows_max: usize,
+    ) -> Result<Vec<HistoryRecord>> {
+        let mut query = self.connection.prepare_cached(sql)?;
+        let mut rows = query.query(params)?;
+        let mut records = Vec::new();
+        while records.len() < rows_max
+            && let Some(row) = rows.next()?
+        {
+            records.extend(self.intact(row)?);
+        }
+        Ok(records)
+    }
+
+    /// The record with this key, if it is intact.
+    pub(crate) fn record(&self, key: &str) -> Result<Option<HistoryRecord>> {
+        Ok(self.records("SELECT body, seq, key FROM records WHERE key = ?", [key], 1)?.pop())
+    }
+
     /// The position after the last change.
     pub fn head(&self) -> Result<HistoryCursor> {
         let sequence = self.value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
@@ -44,12 +78,6 @@ impl Reader<'_> {
         Ok(self.rows(sql, [member.0], convert)?.pop().unwrap_or_default())
     }
 
-    /// The Raft log entry up to which all records are stored. A restore starts a new log.
-    pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
-        let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
-        Ok(LogIndex(self.rows(sql, [incarnation.0], |row| Ok(row.get(0)?))?.pop().unwrap_or(0)))
-    }
-
     /// A cursor's position in this database.
     pub(crate) fn resolve(&self, cursor: HistoryCursor) -> Result<HistoryCursor> {
         let head = self.head()?;
@@ -60,18 +88,18 @@ impl Reader<'_> {
     /// The records that were added or changed after a cursor.
     pub fn changes(&self, after: HistoryCursor) -> Result<HistoryPage> {
         let (mut next, mut page, mut bytes) = (self.resolve(after)?, HistoryPage::default(), 0);
-        let mut query = self.0.prepare_cached(
-            "SELECT body, seq, length(body) FROM records WHERE seq > ? ORDER BY seq",
+        let mut query = self.connection.prepare_cached(
+            "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq",
         )?;
         let mut rows = query.query([next.sequence])?;
         while !page.has_more
             && let Some(row) = rows.next()?
         {
-            match decode(row) {
-                Ok(record) => page.records.push(record),
-                Err(_) => page.damaged += 1,
+            match self.intact(row)? {
+                Some(record) => page.records.push(record),
+                None => page.damaged += 1,
             }
-            (next.sequence, bytes) = (row.get(1)?, bytes + row.get::<_, usize>(2)?);
+            (next.sequence, bytes) = (row.get(1)?, bytes + row.get::<_, usize>(3)?);
             page.has_more = bytes >= CHANGE_PAGE_BYTES_MAX;
         }
         Ok(HistoryPage { next: Some(next), ..page })
@@ -89,7 +117,7 @@ impl Writer<'_> {
         records.iter().try_for_each(|record| self.put_one(record))
     }
 
-    fn put_one(&self, record: &HistoryRecord) -> Result<()> {
+    pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
         // A kind of a later version stays on the coordinators that know it.
         let HistoryRecord { key, version, cluster_ms, what: Some(what) } = record else {
             return Ok(());
@@ -97,20 +125,28 @@ impl Writer<'_> {
         if let What::Metrics(batch) = what {
             return self.add_metrics(record, batch);
         }
-        match self.version(key)? {
-            Some(stored) if stored >= *version => return Ok(()),
-            Some(_) => self.delete(key)?,
+        let sql = "SELECT seq, version FROM records WHERE key = ?";
+        let stored = self.rows(sql, [key], |row| Ok((row.get(0)?, row.get(1).unwrap_or(0))))?.pop();
+        match stored {
+            Some((_, stored)) if stored > *version => return Ok(()),
+            Some((seq, stored)) if stored == *version && !self.damaged.contains(seq) => {
+                return Ok(());
+            }
+            Some(_) if self.record(key)?.is_some() => self.delete(key)?,
+            Some((seq, stored)) => self.delete_damaged(seq, stored, record)?,
+            None if self.is_evicted_job(record)? => return Ok(()),
             None => {}
         }
         let sql = "INSERT INTO records (key, version, cluster_ms, body) VALUES (?, ?, ?, ?)";
         self.run(sql, params![key, version, clamp(*cluster_ms), seal(record.encode_to_vec())])?;
-        let seq = self.0.last_insert_rowid();
+        let seq = self.connection.last_insert_rowid();
         match what {
             What::Job(job) => self.index_job(seq, job),
             What::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
             What::Audit(audit) => self.index_audit(seq, key, audit),
             What::Usage(usage) => self.sum_usage(usage, 1),
-            What::Metrics(_) => Ok(()),
+            What::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
+            What::Metrics(_) | What::EvictedMetricsJobId(_) => Ok(()),
         }
     }
 
@@ -120,11 +156,6 @@ impl Writer<'_> {
             "REPLACE INTO cursors VALUES (?, ?, ?)",
             params![member.0, cursor.database_id, cursor.sequence],
         )
-    }
-
-    /// Sets [`Reader::checkpoint`].
-    pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
-        self.run("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
 
     /// Deletes some of the records from before a cluster time. Metrics stay as long as their job is
@@ -141,6 +172,8 @@ impl Writer<'_> {
         let mut jobs = self.rows(sql, limits, |row| Ok(JobId(row.get(0)?)))?;
         jobs.retain(|job| !is_current(*job));
         jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
+        self.run("DELETE FROM gaps WHERE cluster_ms < ?", [clamp(before_ms)])?;
+        self.run("DELETE FROM evicted_periods WHERE cluster_ms < ?", [clamp(before_ms)])?;
         Ok(!keys.is_empty() || !jobs.is_empty())
     }
 

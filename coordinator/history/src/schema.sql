@@ -1,4 +1,5 @@
--- Schema 1. A change needs a new `user_version`, and a migration in database.rs.
+-- Schema 1. Additions that earlier versions can ignore go in extension.sql. Any other change needs a
+-- new `user_version`, and a migration in database.rs.
 
 -- `body` is a HistoryRecord and its CRC-32. A batch of metrics has only `recording` besides.
 CREATE TABLE records (

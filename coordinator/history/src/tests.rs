@@ -1,8 +1,12 @@
-//! Whole databases: searches, replication, quotas, retention and damage.
+//! Whole databases: searches, replication, quotas and retention.
+
+mod damage;
+mod eviction;
+mod progress;
 
 use crate::jobs::{self, Scopes, Search};
 use crate::{DAY_MS, Database, HistoryError, Quotas};
-use yard_common::id::{Incarnation, JobId, LogIndex, MemberId};
+use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
 use yard_metrics::report::Report;
 use yard_proto::internal::history_record::What;
@@ -54,6 +58,23 @@ fn usage(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
     let lines = vec![UsageLine { day: 3, amounts, ..UsageLine::default() }];
     let what = Some(What::Usage(UsageRecord { lines, ..UsageRecord::default() }));
     HistoryRecord { key: key.into(), version, cluster_ms: 1, what }
+}
+
+fn audit(number: u64) -> HistoryRecord {
+    let record = v1::AuditRecord { wall_ms: number, user: "ann".into(), ..Default::default() };
+    let key = format!("audit/{number}");
+    HistoryRecord { key, version: 0, cluster_ms: number, what: Some(What::Audit(record)) }
+}
+
+/// The numbers of the newest audit records.
+fn audited(database: &Database, rows_max: usize) -> Vec<u64> {
+    let request = v1::AuditRequest { user: "ann".into(), ..Default::default() };
+    let found = database.read(|db| db.audit(&request, rows_max)).unwrap();
+    found.iter().map(|(_, record)| record.wall_ms).collect()
+}
+
+fn execute(database: &Database, sql: &str) {
+    database.write(|db| Ok(db.connection.execute_batch(sql)?)).unwrap();
 }
 
 fn read(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
@@ -168,33 +189,9 @@ fn metrics_expire_with_their_job() {
 }
 
 #[test]
-fn damage_is_reported_and_not_replicated() {
-    let database = database(1, &[&[job(1)][..], &batches(1, 0, 2)].concat());
-    database
-        .write(|db| db.run("UPDATE records SET body = substr(body, 3) WHERE seq < 3", []))
-        .unwrap();
-    let page = database.read(|db| db.changes(Default::default())).unwrap();
-    assert_eq!((page.records.len(), page.damaged), (1, 2));
-    assert!(matches!(
-        database.read(|db| db.job(JobId(1), &Scopes(None))),
-        Err(HistoryError::Damaged)
-    ));
-    assert!(read(&database, 1, "").warnings[0].contains("damaged"));
-}
-
-#[test]
 fn a_later_schema_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Database::open(Some(directory.path()), 1, Quotas::default());
     open().unwrap().write(|db| db.run("PRAGMA user_version = 2", [])).unwrap();
     assert!(matches!(open(), Err(HistoryError::Schema(2))));
-}
-
-#[test]
-fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
-    let database = database(1, &[]);
-    let checkpoint = |number| database.read(|db| db.checkpoint(Incarnation(number))).unwrap().0;
-    assert_eq!(checkpoint(1), 0);
-    database.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(900))).unwrap();
-    assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
 }

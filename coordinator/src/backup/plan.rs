@@ -71,13 +71,12 @@ pub(crate) async fn plan(
         }
     }
     plan.history = history(member, state);
-    crate::history::flush(member).await;
+    let backlog = crate::history::flush(member).await;
     plan.database = Some(crate::history::backup::pages(&member.history));
-    member
-        .history
-        .problems()
-        .iter()
-        .for_each(|why| plan.summary.omitted.add(Data::Unknown, why, []));
+    let health = member.history.health();
+    for why in health.failures().chain(health.gap(0)).chain(backlog) {
+        plan.summary.omitted.add(Data::Unknown, &why, []);
+    }
     match scope.copies {
         true => add_copies(&mut plan, member, state, &survey).await?,
         false => omit_copies(&mut plan.summary, state, &survey.rows),

@@ -5,8 +5,9 @@ use crate::env::Env;
 use prost::Message;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use yard_coordinator_files::backup::{DatabasePages, DatabaseSink};
+use yard_coordinator_files::backup::{DatabasePage, DatabasePages, DatabaseSink};
 use yard_coordinator_history::{Database, HistoryError, Quotas};
+use yard_present::text::count;
 use yard_proto::internal::{HistoryCursor, HistoryPage};
 
 /// The pages of a running coordinator. Reading them blocks.
@@ -20,7 +21,7 @@ pub(crate) fn offline_pages(directory: &Path) -> DatabasePages {
     match Database::open_existing(directory) {
         Ok(Some(database)) => pages_of(move |cursor| database.read(|db| db.changes(cursor))),
         Ok(None) => Box::new(std::iter::empty()),
-        Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
+        Err(error) => Box::new(std::iter::once(DatabasePage::Unreadable(error.to_string()))),
     }
 }
 
@@ -28,15 +29,22 @@ fn pages_of(
     read: impl Fn(HistoryCursor) -> Result<HistoryPage, HistoryError> + Send + Sync + 'static,
 ) -> DatabasePages {
     let mut next = Some(HistoryCursor::default());
-    let pages = std::iter::from_fn(move || match read(next.take()?) {
-        Ok(page) => {
-            next = page.next.filter(|_| page.has_more);
-            let damage = (page.damaged > 0).then(|| Err(HistoryError::Damaged.to_string()));
-            Some([Some(Ok(page.encode_to_vec())), damage])
-        }
-        Err(error) => Some([Some(Err(error.to_string())), None]),
-    });
-    Box::new(pages.flatten().flatten())
+    let mut damaged = 0;
+    Box::new(std::iter::from_fn(move || {
+        let Some(cursor) = next.take() else {
+            let skipped = std::mem::take(&mut damaged);
+            let describe = || format!("skipped {}", count(skipped, "damaged record"));
+            return (skipped > 0).then(describe).map(DatabasePage::Skipped);
+        };
+        Some(match read(cursor) {
+            Ok(page) => {
+                next = page.next.filter(|_| page.has_more);
+                damaged += u64::from(page.damaged);
+                DatabasePage::Records(page.encode_to_vec())
+            }
+            Err(error) => DatabasePage::Unreadable(error.to_string()),
+        })
+    }))
 }
 
 /// Stores pages in the database of a new data directory.

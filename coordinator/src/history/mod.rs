@@ -1,44 +1,49 @@
 //! Runs the history database (docs/adr/0072).
 //!
-//! - `recorder` derives records from the applied log. Every coordinator does so by itself.
-//! - `sync` copies the changes of the other coordinators, which fills any gaps.
+//! - `recorder` derives records from the applied log, which `feed` delivers without gaps.
+//! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
+//! - `maintenance` expires, evicts and scrubs.
+//! - `health` describes what the database lacks.
 //! - `backup` connects the database to backups and restores.
 //!
 //! **Invariant:** scheduling never waits for the database, and continues if it fails. A failure
 //! shows in `yard cluster status`, and in every answer that may be incomplete because of it.
 
 pub(crate) mod backup;
+mod feed;
+mod health;
+mod maintenance;
 mod recorder;
 mod sync;
 
+pub(crate) use health::Health;
 pub(crate) use recorder::flush;
-pub(crate) use sync::pull;
+pub(crate) use sync::{changes, pull};
 
 use crate::env::{Env, Folder, run_blocking};
-use crate::limits::{HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_SPARED_BYTES};
+use crate::limits::{
+    HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_FLOOR_BYTES, HISTORY_LOW_DISK_BYTES,
+    HISTORY_SPARED_BYTES,
+};
 use crate::member::Member;
-use crate::proposer::Subscription;
-use recorder::Recorder;
-use std::collections::BTreeMap;
+use crate::proposer::{Handle, Subscription};
+use health::Concern;
+use recorder::Progress;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_coordinator_history::limits::USER_METRIC_BYTES_MAX;
-use yard_coordinator_history::{DAY_MS, Database, HistoryError, Quotas, Reader, Writer};
+use yard_coordinator_history::{Database, HistoryError, Quotas, Reader, Writer};
 use yard_proto::internal::HistoryRecord;
-use yard_proto::internal::history_record::What;
-
-const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// The settings of the history database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryOptions {
     /// The retention period.
     pub days: u64,
-    /// The size at which it stores nothing new.
+    /// The size at which it evicts metrics and job records.
     pub bytes_max: u64,
     /// The quota for the metrics of each user.
     pub user_metric_bytes: u64,
@@ -54,30 +59,30 @@ impl Default for HistoryOptions {
     }
 }
 
-/// What can keep the history from being complete.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Concern {
-    Writing,
-    Gap,
-    Copying,
-}
-
 /// The history of one coordinator.
 pub(crate) struct History {
     store: Arc<Store>,
-    recorder: tokio::sync::Mutex<Recorder>,
     /// The turn to write, so that waiting writers occupy no threads.
     turn: tokio::sync::Mutex<()>,
+    /// How far the recorder is.
+    progress: watch::Sender<Progress>,
+    /// Notified when a reader waits for the recorder.
+    flush_requested: Notify,
+    /// Notified when a gap or a damaged record needs the other coordinators.
+    sync_requested: Notify,
 }
 
 struct Store {
     env: Arc<dyn Env>,
+    raft: Handle,
     directory: PathBuf,
     options: HistoryOptions,
     folder: OnceLock<Arc<dyn Folder>>,
-    database: Mutex<Option<Arc<Database>>>,
+    /// Locked while the database is being opened, which can take long.
+    opening: Mutex<()>,
+    database: OnceLock<Database>,
     queue: Mutex<Vec<Put>>,
-    problems: Mutex<BTreeMap<Concern, String>>,
+    health: Mutex<Health>,
 }
 
 /// Records that wait for the next transaction.
@@ -92,16 +97,38 @@ impl History {
         directory: PathBuf,
         env: Arc<dyn Env>,
         options: HistoryOptions,
-        updates: Subscription,
+        raft: Handle,
     ) -> History {
-        let (folder, database, queue, problems) = Default::default();
-        let store = Arc::new(Store { env, directory, options, folder, database, queue, problems });
-        History { store, recorder: Recorder::new(updates).into(), turn: Default::default() }
+        let store = Store {
+            env,
+            raft,
+            directory,
+            options,
+            folder: OnceLock::new(),
+            opening: Mutex::default(),
+            database: OnceLock::new(),
+            queue: Mutex::default(),
+            health: Mutex::new(Health::new(options.bytes_max)),
+        };
+        History {
+            store: Arc::new(store),
+            turn: tokio::sync::Mutex::default(),
+            progress: watch::Sender::default(),
+            flush_requested: Notify::new(),
+            sync_requested: Notify::new(),
+        }
     }
 
-    /// Why the history may be incomplete.
-    pub(crate) fn problems(&self) -> Vec<String> {
-        lock(&self.store.problems).values().cloned().collect()
+    /// The retention period.
+    pub(crate) fn days(&self) -> u64 {
+        self.store.options.days
+    }
+
+    /// What the database lacks, and why.
+    pub(crate) fn health(&self) -> Health {
+        let mut health = lock(&self.store.health).clone();
+        health.damaged_records = self.store.damaged_records();
+        health
     }
 
     pub(crate) async fn read<T: Send + 'static>(
@@ -109,15 +136,22 @@ impl History {
         work: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
         let store = Arc::clone(&self.store);
-        run_blocking(&*self.store.env, move || store.database()?.read(work)).await
+        let damaged_before = store.damaged_records();
+        let outcome = run_blocking(&*self.store.env, move || store.database()?.read(work)).await;
+        if self.store.damaged_records() > damaged_before {
+            self.sync_requested.notify_one();
+        }
+        outcome.inspect_err(|error| self.store.note_corruption(error))
     }
 
     async fn write<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError> + Send + 'static,
-    ) -> Result<T, HistoryError> {
-        let (store, _turn) = (Arc::clone(&self.store), self.turn.lock().await);
-        run_blocking(&*self.store.env, move || store.database()?.write(work)).await
+    ) -> Result<T, String> {
+        let store = Arc::clone(&self.store);
+        let _turn = self.turn.lock().await;
+        let write = move || Ok::<_, io::Error>(store.write(work));
+        run_blocking(&*self.store.env, write).await.map_err(|error| error.to_string())?
     }
 
     /// Stores records durably. Concurrent callers share one transaction.
@@ -142,85 +176,91 @@ impl History {
 }
 
 impl Store {
-    fn database(&self) -> Result<Arc<Database>, HistoryError> {
-        let mut slot = lock(&self.database);
-        if let Some(database) = &*slot {
-            return Ok(Arc::clone(database));
+    fn database(&self) -> Result<&Database, HistoryError> {
+        let _opening = lock(&self.opening);
+        if let Some(database) = self.database.get() {
+            return Ok(database);
         }
         let _ = self.folder.set(self.env.folder(&self.directory)?);
         let quotas = Quotas { user_bytes: self.options.user_metric_bytes, ..Quotas::default() };
         let directory = self.env.has_real_files().then_some(&*self.directory);
-        Ok(Arc::clone(slot.insert(Database::open(directory, self.env.random(), quotas)?.into())))
+        let database = Database::open(directory, self.env.random(), quotas)?;
+        Ok(self.database.get_or_init(|| database))
+    }
+
+    fn damaged_records(&self) -> usize {
+        self.database.get().map_or(0, Database::damaged_records)
     }
 
     fn write_queue(&self) {
         let puts = std::mem::take(&mut *lock(&self.queue));
-        let records = || puts.iter().flat_map(|put| &put.records[..]);
-        let write = |db: &Writer<'_>| {
-            let shortage = self.shortage(db)?;
-            // A removal frees space.
-            let fits = |it: &&HistoryRecord| {
-                shortage.is_none() || matches!(it.what, Some(What::RemovedJobId(_)))
-            };
-            records().filter(fits).try_for_each(|record| db.put(std::slice::from_ref(record)))?;
-            Ok(shortage)
-        };
-        let written = self.database().and_then(|database| database.write(write));
-        let cause = written.unwrap_or_else(|error| Some(error.to_string()));
-        let problem =
-            cause.map(|cause| format!("cannot write the job history and metrics: {cause}"));
-        self.set_problem(Concern::Writing, problem.clone());
+        let outcome = self.write(|db| puts.iter().try_for_each(|put| db.put(&put.records)));
         for put in puts {
-            let _ = put.reply.send(problem.clone().map_or(Ok(()), Err));
+            let _ = put.reply.send(outcome.clone());
         }
     }
 
-    /// Why there is no space for new records. The Raft log needs the last of the disk.
-    fn shortage(&self, db: &Reader<'_>) -> Result<Option<String>, HistoryError> {
-        let free_bytes = self.folder.get().map_or(Ok(0), |folder| folder.free_bytes())?;
-        Ok(if free_bytes < HISTORY_SPARED_BYTES {
-            Some(format!("less than {} MiB of the disk are free", HISTORY_SPARED_BYTES >> 20))
-        } else if db.used_bytes()? >= self.options.bytes_max {
-            Some("the database is full; raise history_mib, or lower history_days".into())
-        } else {
-            None
-        })
+    /// Runs a transaction, and evicts in it whatever exceeds the size limit. Blocks.
+    fn write<T>(
+        &self,
+        work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError>,
+    ) -> Result<T, String> {
+        let transaction = |db: &Writer<'_>| {
+            let bytes_max = self.size_limit(db)?;
+            let used_before = db.used_bytes()?;
+            let free_bytes = self.free_bytes()?;
+            let value = work(db)?;
+            let losses = db.evict(bytes_max, self.raft.time_ms())?;
+            // The Raft log needs the last of the disk. A removal frees space.
+            if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > used_before {
+                let cause =
+                    format!("less than {} MiB of the disk are free", HISTORY_FLOOR_BYTES >> 20);
+                return Err(io::Error::other(cause).into());
+            }
+            Ok((value, losses, db.eviction_totals()?))
+        };
+        let outcome = self.database().and_then(|database| database.write(transaction));
+        let outcome = outcome.map_err(|error| {
+            self.note_corruption(&error);
+            format!("cannot write the job history and metrics: {error}")
+        });
+        lock(&self.health).set(Concern::Writing, outcome.as_ref().err().cloned());
+        let (value, losses, totals) = outcome?;
+        lock(&self.health).note_evictions(totals, losses);
+        Ok(value)
     }
 
-    fn set_problem(&self, concern: Concern, problem: Option<String>) {
-        let mut problems = lock(&self.problems);
-        let Some(problem) = problem else { return drop(problems.remove(&concern)) };
-        if problems.insert(concern, problem.clone()).is_none() {
-            tracing::warn!(problem, "the job history is incomplete");
+    /// The size above which the database evicts. While the disk is nearly full, that is the size
+    /// which the file had when the shortage began.
+    fn size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
+        let is_disk_low = self.free_bytes()? < HISTORY_SPARED_BYTES;
+        let file_bytes = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
+        let mut health = lock(&self.health);
+        health.low_disk_bytes_max =
+            health.low_disk_bytes_max.or(Some(file_bytes)).filter(|_| is_disk_low);
+        Ok(health.size_limit())
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        self.folder.get().map_or(Ok(0), |folder| folder.free_bytes())
+    }
+
+    fn note_corruption(&self, error: &HistoryError) {
+        if error.is_corruption() {
+            let problem = format!(
+                "the job history database is corrupt: {error}; stop the coordinator, move history/ \
+                 out of its data directory, and start it again"
+            );
+            lock(&self.health).set(Concern::Corruption, Some(problem));
         }
     }
 }
 
-/// Records, copies and expires, until it is stopped.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let work = async { tokio::join!(recorder::run(&member), sync::run(&member), expire(&member)) };
-    stop.run_until_cancelled(work).await;
-    flush(&member).await;
-}
-
-async fn expire(member: &Member) -> io::Result<()> {
-    member.caught_up.changes().wait_for(|is_done| *is_done).await.map_err(io::Error::other)?;
-    loop {
-        // By the cluster's clock, so that a wrong date deletes nothing.
-        let before_ms =
-            member.raft.time_ms().saturating_sub(member.history.store.options.days * DAY_MS);
-        let (_, state) = member.raft.state();
-        let expired = member
-            .history
-            .write(move |db| db.expire(before_ms, |job| state.jobs.contains(job)))
-            .await;
-        if !expired
-            .inspect_err(|error| tracing::warn!(%error, "cannot delete old history"))
-            .unwrap_or(false)
-        {
-            tokio::time::sleep(EXPIRY_PERIOD).await;
-        }
-    }
+/// Records, copies and maintains, until it is stopped. `updates` must start with the replay.
+pub(crate) async fn run(member: Arc<Member>, updates: Subscription, stop: CancellationToken) {
+    let background = async { tokio::join!(sync::run(&member), maintenance::run(&member)) };
+    // After a restart, the log delivers the entries that were not recorded in time.
+    tokio::join!(recorder::run(&member, updates, &stop), stop.run_until_cancelled(background));
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

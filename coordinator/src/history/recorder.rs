@@ -1,21 +1,30 @@
 //! Derives the records of finished jobs, usage and audit from the entries that are applied here.
 //!
-//! Records are written in batches, after the entries. After a crash, the replay of the log derives
-//! the last ones again. It skips the entries up to a checkpoint in the database.
+//! Records are written in batches, each with a checkpoint: the last entry whose records are stored.
+//!
+//! **Invariants.** The recorder holds one batch, and derives no more until that is stored. The log
+//! is not compacted beyond the checkpoint, so a stall or a crash loses nothing (docs/adr/0084).
 
-use super::Concern;
+use super::feed::{Feed, Item};
+use super::health::Concern;
+use super::lock;
 use crate::api::{ended_attempts, job_details, job_labels};
 use crate::env::run_blocking;
-use crate::limits::{HISTORY_JOB_BYTES_MAX, HISTORY_PENDING_MAX, HISTORY_TASK_RUNS_MAX};
+use crate::limits::{
+    HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX, HISTORY_JOB_BYTES_MAX,
+    HISTORY_TASK_RUNS_MAX,
+};
 use crate::member::Member;
-use crate::proposer::{Subscription, SubscriptionError};
-use crate::raft::{AppliedEntry, Transition, Update};
+use crate::proposer::Subscription;
+use crate::raft::{AppliedEntry, Transition};
 use prost::Message;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use yard_common::id::{JobId, LogIndex};
+use yard_coordinator_history::progress::Gap;
 use yard_coordinator_history::usage::{self, Lost};
 use yard_coordinator_history::{audit, jobs};
 use yard_core::command::{Command, JobCommand};
@@ -26,134 +35,236 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 
 /// How long entries are collected for one transaction.
 const PAUSE: Duration = Duration::from_millis(250);
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_secs(2);
+/// How long a reader waits for the recorder.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Jobs of the state that one transaction compares with the database.
 const SCAN_JOBS: usize = 1_000;
-/// Log entries from one checkpoint to the next. Each checkpoint costs a flush.
+/// Log entries without records from one checkpoint to the next. Each checkpoint costs a flush.
 const CHECKPOINT_ENTRIES: u64 = 256;
 
-pub(super) struct Recorder {
-    updates: Subscription,
-    /// Entries whose records are not derived yet.
-    entries: Vec<Arc<AppliedEntry>>,
-    /// Records that are not stored yet.
-    pending: Arc<[HistoryRecord]>,
-    /// After a start or a gap: the next job of the state that may have no record.
-    scan_from: Option<JobId>,
-    /// The replay at the start may overrun the subscription with entries that are long recorded.
-    has_started: bool,
-    /// The last entry whose records were derived.
-    derived: LogIndex,
+/// How far the recorder is.
+#[derive(Clone, Copy)]
+pub(super) struct Progress {
+    /// The entry up to which all records are stored.
+    recorded: LogIndex,
+    /// Counts the failed attempts, so that readers do not wait for a database that fails.
+    failures: u64,
+}
+
+impl Default for Progress {
+    fn default() -> Progress {
+        Progress { recorded: LogIndex(0), failures: 0 }
+    }
+}
+
+/// The records of consecutive entries.
+struct Batch {
+    records: Vec<HistoryRecord>,
+    gap: Option<Gap>,
+    through: LogIndex,
+    /// Whether further entries were already applied.
+    has_more: bool,
+}
+
+struct Recorder {
+    member: Arc<Member>,
+    feed: Arc<Mutex<Feed>>,
+    /// A batch that could not be stored yet.
+    pending: Option<Arc<Batch>>,
     /// The checkpoint in the database.
     checkpoint: LogIndex,
+    /// After a start, a gap or new damage: the next job of the state that may have no record.
+    scan_from: Option<JobId>,
+    /// The number of damaged records at the previous step.
+    damaged_records: usize,
 }
 
-impl Recorder {
-    pub(super) fn new(updates: Subscription) -> Recorder {
-        Recorder {
-            updates,
-            entries: Vec::new(),
-            pending: Arc::new([]),
-            scan_from: Some(JobId(0)),
-            has_started: false,
-            derived: LogIndex(0),
-            checkpoint: LogIndex(0),
-        }
-    }
-
-    /// Returns whether entries were missed.
-    fn receive(&mut self) -> bool {
-        let mut has_gap = false;
-        while let Some(update) = self.updates.try_next() {
-            match update {
-                Ok(Update::Entry(entry)) if entry.index <= self.checkpoint => {}
-                Ok(Update::Entry(entry)) => self.entries.push(entry),
-                Ok(Update::Replaced(_)) | Err(SubscriptionError::Lagged(_)) => has_gap = true,
-                Err(SubscriptionError::Stopped) => break,
-            }
-        }
-        has_gap
-    }
-}
-
-pub(super) async fn run(member: &Arc<Member>) {
-    let incarnation = member.incarnation;
-    // Without a checkpoint, all of the log is recorded again.
-    if let Ok(index) = member.history.read(move |db| db.checkpoint(incarnation)).await {
-        member.history.recorder.lock().await.checkpoint = index;
-        member.raft.batch_through(index);
-    }
+/// Records until it is stopped, and then once more.
+pub(super) async fn run(member: &Arc<Member>, updates: Subscription, stop: &CancellationToken) {
+    let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(member)).await else { return };
+    member.raft.batch_through(checkpoint);
+    member.raft.compaction_hold().release_through(checkpoint);
+    let feed = Feed::new(member.raft.clone(), member.incarnation, updates, checkpoint);
+    let mut recorder = Recorder {
+        member: Arc::clone(member),
+        feed: Arc::new(Mutex::new(feed)),
+        pending: None,
+        checkpoint,
+        scan_from: Some(JobId(0)),
+        damaged_records: 0,
+    };
     let mut applied = member.raft.applied();
     loop {
         applied.mark_unchanged();
-        flush(member).await;
-        let recorder = member.history.recorder.lock().await;
-        let is_scanning = recorder.scan_from.is_some() && member.history.problems().is_empty();
-        drop(recorder);
-        if !is_scanning {
+        let is_last = stop.is_cancelled();
+        let outcome = recorder.step().await;
+        report(member, outcome.as_ref().err());
+        if is_last {
+            return;
+        }
+        if outcome == Ok(true) {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        let collect = async {
             let _ = timeout(RETRY, applied.changed()).await;
             sleep(PAUSE).await;
-        }
-    }
-}
-
-/// Records all that was applied so far. It may be cancelled. A failure shows in the problems.
-pub(crate) async fn flush(member: &Arc<Member>) {
-    let history = &member.history;
-    let mut recorder = history.recorder.lock().await;
-    let has_gap = recorder.receive() && recorder.has_started;
-    recorder.has_started |= member.caught_up.is_done();
-    if has_gap || recorder.pending.len() > HISTORY_PENDING_MAX {
-        recorder.scan_from = Some(JobId(0));
-        recorder.pending = recorder.pending.iter().take(HISTORY_PENDING_MAX / 2).cloned().collect();
-        history.store.set_problem(
-            Concern::Gap,
-            Some("some usage and audit records were not recorded here".into()),
-        );
-    }
-    if let Some(last) = recorder.entries.last().map(|entry| entry.index) {
-        // The attempts of a job come from another subscriber.
-        let _ = timeout(PAUSE, member.recent.seen().wait_for(|seen| *seen >= last)).await;
-        let (own, entries, pending) =
-            (Arc::clone(member), recorder.entries.clone(), Arc::clone(&recorder.pending));
-        let derive = move || {
-            let new = entries.iter().flat_map(|entry| records_of(&own, entry));
-            Ok::<_, io::Error>(pending.iter().cloned().chain(new).collect())
         };
-        let Ok(records) = run_blocking(&*member.env, derive).await else { return };
-        (recorder.entries, recorder.pending, recorder.derived) = (Vec::new(), records, last);
-    }
-    if history.put(Arc::clone(&recorder.pending)).await.is_err() {
-        return;
-    }
-    recorder.pending = Arc::new([]);
-    let (incarnation, derived) = (member.incarnation, recorder.derived);
-    // After a gap, the next replay may still find the missing entries.
-    if derived.0 >= recorder.checkpoint.0 + CHECKPOINT_ENTRIES
-        && history.problems().is_empty()
-        && history.write(move |db| db.set_checkpoint(incarnation, derived)).await.is_ok()
-    {
-        recorder.checkpoint = derived;
-    }
-    if let Some(from) = recorder.scan_from {
-        match scan(member, from).await {
-            Ok(next) => recorder.scan_from = next,
-            Err(problem) => history.store.set_problem(Concern::Writing, Some(problem)),
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = member.history.flush_requested.notified() => {}
+            () = collect => {}
+            () = member.raft.compaction_hold().blocks_snapshot(), if outcome.is_ok() => {}
         }
     }
 }
 
-/// Records finished jobs of the state that have no record. Returns where to continue.
+/// Waits until all that was applied so far is recorded. Returns a warning if it is not.
+pub(crate) async fn flush(member: &Member) -> Option<String> {
+    let applied = *member.raft.applied().borrow();
+    let mut progress = member.history.progress.subscribe();
+    let failures = progress.borrow().failures;
+    member.history.flush_requested.notify_one();
+    let is_done = |now: &Progress| now.recorded >= applied || now.failures > failures;
+    let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
+    let behind = applied.0.saturating_sub(progress.borrow().recorded.0);
+    (behind > 0).then(|| {
+        format!("the job history lacks the latest changes: its backlog of log entries is {behind}")
+    })
+}
+
+async fn read_checkpoint(member: &Member) -> LogIndex {
+    let incarnation = member.incarnation;
+    loop {
+        match member.history.read(move |db| db.checkpoint(incarnation)).await {
+            Ok(checkpoint) => return checkpoint,
+            Err(error) => report(member, Some(&format!("cannot read the job history: {error}"))),
+        }
+        let _ = timeout(RETRY, member.history.flush_requested.notified()).await;
+    }
+}
+
+/// Publishes the result of an attempt.
+fn report(member: &Member, failure: Option<&String>) {
+    lock(&member.history.store.health).set(Concern::Recording, failure.cloned());
+    if failure.is_some() {
+        member.history.progress.send_modify(|progress| progress.failures += 1);
+    }
+}
+
+impl Recorder {
+    /// Stores one batch. Returns whether more work is waiting.
+    async fn step(&mut self) -> Result<bool, String> {
+        let batch = match self.pending.clone() {
+            Some(batch) => batch,
+            None => Arc::new(self.derive().await?),
+        };
+        let is_retry = self.pending.replace(Arc::clone(&batch)).is_some();
+        self.store(&batch).await?;
+        self.pending = None;
+        let history = &self.member.history;
+        let damaged_records = history.store.damaged_records();
+        if batch.gap.is_some() || damaged_records > self.damaged_records {
+            self.scan_from = Some(JobId(0));
+        }
+        self.damaged_records = damaged_records;
+        history.progress.send_modify(|progress| progress.recorded = batch.through);
+        if batch.has_more || is_retry {
+            return Ok(true);
+        }
+        let Some(from) = self.scan_from else { return Ok(false) };
+        self.scan_from = scan(&self.member, from).await?;
+        Ok(self.scan_from.is_some())
+    }
+
+    async fn derive(&self) -> Result<Batch, String> {
+        let member = Arc::clone(&self.member);
+        let feed = Arc::clone(&self.feed);
+        // The attempts of a job come from another subscriber, which has to be ahead.
+        let applied = *member.raft.applied().borrow();
+        let _ = timeout(PAUSE, member.recent.seen().wait_for(|seen| *seen >= applied)).await;
+        let derive = move || next_batch(&member, &mut lock(&feed), applied);
+        let batch = run_blocking(&*self.member.env, derive).await;
+        batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
+    }
+
+    async fn store(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
+        let hold = self.member.raft.compaction_hold();
+        let is_checkpoint_due = batch.through.0 >= self.checkpoint.0 + CHECKPOINT_ENTRIES
+            || hold.blocked_snapshot().is_some_and(|index| index <= batch.through);
+        if batch.records.is_empty() && batch.gap.is_none() && !is_checkpoint_due {
+            return Ok(());
+        }
+        let history = &self.member.history;
+        let incarnation = self.member.incarnation;
+        let stored = Arc::clone(batch);
+        let write = history.write(move |db| {
+            db.put(&stored.records)?;
+            stored.gap.map_or(Ok(()), |gap| db.add_gap(incarnation, gap))?;
+            db.set_checkpoint(incarnation, stored.through)?;
+            db.gaps(incarnation)
+        });
+        let gaps = write.await?;
+        if let Some(gap) = batch.gap.filter(|gap| gaps.contains(gap)) {
+            let entries = gap.entries;
+            tracing::warn!(entries.after, entries.through, "the job history has a gap");
+            lock(&history.store.health).gaps = gaps;
+            history.sync_requested.notify_one();
+        }
+        self.checkpoint = batch.through;
+        hold.release_through(batch.through);
+        Ok(())
+    }
+}
+
+/// Derives the records of the next entries, and stops once it has passed `applied`. Blocks.
+fn next_batch(member: &Member, feed: &mut Feed, applied: LogIndex) -> io::Result<Batch> {
+    let mut records = Vec::new();
+    let mut gap = None;
+    let mut bytes = 0;
+    for step in 0..HISTORY_BATCH_ENTRIES_MAX {
+        if feed.delivered() >= applied || bytes >= HISTORY_BATCH_BYTES_MAX || gap.is_some() {
+            break;
+        }
+        match feed.advance() {
+            Ok(Some(Item::Entry(entry))) => {
+                let derived = records_of(member, &entry);
+                bytes += derived.iter().map(Message::encoded_len).sum::<usize>();
+                records.extend(derived);
+            }
+            Ok(Some(Item::Gap(found))) => gap = Some(found),
+            Ok(Some(Item::Skipped)) => {}
+            Err(error) if step == 0 => return Err(io::Error::other(error.to_string())),
+            // After an error, the records so far are stored first. The next batch then fails.
+            Ok(None) | Err(_) => break,
+        }
+    }
+    let through = feed.delivered();
+    Ok(Batch { records, gap, through, has_more: through < applied })
+}
+
+/// Records finished jobs of the state that have no intact record. Returns where to continue.
 async fn scan(member: &Arc<Member>, from: JobId) -> Result<Option<JobId>, String> {
-    let (own, (_, state)) = (Arc::clone(member), member.raft.state());
+    let own = Arc::clone(member);
+    let (_, state) = member.raft.state();
     let found = member.history.read(move |db| {
-        let (mut jobs, mut records) = (state.jobs.iter_from(from), Vec::new());
-        for (id, job) in jobs.by_ref().take(SCAN_JOBS) {
-            if job.ended.is_some() && db.version(&jobs::key(id))?.is_none() {
-                records.extend(job_record(&own, &state, id));
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for (scanned, (id, job)) in state.jobs.iter_from(from).enumerate() {
+            if scanned == SCAN_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
+                return Ok((records, Some(id)));
+            }
+            if job.ended.is_some()
+                && db.lacks_job(id)?
+                && let Some(record) = job_record(&own, &state, id)
+            {
+                bytes += record.encoded_len();
+                records.push(record);
             }
         }
-        Ok((records, jobs.next().map(|(id, _)| id)))
+        Ok((records, None))
     });
     let (records, next) =
         found.await.map_err(|error| format!("cannot read the job history: {error}"))?;

@@ -110,8 +110,9 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
     let (equal, unequal) = member.raft.compared();
     gauge("slices_equal", "State slices that matched another coordinator's", equal);
     gauge("members_differ", "Differences from other coordinators", unequal);
-    let is_incomplete = u64::from(!member.history.problems().is_empty());
-    gauge("history_incomplete", "Whether the history database lacks records", is_incomplete);
+    for (name, help, value) in member.history.health().gauges() {
+        gauge(name, help, value);
+    }
     gauge("sessions", "Control streams of agents", member.sessions.count() as u64);
     gauge("jobs", "Jobs in the state, ended ones included", state.jobs.len() as u64);
     gauge("jobs_pending", "Jobs with a task that waits in its queue", state.pending.len() as u64);

@@ -49,6 +49,9 @@ pub(super) struct Entry {
     pub(super) is_damaged: bool,
 }
 
+/// The prefix of the kind of each problem of the history database.
+pub(super) const HISTORY_KIND: &str = "history";
+
 /// All copies of one coordinator.
 #[derive(Default)]
 pub(super) struct Inventory {
@@ -254,7 +257,8 @@ async fn list(
     let entries = run_blocking(&*member.env, convert).await?;
     let problems = lock(&member.replication.problems).clone();
     let problems = problems.into_iter().map(|(kind, why)| (kind.name().to_string(), why));
-    let history = member.history.problems().into_iter().take(1).map(|why| ("history".into(), why));
+    let history = member.history.health().problems(member.raft.time_ms()).into_iter();
+    let history = history.enumerate().map(|(at, why)| (format!("{HISTORY_KIND}.{at}"), why));
     Ok(Inventory { entries, problems: problems.chain(history).collect(), is_legacy: false })
 }
 

@@ -1,5 +1,6 @@
 //! Summarizes a survey for `yard cluster status`.
 
+use super::inventory::HISTORY_KIND;
 use super::item::Kind;
 use super::plan::{Health, health};
 use super::repair::SURVEY_PAUSE_FACTOR;
@@ -81,6 +82,7 @@ fn storage(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
         exists && site.is_reachable() && !row.holders.contains(&id)
     };
     let lacking: Vec<&Row> = survey.rows.iter().filter(lacks).collect();
+    let history = site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_KIND));
     v1::MemberStorage {
         member_id: id.0,
         unreachable: match &site.presence {
@@ -90,6 +92,7 @@ fn storage(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
         is_partly_listed: site.presence == Presence::Legacy,
         lacks_required: Some(affected(&lacking)),
         problems: site.problems.values().cloned().collect(),
+        history_problems: history.map(|(_, problem)| problem.clone()).collect(),
     }
 }
 

@@ -37,6 +37,7 @@ mod documents;
 mod drained_gang;
 mod exec;
 mod faults;
+mod follower_reads;
 mod gpus;
 mod images;
 mod inputs;

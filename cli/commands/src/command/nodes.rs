@@ -4,7 +4,7 @@ use super::{drain, file_servers, setup};
 use crate::args::NodeCommand;
 use crate::failure::Failure;
 use crate::input::confirm;
-use crate::output::say;
+use crate::output::{say, warn};
 use crate::session::{Session, all_pages};
 use std::io::{self, IsTerminal};
 use yard_client::{Client, ClientError};
@@ -109,6 +109,7 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
             ..v1::ListNodesRequest::default()
         };
         let answer = client.nodes(request).await?;
+        warn(&answer.warnings);
         Ok((answer.nodes, answer.page))
     })
     .await?;
@@ -117,5 +118,6 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let answer = session.client.node(v1::GetNodeRequest { node: name.to_string() }).await?;
+    warn(&answer.warnings);
     session.show(&view::node::details(answer))
 }

@@ -63,7 +63,11 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     }
     for storage in &status.members {
         let id = storage.member_id;
-        findings.extend(storage.problems.iter().map(|problem| {
+        findings.extend(storage.history_problems.iter().map(|problem| {
+            let fix = "see \"The history database\" in docs/operating/usage.md";
+            finding(harmless(&format!("coordinator {id}: {problem}")), fix)
+        }));
+        findings.extend(replication_problems(storage).map(|problem| {
             let problem = format!("coordinator {id} cannot replicate data: {problem}");
             finding(harmless(&problem), "check its disk and its log; it retries automatically")
         }));
@@ -116,7 +120,10 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
                 affected_text(lacks)
             ));
         }
-        for problem in &storage.problems {
+        for problem in &storage.history_problems {
+            lines.push(format!("warning: coordinator {id}: {problem}"));
+        }
+        for problem in replication_problems(storage) {
             lines.push(format!("warning: coordinator {id} cannot replicate data: {problem}"));
         }
         if storage.is_partly_listed {
@@ -159,6 +166,10 @@ pub(super) fn value(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
     let storages: Vec<Value> = status.members.iter().map(storage).collect();
     let uncopied = affected_value(status.uncopied.as_ref());
     json!({ "healthy": is_healthy, "kinds": kinds, "members": storages, "uncopied": uncopied })
+}
+
+fn replication_problems(storage: &v1::MemberStorage) -> impl Iterator<Item = &String> {
+    storage.problems.iter().filter(|problem| !storage.history_problems.contains(problem))
 }
 
 fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 3] {

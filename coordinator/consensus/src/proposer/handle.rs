@@ -9,8 +9,8 @@ use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::raft::{
-    AnswerError, Consensus, FatalError, Fault, LeaderView, MembersError, NotDone, Question, Shared,
-    Update,
+    AnswerError, CompactionHold, Consensus, FatalError, Fault, LeaderView, MembersError, NotDone,
+    Question, Replay, Shared, Update,
 };
 use crate::storage::{Peer, Promises};
 use crate::version::Build;
@@ -245,6 +245,18 @@ impl Handle {
     /// without the states around each. Call it at most once.
     pub fn batch_through(&self, index: LogIndex) {
         self.0.shared.batch_through(index);
+    }
+
+    /// A replay of the log from its beginning, for a subscriber that has missed entries.
+    #[must_use]
+    pub fn replay(&self) -> Replay {
+        self.0.consensus.replay(self.0.build)
+    }
+
+    /// The hold that `Service::start_subscribed` has put on the log.
+    #[must_use]
+    pub fn compaction_hold(&self) -> &CompactionHold {
+        &self.0.shared.hold
     }
 
     /// The index of the last applied entry, as it rises.

@@ -94,13 +94,15 @@ impl Service {
         Service::start_with(options, env, transport, Shared::new()).await
     }
 
-    /// Like [`Service::start`], with a subscription that also gets the replay of the log.
+    /// Like [`Service::start`], with a subscription that also gets the replay of the log. The
+    /// log is compacted only as far as [`Handle::compaction_hold`] allows.
     pub async fn start_subscribed(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
         let shared = Shared::new();
+        shared.hold.engage();
         let updates = Subscription(shared.subscribe().2);
         Ok((Service::start_with(options, env, transport, shared).await?, updates))
     }

@@ -2,7 +2,7 @@
 //! disk that does not answer.
 
 use crate::disk_space::DiskSpace;
-use crate::limits::LOG_SNAPSHOT_BYTES;
+use crate::limits::{LOG_HELD_BYTES_MAX, LOG_SNAPSHOT_BYTES};
 use crate::raft::{Consensus, FatalError, Fault, Role, Shared};
 use crate::storage::Log;
 use std::time::Duration;
@@ -69,12 +69,14 @@ impl Watchdog {
         let begun = self.log.ends().1.map_or(LogIndex(0), |last| last.index);
         let applied = self.shared.index();
         let (mut handed_over, mut looks) = (false, Looks::default());
+        let mut held_since = None;
         let roles = self.consensus.roles();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
+            held_since = self.limit_hold(held_since);
             let large = self.consensus.snapshot().map_or(0, |(_, bytes)| bytes);
             let caught_up = *applied.borrow() >= begun;
             // A snapshot that finds no room costs the member; the log goes on from its reserve.
@@ -108,6 +110,20 @@ impl Watchdog {
                 handed_over = self.consensus.transfer(successor).await.is_ok();
             }
         }
+    }
+
+    /// Overrides the compaction hold if the log threatens to fill the disk. Takes and returns the
+    /// bytes that the log had when the waiting snapshot was first seen.
+    fn limit_hold(&self, since_bytes: Option<u64>) -> Option<u64> {
+        let index = self.shared.hold.blocked_snapshot()?;
+        let written = self.log.written();
+        let since_bytes = since_bytes.unwrap_or(written);
+        if !self.disk_space.is_low() && written - since_bytes <= LOG_HELD_BYTES_MAX {
+            return Some(since_bytes);
+        }
+        tracing::warn!(%index, "compacting log entries that the history has not recorded");
+        self.shared.hold.release_through(index);
+        None
     }
 }
 

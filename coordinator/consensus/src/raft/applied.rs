@@ -1,5 +1,6 @@
 //! The applied state, and its subscribers.
 
+use super::compaction::CompactionHold;
 use super::rollback::Rollback;
 use crate::consistency::{ScanRequest, StateHashes};
 use crate::limits::{OPINIONS_KEPT_MAX, OUTCOMES_MAX};
@@ -115,6 +116,7 @@ pub(crate) struct Shared {
     updates: broadcast::Sender<Update>,
     index: watch::Sender<LogIndex>,
     capture: Arc<Notify>,
+    pub(crate) hold: CompactionHold,
 }
 
 impl Shared {
@@ -139,6 +141,7 @@ impl Shared {
             updates: broadcast::Sender::new(OUTCOMES_MAX),
             index: watch::Sender::new(LogIndex(0)),
             capture: Arc::default(),
+            hold: CompactionHold::new(),
         }
     }
 

@@ -7,6 +7,7 @@
 
 mod acks;
 mod applied;
+mod compaction;
 mod fault;
 mod fsync_latency;
 mod held;
@@ -15,6 +16,7 @@ mod leader_view;
 mod log_store;
 mod network;
 mod piggyback;
+mod replay;
 mod rollback;
 mod runtime;
 mod state_machine;
@@ -26,10 +28,12 @@ mod wire;
 mod tests;
 
 pub use applied::{AppliedEntry, Transition, Update};
+pub use compaction::CompactionHold;
 pub use fault::{FatalError, Missing};
 pub use held::{Held, held};
 pub use inbound::AnswerError;
 pub use leader_view::LeaderView;
+pub use replay::Replay;
 pub use transport::{Lane, Letter, Question, Transport, TransportError};
 
 pub(crate) use acks::{Acked, Acks};
@@ -46,7 +50,7 @@ use self::types::{Commands, Config, leader_to_ours, leader_to_raft};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::LOG_KEPT_ENTRIES;
-use crate::storage::{Log, Peer, Snapshot, Snapshots};
+use crate::storage::{Gauge, Log, Peer, Snapshot, Snapshots};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
 use bytes::Bytes;
@@ -75,6 +79,7 @@ pub(crate) struct Consensus {
     own: MemberId,
     incoming: Incoming,
     flushes: FsyncLatency,
+    log: Gauge,
     snapshot: Arc<Mutex<Option<Snapshot>>>,
 }
 
@@ -201,6 +206,7 @@ impl Consensus {
         let machine = StateMachine { shared, snapshots, current, build, fault: fault.clone() };
         let network = Network { transport, env: Arc::clone(&env), own, acks };
         let flushes = FsyncLatency::new();
+        let gauge = log.gauge();
         let store = LogStore { log, fault, flushes: flushes.clone() };
         let config = config(round_trip_ms).validate().expect("the settings are checked by a test");
         let raft = RaftNode::new(own.0, Arc::new(config), network, store, machine);
@@ -212,7 +218,7 @@ impl Consensus {
             let elected = raft.trigger().elect(false).await;
             elected.map_err(|error| FatalError::Consensus(error.to_string()))?;
         }
-        Ok(Consensus { raft, own, incoming, flushes, snapshot })
+        Ok(Consensus { raft, own, incoming, flushes, log: gauge, snapshot })
     }
 
     /// The role, and its changes.
@@ -315,6 +321,11 @@ impl Consensus {
     /// Begins to write a snapshot.
     pub(crate) async fn take_snapshot(&self) -> Result<(), NotDone> {
         self.raft.trigger().snapshot().await.map_err(|_| NotDone::Stopped)
+    }
+
+    /// A replay of the log from its beginning.
+    pub(crate) fn replay(&self, build: Build) -> Replay {
+        Replay::new(self.log.clone(), Arc::clone(&self.snapshot), build)
     }
 
     /// The last entry and the size in bytes of the latest snapshot.

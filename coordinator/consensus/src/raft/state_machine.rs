@@ -1,6 +1,7 @@
 //! The state machine of Raft: it applies what is committed, and makes and takes snapshots.
 
 use super::applied::{AppliedEntry, Inner, Shared};
+use super::compaction::CompactionPermit;
 use super::fault::{FatalError, Fault, Missing};
 use super::types::{Config, Outcomes, RaftEntry, entry_to_ours, position_to_raft, stored_to_raft};
 use crate::env::run_blocking;
@@ -35,6 +36,7 @@ pub(super) struct StateMachine {
 pub(super) struct Builder {
     state: State,
     meta: SnapshotMeta,
+    permit: CompactionPermit,
     snapshots: Snapshots,
     current: Arc<Mutex<Option<Snapshot>>>,
     fault: Fault,
@@ -58,7 +60,7 @@ fn fail(fault: &Fault, error: FatalError) -> io::Error {
 type Done = (Outcomes, Vec<(Envelope, Command, Applied)>);
 
 /// Applies the commands of one entry.
-fn apply_all(
+pub(super) fn apply_all(
     commands: Commands,
     watched: bool,
     mut apply: impl FnMut(&Envelope, &Command) -> Applied,
@@ -106,33 +108,32 @@ pub(super) fn load(snapshot: &Snapshot, build: &Build) -> Result<State, FatalErr
     Ok(state)
 }
 
+/// What is written in an entry.
+pub(super) fn read_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
+    match &entry.payload {
+        Payload::Blank | Payload::Members(_) => Ok(Vec::new()),
+        Payload::Commands(bytes) => (build.commands.read)(bytes),
+    }
+}
+
+/// The commands of an entry that was read, for the state that they are applied to.
+pub(super) fn commands_of(
+    build: &Build,
+    state: &State,
+    entry: &Entry,
+    read: Result<Commands, DecodeError>,
+) -> Result<Commands, FatalError> {
+    let mut commands = read.map_err(|source| {
+        let missing = Missing { own: build.version, version: state.level_version.to_string() };
+        FatalError::UnknownEntry { index: entry.position.index, missing, source }
+    })?;
+    if let Payload::Members(members) = &entry.payload {
+        commands.push(members_command(state, entry.position, members));
+    }
+    Ok(commands)
+}
+
 impl StateMachine {
-    /// What is written in an entry.
-    fn read(&self, entry: &Entry) -> Result<Commands, DecodeError> {
-        match &entry.payload {
-            Payload::Blank | Payload::Members(_) => Ok(Vec::new()),
-            Payload::Commands(bytes) => (self.build.commands.read)(bytes),
-        }
-    }
-
-    /// The commands of an entry that was read, for the state that they are applied to.
-    fn commands(
-        &self,
-        state: &State,
-        entry: &Entry,
-        read: Result<Commands, DecodeError>,
-    ) -> Result<Commands, FatalError> {
-        let mut commands = read.map_err(|source| {
-            let (own, version) = (self.build.version, state.level_version.to_string());
-            let (index, missing) = (entry.position.index, Missing { own, version });
-            FatalError::UnknownEntry { index, missing, source }
-        })?;
-        if let Payload::Members(members) = &entry.payload {
-            commands.push(members_command(state, entry.position, members));
-        }
-        Ok(commands)
-    }
-
     /// Applies an entry anew that broke a rule of the state: what breaks one is refused, the rest
     /// of the entry holds.
     fn apply_with_care(
@@ -142,14 +143,15 @@ impl StateMachine {
         watched: bool,
     ) -> Result<Done, FatalError> {
         let again = |mut state: State, entry: &Entry| {
-            let commands = self.commands(&state, entry, self.read(entry))?;
+            let commands =
+                commands_of(&self.build, &state, entry, read_commands(&self.build, entry))?;
             let index = entry.position.index;
             apply_all(commands, false, |envelope, command| state.apply(index, envelope, command));
             Ok::<_, FatalError>(state)
         };
         inner.state = inner.rollback.state(again)?;
-        let (index, read) = (entry.position.index, self.read(entry));
-        let commands = self.commands(&inner.state, entry, read)?;
+        let (index, read) = (entry.position.index, read_commands(&self.build, entry));
+        let commands = commands_of(&self.build, &inner.state, entry, read)?;
         let done = apply_all(commands, watched, |envelope, command| {
             let (applied, broken) = inner.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = broken {
@@ -168,10 +170,10 @@ impl StateMachine {
         let entry = entry_to_ours(entry);
         let (position, index) = (entry.position, entry.position.index);
         // Nobody waits for the lock meanwhile.
-        let read = self.read(&entry);
+        let read = read_commands(&self.build, &entry);
         let watched = self.shared.is_watched();
         let mut inner = self.shared.lock();
-        let commands = self.commands(&inner.state, &entry, read)?;
+        let commands = commands_of(&self.build, &inner.state, &entry, read)?;
         if let Payload::Members(members) = &entry.payload {
             (inner.members, inner.members_at) = (members.clone(), Some(position));
         }
@@ -277,6 +279,7 @@ impl RaftStateMachine<Config> for StateMachine {
         };
         Builder {
             state: inner.state.clone(),
+            permit: self.shared.hold.request(meta.last.index),
             meta,
             snapshots: self.snapshots.clone(),
             current: Arc::clone(&self.current),
@@ -304,7 +307,9 @@ impl RaftSnapshotBuilder<Config> for Builder {
     type SnapshotData = Snapshot;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Config, Snapshot>, io::Error> {
-        let (meta, state) = (self.meta.clone(), self.state.clone());
+        let meta = self.meta.clone();
+        // The state is freed before the wait for the permit.
+        let state = std::mem::take(&mut self.state);
         let snapshots = self.snapshots.clone();
         let write = move || {
             let mut writer = snapshots.create(meta)?;
@@ -314,6 +319,9 @@ impl RaftSnapshotBuilder<Config> for Builder {
             }
         };
         let built = run_blocking(&**self.snapshots.env(), write).await;
+        if built.is_ok() && !self.permit.granted().await {
+            return Err(io::Error::other("the coordinator has stopped"));
+        }
         let kept = match built {
             Ok(built) => keep(&self.snapshots, &self.current, built.clone()).await.map(|()| built),
             Err(error) => Err(error),

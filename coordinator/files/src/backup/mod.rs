@@ -34,7 +34,7 @@ mod send;
 mod tests;
 mod write;
 
-pub use database::{DatabasePages, DatabaseSink};
+pub use database::{DatabasePage, DatabasePages, DatabaseSink};
 pub use directory::Directory;
 pub use extract::Extracted;
 pub use frame::{FORMAT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, MAGIC};

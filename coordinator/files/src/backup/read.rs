@@ -197,7 +197,7 @@ impl<R: Read> Items<R> {
                         evidence.add_page(page.noted);
                     } else if let Ok(page) = minicbor::decode::<ByteVec>(&body) {
                         evidence.database_pages += 1;
-                        receiver.database_page(Ok(page.into()));
+                        receiver.database_page(super::DatabasePage::Records(page.into()));
                     }
                 }
                 Next::Part(kind, body) => receiver.part(kind, body).await,

@@ -1,6 +1,6 @@
 //! Verifies the items of a backup or of an old data directory, and stores them for a restore.
 
-use super::database::{self, DatabaseSink};
+use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::Kind;
 use super::item::{Checker, Key, LogPart, PackHead, Summary};
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
@@ -74,9 +74,13 @@ impl Receiver {
     }
 
     /// Takes a page of the history database, or the reason why one is missing.
-    pub fn database_page(&mut self, page: Result<Vec<u8>, String>) {
-        let stored =
-            page.and_then(|page| self.database.as_mut().map_or(Ok(()), |store| store(&page)));
+    pub fn database_page(&mut self, page: DatabasePage) {
+        let stored = match page {
+            DatabasePage::Records(page) => {
+                self.database.as_mut().map_or(Ok(()), |store| store(&page))
+            }
+            DatabasePage::Skipped(why) | DatabasePage::Unreadable(why) => Err(why),
+        };
         self.found.unreadable.extend(stored.err().map(|why| database::loss(&why)));
     }
 

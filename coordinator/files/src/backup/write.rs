@@ -1,6 +1,6 @@
 //! Writes a backup, piece by piece.
 
-use super::database::{self, DatabasePages};
+use super::database::{self, DatabasePage, DatabasePages};
 use super::frame::{FORMAT, Kind, Writer};
 use super::head::{BackupHead, Keys, SealedKeys};
 use super::item::Summary;
@@ -82,11 +82,16 @@ impl Backup<'_> {
         }
         for page in plan.database.into_iter().flatten() {
             match page {
-                Ok(page) => {
+                DatabasePage::Records(page) => {
                     writer.item(Kind::History, &ByteVec::from(page))?;
                     sender.summary.database_pages += 1;
                 }
-                Err(why) => sender.summary.missing.add(Data::Unknown, &database::loss(&why), []),
+                DatabasePage::Skipped(why) => {
+                    sender.summary.omitted.add(Data::Unknown, &database::loss(&why), []);
+                }
+                DatabasePage::Unreadable(why) => {
+                    sender.summary.missing.add(Data::Unknown, &database::loss(&why), []);
+                }
             }
         }
         // A failure is reported before the copies, which can take hours.

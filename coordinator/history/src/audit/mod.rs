@@ -4,14 +4,14 @@ mod describe;
 
 pub use describe::describe;
 
-use crate::database::{HistoryError, Reader, Result, Writer};
-use crate::records::decode;
+use crate::database::{Reader, Result, Writer};
 use rusqlite::params;
+use yard_proto::internal::HistoryRecord;
 use yard_proto::internal::history_record::What;
 use yard_proto::v1;
 
 /// Sorts by time, and is the same on all coordinators, so that any of them can serve the next page.
-fn position(wall_ms: u64, key: &str) -> String {
+pub(crate) fn position(wall_ms: u64, key: &str) -> String {
     format!("{wall_ms:016x}{key}")
 }
 
@@ -37,23 +37,20 @@ impl Reader<'_> {
             (true, true) => ("position", "true"),
         };
         let sql = format!(
-            "SELECT body, position FROM audit INDEXED BY audit_{index}
+            "SELECT body, seq, key FROM audit INDEXED BY audit_{index}
              CROSS JOIN records USING (seq)
-             WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC LIMIT ?5"
+             WHERE {condition} AND position >= ?3 AND position < ?4 ORDER BY position DESC"
         );
         let after =
             request.page.as_ref().map(|page| page.after_key.clone()).filter(|it| !it.is_empty());
         let end = after.unwrap_or_else(|| position(request.until_wall_ms.unwrap_or(u64::MAX), ""));
-        let values = params![
-            request.object,
-            request.user,
-            position(request.since_wall_ms, ""),
-            end,
-            rows_max
-        ];
-        self.rows(&sql, values, |row| match decode(row)?.what {
-            Some(What::Audit(record)) => Ok((row.get(1)?, record)),
-            _ => Err(HistoryError::Damaged),
-        })
+        let start = position(request.since_wall_ms, "");
+        let found =
+            self.records(&sql, params![request.object, request.user, start, end], rows_max)?;
+        let with_position = |HistoryRecord { key, what, .. }| match what {
+            Some(What::Audit(record)) => Some((position(record.wall_ms, &key), record)),
+            _ => None,
+        };
+        Ok(found.into_iter().filter_map(with_position).collect())
     }
 }

@@ -2,12 +2,13 @@
 //! the length of its series. From time to time, a recording's batches are compacted into one.
 
 mod read;
+mod repair;
 
 pub use read::TaskKey;
 
-use crate::database::{HistoryError, Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, clamp};
 use crate::jobs;
-use crate::records::{decode, seal, unseal};
+use crate::records::{seal, unseal};
 use prost::Message;
 use rusqlite::{Row, ToSql, params};
 use yard_common::id::JobId;
@@ -27,35 +28,54 @@ const OVERHEAD_BYTES: usize = 256;
 /// Recordings that one batch downsamples for a quota. Later batches continue the work.
 const SHRINKS_PER_BATCH: usize = 8;
 
-/// The `latest` column of a recording, as the first one of a row.
-fn latest_in(row: &Row<'_>) -> Result<Recording> {
-    Recording::from_bytes(unseal(row)?).ok_or(HistoryError::Damaged)
-}
-
 /// Some batches of a recording, merged.
 #[derive(Default)]
 struct Merged {
     recording: Recording,
     /// The last of their records, and its sequence number.
     last: Option<(HistoryRecord, i64)>,
+    /// The sequence numbers of the merged batches.
+    intact: Vec<i64>,
+    /// Those of the batches that were skipped.
+    damaged: Vec<i64>,
 }
 
 impl Reader<'_> {
     fn merge_batches(&self, recording: i64, after_seq: i64) -> Result<Merged> {
         let mut merged = Merged::default();
-        let sql = "SELECT body, seq FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
+        let sql = "SELECT body, seq, key FROM records WHERE recording = ? AND seq > ? ORDER BY seq";
         self.rows(sql, [recording, after_seq], |row| {
-            let record = decode(row).unwrap_or_default();
+            let seq = row.get(1)?;
+            let record = self.intact(row)?.unwrap_or_default();
             if let Some(What::Metrics(batch)) = &record.what {
                 merged.recording.merge(Recording::from_bytes(&batch.recording).unwrap_or_default());
-                merged.last = Some((record, row.get(1)?));
+                merged.last = Some((record, seq));
+                merged.intact.push(seq);
             } else {
-                let warnings = vec!["some values are damaged on a coordinator's disk".into()];
-                merged.recording.merge(Recording { warnings, ..Recording::default() });
+                merged.damaged.push(seq);
             }
             Ok(())
         })?;
         Ok(merged)
+    }
+
+    /// The last points of a recording, from a row that starts with `latest, id`. If that column is
+    /// damaged, they are derived from the batches again.
+    fn latest_in(&self, row: &Row<'_>) -> Result<Recording> {
+        if let Some(latest) = unseal(row).and_then(Recording::from_bytes) {
+            return Ok(latest);
+        }
+        let mut latest = self.merge_batches(row.get(1)?, 0)?.recording;
+        latest.keep_last();
+        Ok(latest)
+    }
+
+    /// The last points and the id of the recording to which a batch belongs.
+    fn recording_of(&self, batch: &MetricBatch) -> Result<Option<(Recording, i64)>> {
+        let sql = "SELECT latest, id FROM recordings
+                   WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
+        let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
+        Ok(self.rows(sql, key, |row| Ok((self.latest_in(row)?, row.get(1)?)))?.pop())
     }
 }
 
@@ -63,21 +83,20 @@ impl Writer<'_> {
     pub(crate) fn add_metrics(&self, record: &HistoryRecord, batch: &MetricBatch) -> Result<()> {
         // A node that lost power may have left an incomplete file.
         let Some(new) = Recording::from_bytes(&batch.recording) else { return Ok(()) };
-        let sql = "SELECT latest, id FROM recordings
-                   WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
         let key = params![batch.job_id, batch.task, batch.attempt, batch.rank, batch.is_system];
-        let found =
-            self.rows(sql, key, |row| Ok((latest_in(row).unwrap_or_default(), row.get(1)?)))?.pop();
-        let (mut latest, id) = match found {
+        let (mut latest, id) = match self.recording_of(batch)? {
             Some((latest, _)) if latest.covers(&new) => return Ok(()),
             Some(found) => found,
+            None if self.are_evicted_metrics(JobId(batch.job_id), record.cluster_ms)? => {
+                return Ok(());
+            }
             None if !self.admit(batch)? => return Ok(()),
             None => {
                 let sql = "INSERT INTO recordings
                            (job, task, attempt, rank, is_system, owner, cluster_ms)
                            VALUES (?, ?, ?, ?, ?, ?, ?)";
                 self.run(sql, &*[key, params![batch.owner, clamp(record.cluster_ms)]].concat())?;
-                (Recording::default(), self.0.last_insert_rowid())
+                (Recording::default(), self.connection.last_insert_rowid())
             }
         };
         latest.merge(new);
@@ -150,19 +169,17 @@ impl Writer<'_> {
     }
 
     /// The result takes the sequence number of the last batch, so a peer that lacks any of the
-    /// batches gets it.
+    /// batches gets it. Damaged batches stay until they are repaired.
     fn compact(&self, id: i64) -> Result<()> {
-        let Merged { mut recording, last: Some((mut record, seq)) } = self.merge_batches(id, 0)?
-        else {
-            return Ok(());
-        };
+        let Merged { mut recording, last, intact, .. } = self.merge_batches(id, 0)?;
+        let Some((mut record, seq)) = last else { return Ok(()) };
         let level = self.value("SELECT level FROM recordings WHERE id = ?", [id])?.unwrap_or(0);
         recording.downsample(LEVEL_POINTS[usize::min(level, LEVEL_POINTS.len() - 1)]);
         if let Some(What::Metrics(batch)) = &mut record.what {
             batch.recording = recording.to_bytes().into();
         }
         let body = seal(record.encode_to_vec());
-        self.run("DELETE FROM records WHERE recording = ?", [id])?;
+        intact.iter().try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
         self.run(
             "INSERT INTO records (seq, recording, body) VALUES (?, ?, ?)",
             params![seq, id, body],

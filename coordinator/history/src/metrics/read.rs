@@ -1,10 +1,10 @@
 //! Reads the series and the latest values of tasks.
 
-use super::latest_in;
 use crate::database::{Reader, Result, clamp};
 use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
 use rusqlite::params;
 use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::JobId;
 use yard_metrics::SYSTEM_PREFIX;
 use yard_metrics::limits::{SERIES_POINTS_MAX, WARNINGS_MAX};
 use yard_metrics::recording::SeriesKey;
@@ -67,7 +67,7 @@ impl Reader<'_> {
             warnings.append(&mut overview.warnings);
         }
         let warnings =
-            self.quota_warning(job)?.into_iter().chain(warnings).take(2 * WARNINGS_MAX).collect();
+            self.loss_warnings(job)?.into_iter().chain(warnings).take(2 * WARNINGS_MAX).collect();
         let cursor = format!("{}.{}", head.database_id, head.sequence);
         Ok((v1::ReadMetricsResponse { series, warnings, cursor, ..Default::default() }, next))
     }
@@ -81,7 +81,7 @@ impl Reader<'_> {
     ) -> Result<(v1::LatestMetricsResponse, Option<TaskKey>)> {
         let (mut response, mut values, mut count) = (v1::LatestMetricsResponse::default(), 0, 0);
         for &job in jobs.range(first.job..) {
-            response.warnings.extend(self.quota_warning(job)?);
+            response.warnings.extend(self.loss_warnings(job)?);
             let from = if job == first.job { first } else { TaskKey { job, task: 0 } };
             for task in self.tasks(from, tasks_max + 1)? {
                 let key = TaskKey { job, task };
@@ -103,15 +103,23 @@ impl Reader<'_> {
         self.rows(sql, params![clamp(from.job), from.task, limit], |row| Ok(row.get(0)?))
     }
 
-    fn quota_warning(&self, job: u64) -> Result<Option<String>> {
-        let has_dropped =
-            self.value("SELECT has_dropped FROM quotas WHERE holder = ?", [clamp(job)])?;
-        Ok((has_dropped == Some(true)).then(|| {
-            format!(
+    /// Says which metrics of a job were dropped for a quota, or evicted.
+    fn loss_warnings(&self, job: u64) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        let sql = "SELECT has_dropped FROM quotas WHERE holder = ?";
+        if self.value(sql, [clamp(job)])? == Some(true) {
+            warnings.push(format!(
                 "some attempts of job {job} have no metrics, because the job or its owner is over \
                  the metrics quota; report fewer metrics, or remove old jobs"
-            )
-        }))
+            ));
+        }
+        if self.lacks_evicted_metrics(JobId(job))? {
+            warnings.push(format!(
+                "metrics of job {job} were evicted, because the history database was full; an \
+                 operator can raise history_mib"
+            ));
+        }
+        Ok(warnings)
     }
 
     fn overview(&self, key: TaskKey, request: &v1::ReadMetricsRequest) -> Result<Overview> {
@@ -122,7 +130,7 @@ impl Reader<'_> {
             sql,
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
-                let (latest, recording, attempt) = (latest_in(row)?, row.get(1)?, row.get(2)?);
+                let (latest, recording, attempt) = (self.latest_in(row)?, row.get(1)?, row.get(2)?);
                 for (key, series) in latest.series {
                     let Some(&last) = series.points.last().filter(|_| is_wanted(request, &key))
                     else {
@@ -164,7 +172,12 @@ impl Reader<'_> {
         let budget = PAGE_POINTS_MAX / recordings().count().max(1);
         let mut by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
         for sources in recordings() {
-            let mut stored = self.merge_batches(sources[0].1.recording, after_seq)?.recording;
+            let merged = self.merge_batches(sources[0].1.recording, after_seq)?;
+            if !merged.damaged.is_empty() {
+                let warning = "some values are missing, because their records are damaged";
+                overview.warnings.insert(warning.into());
+            }
+            let mut stored = merged.recording;
             let keys = || {
                 sources
                     .iter()

@@ -129,6 +129,15 @@ pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRe
     })
 }
 
+/// The content that a record had in an earlier version. Only those of [`idle`] have several.
+pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
+    let mut earlier = record.clone();
+    for amounts in earlier.lines.iter_mut().filter_map(|line| line.amounts.as_mut()) {
+        amounts.idle_gpu_hours = version as f64 / HOUR_MS;
+    }
+    earlier
+}
+
 fn charged_to(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> {
     let job = state.jobs.get(job)?;
     let experiment = job.experiment.and_then(|id| state.experiments.get(id));

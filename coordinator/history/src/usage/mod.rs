@@ -2,6 +2,7 @@
 
 mod charge;
 
+pub(crate) use charge::at_version;
 pub use charge::{Lost, held, idle, key};
 
 use crate::database::{Reader, Result, Writer};

@@ -42,7 +42,8 @@ impl Api {
         // A follower remembers its leader until another one is elected.
         let leader = leader.filter(|_| no_quorum.is_none());
         let mut alarms = Vec::from_iter(no_quorum);
-        alarms.extend(self.alarms());
+        alarms.extend(self.disk_alarms());
+        alarms.extend(told.values().flatten().flat_map(|about| about.alarms.clone()));
         alarms.extend(provisioning::metrics::alarms(&state));
         Ok(v1::StatusResponse {
             cluster_id: convert::cluster_id_bytes(self.cluster),
@@ -87,15 +88,19 @@ impl Api {
         Some(v1::Alarm { member_id: 0, code: ErrorCode::NoQuorum.to_string(), message })
     }
 
-    /// Disks that are full, as far as it was heard of, what this member found to differ, and what
-    /// it could not apply.
-    fn alarms(&self) -> Vec<v1::Alarm> {
+    /// The coordinators whose disk is full.
+    fn disk_alarms(&self) -> Vec<v1::Alarm> {
         let full = self.raft.disks().into_iter().filter(|(_, disk)| disk.is_full);
         let alarm = |(member, disk): (MemberId, DiskReport)| v1::Alarm {
             member_id: member.0,
             code: ErrorCode::DiskFull.to_string(),
             message: format!("the disk is full: {} MiB are free", disk.free_bytes >> 20),
         };
+        full.map(alarm).collect()
+    }
+
+    /// A state that differs from another coordinator's, and an entry that could not be applied.
+    fn own_alarms(&self) -> Vec<v1::Alarm> {
         let differs = self.raft.difference().map(|what| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::MembersDiffer.to_string(),
@@ -106,7 +111,7 @@ impl Api {
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
         });
-        full.map(alarm).chain(differs).chain(broken).collect()
+        differs.into_iter().chain(broken).collect()
     }
 
     /// Asks all members at once, each with a deadline; with `brief` only itself.
@@ -142,6 +147,7 @@ impl Api {
             certificate_expires_wall_ms: self.certificate.ends_wall_ms(),
             flush_p99_us: self.raft.flush_p99_us(),
             leads,
+            alarms: self.own_alarms(),
             feature_level_max: self.build.feature_level_max.0,
             longest_lease_ms: Some(self.leases.longest().lease_ms()),
         }

@@ -1,6 +1,7 @@
 //! The calls of `JobService` for jobs that are only in the history. A job that is in the state is
 //! always answered from there.
 
+use super::eviction_warning;
 use crate::api::Api;
 use crate::api::jobs::hide_confidential;
 use crate::api::shared::read::{View, page_of};
@@ -9,7 +10,7 @@ use crate::history;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::JobId;
-use yard_coordinator_history::jobs::{self, Search};
+use yard_coordinator_history::jobs::{self, Absence, Search};
 use yard_core::command::Role;
 use yard_proto::convert::page;
 use yard_proto::internal::history_record::What;
@@ -17,7 +18,8 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
 impl Api {
-    /// None: the job is in the state, is unknown, or is not visible to the caller.
+    /// None: the job is in the state, is unknown, or is not visible to the caller. A record that
+    /// was evicted or is damaged is an error.
     pub(crate) async fn archived(
         &self,
         view: &View,
@@ -28,12 +30,38 @@ impl Api {
         }
         history::flush(self).await;
         let scopes = view.scopes("")?;
-        Ok(self.history.read(move |db| db.job(JobId(id), &scopes)).await?)
+        let found = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
+            Some(record) => Ok(Ok(record)),
+            None => db.absence(JobId(id), &scopes).map(Err),
+        });
+        match found.await? {
+            Ok(record) => Ok(Some(record)),
+            Err(None) => Ok(None),
+            Err(Some(Absence::Evicted)) => {
+                let message = format!(
+                    "job {id} was evicted, because the history database was full; `yard audit job \
+                     {id}` still works, and an operator can raise history_mib"
+                );
+                Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
+            }
+            Err(Some(Absence::Damaged)) => {
+                let message = format!(
+                    "cannot read job {id}: its record on coordinator {} is damaged; retry when \
+                     `yard cluster status` no longer reports damaged records",
+                    self.id
+                );
+                Err(Refusal::plain(Code::DataLoss, message))
+            }
+        }
     }
 
     /// Explains why an archived job has no logs or files.
     pub(crate) async fn refuse_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
-        let Ok(Some(_)) = self.archived(view, id).await else { return Ok(()) };
+        match self.archived(view, id).await {
+            Ok(Some(_)) => {}
+            Err(evicted) if evicted.is_not_found() => return Err(evicted),
+            Ok(None) | Err(_) => return Ok(()),
+        }
         let message = format!(
             "job {id} remains only in the history, without logs or files; see `yard show {id}`"
         );
@@ -60,12 +88,20 @@ impl Api {
         let within = request.ended_within_ms.map_or(0, |ms| self.env.wall_ms().saturating_sub(ms));
         request.ended_since_wall_ms = request.ended_since_wall_ms.max(within);
         let search = Search { scopes: view.scopes(&request.workspace)?, request, ids, rows_max };
-        history::flush(self).await;
-        let found = self.history.read(move |db| db.search(&search)).await;
-        response.warnings = self.history_warnings();
-        let found =
-            found.map_err(|error| response.warnings.push(Refusal::from(error).message().into()));
-        let (found, info) = (found.unwrap_or_default(), response.page.get_or_insert_default());
+        let backlog = history::flush(self).await;
+        let found = self.history.read(move |db| {
+            let Search { scopes, request, .. } = &search;
+            let end = request.ended_until_wall_ms.unwrap_or(u64::MAX);
+            let evicted =
+                db.last_evicted_end(scopes, &request.owner, request.ended_since_wall_ms..end)?;
+            Ok((db.search(&search)?, evicted))
+        });
+        let (found, loss) = match found.await {
+            Ok((found, evicted)) => (found, evicted.map(eviction_warning)),
+            Err(error) => (Vec::new(), Some(Refusal::from(error).message().into())),
+        };
+        response.warnings = self.history_warnings(backlog.into_iter().chain(loss));
+        let info = response.page.get_or_insert_default();
 
         // The page ends where the first of its two sources does.
         let order = |id: u64| if newest_first { !id } else { id };

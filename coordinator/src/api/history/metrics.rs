@@ -40,6 +40,8 @@ impl Api {
         let ran_there = |job, task, attempt, rank| {
             ranks_on(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
+        // The time of the state may be older than an eviction, which would then cover the batch.
+        let cluster_ms = self.now(&state).cluster_ms;
         let (mut records, mut refused) = (Vec::new(), Vec::new());
         for (position, batch) in (0..).zip(request.batches) {
             let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
@@ -51,7 +53,7 @@ impl Api {
             let task = TaskIndices::of(&job.plan).shown_one(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
             let what = Some(What::Metrics(MetricBatch { task, owner, ..batch }));
-            records.push(HistoryRecord { cluster_ms: state.now_ms(), what, ..Default::default() });
+            records.push(HistoryRecord { cluster_ms, what, ..Default::default() });
         }
         let idle =
             request.idle.iter().filter(|it| ran_there(it.job_id, it.task, it.attempt, it.rank));
@@ -73,7 +75,7 @@ impl Api {
         let tasks_max = page::rows_max(request.page.as_ref());
         let (mut response, next) =
             self.history.read(move |db| db.series(&request, first, tasks_max)).await?;
-        response.warnings.extend(self.history_warnings());
+        response.warnings.extend(self.history_warnings(None));
         let page = Some(view.page_info(next.map(|task| task.to_string())));
         Ok(v1::ReadMetricsResponse { job_finished, page, ..response })
     }
@@ -92,12 +94,15 @@ impl Api {
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let found = self.history.read(move |db| {
             for id in others {
-                jobs.extend(db.job(JobId(id), &scopes)?.map(|_| id));
+                let job = JobId(id);
+                if db.job(job, &scopes)?.is_some() || db.absence(job, &scopes)?.is_some() {
+                    jobs.insert(id);
+                }
             }
             db.latest(&jobs, first, tasks_max)
         });
         let (mut response, next) = found.await?;
-        response.warnings.extend(self.history_warnings());
+        response.warnings.extend(self.history_warnings(None));
         let next = next.map(|key| (u128::from(key.job) << 32 | u128::from(key.task)).to_string());
         Ok(v1::LatestMetricsResponse { page: Some(view.page_info(next)), ..response })
     }

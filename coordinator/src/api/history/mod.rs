@@ -16,6 +16,7 @@ use yard_coordinator_history::jobs::{Scopes, scope, workspace_name};
 use yard_coordinator_history::limits::USAGE_REPORT_ROWS_MAX;
 use yard_coordinator_history::{DAY_MS, HistoryError, usage};
 use yard_core::command::{Actor, Role};
+use yard_present::text::moment;
 use yard_proto::convert::page;
 use yard_proto::v1;
 use yard_proto::v1::history_service_server::HistoryService;
@@ -30,6 +31,15 @@ impl From<HistoryError> for Refusal {
     fn from(error: HistoryError) -> Refusal {
         Refusal::plain(Code::DataLoss, format!("cannot read the job history: {error}"))
     }
+}
+
+/// The warning for a list from which evicted jobs may be missing, given the end of the last one.
+fn eviction_warning(last_ended_wall_ms: u64) -> String {
+    format!(
+        "jobs that finished by {} may be missing: they were evicted, because the history database \
+         was full; an operator can raise history_mib",
+        moment(last_ended_wall_ms)
+    )
 }
 
 impl View {
@@ -51,12 +61,25 @@ impl View {
 }
 
 impl Api {
-    fn history_warnings(&self) -> Vec<String> {
-        self.history
-            .problems()
-            .iter()
-            .map(|problem| format!("coordinator {}: {problem}", self.id))
-            .collect()
+    /// Why an answer may be incomplete: the condition of the database, and further causes.
+    fn history_warnings(&self, causes: impl IntoIterator<Item = String>) -> Vec<String> {
+        let health = self.history.health();
+        let all = health.failures().chain(health.damage()).chain(causes);
+        all.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
+    }
+
+    /// The same for audit and usage records from a time on. `backlog` is the result of the flush.
+    fn period_warnings(&self, since_wall_ms: u64, backlog: Option<String>) -> Vec<String> {
+        let days = self.history.days();
+        let kept_since_wall_ms = self.env.wall_ms().saturating_sub(days * DAY_MS);
+        let has_expired = self.raft.time_ms() > days * DAY_MS;
+        let expired =
+            (has_expired && (1..kept_since_wall_ms).contains(&since_wall_ms)).then(|| {
+                let date = moment(kept_since_wall_ms);
+                format!("records from before {date} have expired, because history_days is {days}")
+            });
+        let gap = self.history.health().gap(since_wall_ms);
+        self.history_warnings([backlog, gap, expired].into_iter().flatten())
     }
 
     async fn audit_records(
@@ -72,14 +95,15 @@ impl Api {
             }
             request.user = view.user_name();
         }
-        history::flush(self).await;
+        let backlog = history::flush(self).await;
+        let since_wall_ms = request.since_wall_ms;
         let (page, rows_max) = (request.page.clone(), page::rows_max(request.page.as_ref()));
         let found = self.history.read(move |db| db.audit(&request, rows_max + 1)).await?;
         let (records, next) = page_of(found.into_iter(), page.as_ref());
         Ok(v1::AuditResponse {
             records,
             page: Some(view.page_info(next)),
-            warnings: self.history_warnings(),
+            warnings: self.period_warnings(since_wall_ms, backlog),
         })
     }
 
@@ -98,7 +122,7 @@ impl Api {
             request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS),
         );
         let days = day(first)..day(end);
-        history::flush(self).await;
+        let backlog = history::flush(self).await;
         let report = self.history.read(move |db| {
             let held = |(id, _)| usage::held(&view.state, id, now, usage::Lost::default());
             db.usage(
@@ -108,7 +132,8 @@ impl Api {
                 &view.state.allocations.iter().filter_map(held).collect::<Vec<_>>(),
             )
         });
-        let (mut rows, mut warnings) = (report.await?, self.history_warnings());
+        let mut rows = report.await?;
+        let mut warnings = self.period_warnings(first * DAY_MS, backlog);
         if rows.len() > USAGE_REPORT_ROWS_MAX {
             rows.truncate(USAGE_REPORT_ROWS_MAX);
             warnings.push(format!(
@@ -128,7 +153,7 @@ impl Api {
         let (scopes, state) = (view.scopes(&request.workspace)?, view.state.clone());
         let rows_max = page::rows_max(request.page.as_ref());
         let after = request.page.unwrap_or_default().after_key;
-        history::flush(self).await;
+        let backlog = history::flush(self).await;
         let found = self.history.read(move |db| {
             let mut found = db.experiments(&scopes, &after, rows_max)?;
             for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
@@ -147,21 +172,23 @@ impl Api {
                     summary.last_job_id = summary.last_job_id.max(id.0);
                 }
             }
-            Ok(found)
+            Ok((found, db.last_evicted_end(&scopes, "", 0..u64::MAX)?))
         });
         let summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
             name,
             workspace: workspace_name(&scope).into(),
             ..counts
         };
-        let mut experiments: Vec<_> = found.await?.into_iter().map(summary).collect();
+        let (found, evicted) = found.await?;
+        let mut experiments: Vec<_> = found.into_iter().map(summary).collect();
         // A page holds all experiments of a name.
         let next = (experiments.len() > rows_max).then(|| experiments[rows_max - 1].name.clone());
         experiments.retain(|it| next.as_ref().is_none_or(|last| it.name <= *last));
         Ok(v1::ExperimentsResponse {
             experiments,
             page: Some(view.page_info(next)),
-            warnings: self.history_warnings(),
+            warnings: self
+                .history_warnings(backlog.into_iter().chain(evicted.map(eviction_warning))),
         })
     }
 }

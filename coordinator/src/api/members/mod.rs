@@ -7,6 +7,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::Reply;
 use crate::api::shared::write::disk_full;
+use crate::history;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{AnswerError, Question};
 use crate::replication;
@@ -193,10 +194,25 @@ impl MemberService for Api {
         &self,
         request: Request<internal::HistoryCursor>,
     ) -> Result<Response<internal::HistoryPage>, Status> {
-        let after = request.into_inner();
-        Ok(Response::new(
-            self.history.read(move |db| db.changes(after)).await.map_err(Refusal::from)?,
-        ))
+        let page = history::changes(self, request.into_inner()).await;
+        Ok(Response::new(page.map_err(Refusal::from)?))
+    }
+
+    async fn fetch_history(
+        &self,
+        request: Request<internal::FetchHistoryRequest>,
+    ) -> Result<Response<internal::FetchHistoryResponse>, Status> {
+        let wanted = request.into_inner();
+        let records =
+            self.history.read(move |db| db.fetch(&wanted)).await.map_err(Refusal::from)?;
+        Ok(Response::new(internal::FetchHistoryResponse { records }))
+    }
+
+    async fn forward_read(
+        &self,
+        request: Request<internal::ForwardReadRequest>,
+    ) -> Result<Response<internal::ForwardReadResponse>, Status> {
+        Ok(Response::new(self.answer_forwarded_read(request.into_inner()).await?))
     }
 
     async fn inventory(

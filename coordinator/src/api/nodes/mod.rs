@@ -3,7 +3,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::drains;
-use crate::api::shared::read::page_of;
+use crate::api::shared::read::{View, page_of};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::api::volumes::file_servers::check_serves_nothing;
@@ -53,12 +53,12 @@ fn agent_or_user(who: &ApiCaller, state: &State, name: &str) -> Result<(Actor, N
 }
 
 impl Api {
-    async fn list_nodes(
+    /// A page of nodes. It is complete only on the leader.
+    pub(crate) fn node_page(
         &self,
-        who: &ApiCaller,
-        request: v1::ListNodesRequest,
+        view: &View,
+        request: &v1::ListNodesRequest,
     ) -> Result<v1::ListNodesResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
         let state = &view.state;
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let pool = match request.pool.as_str() {
@@ -78,15 +78,19 @@ impl Api {
             (id, view.redact_node(self.with_session_status(row)))
         });
         let (nodes, next_key) = page_of(rows, request.page.as_ref());
-        Ok(v1::ListNodesResponse { nodes, page: Some(view.page_info(next_key)) })
+        Ok(v1::ListNodesResponse {
+            nodes,
+            page: Some(view.page_info(next_key)),
+            warnings: Vec::new(),
+        })
     }
 
-    async fn get_node(
+    /// All about one node. It is complete only on the leader.
+    pub(crate) fn node_details(
         &self,
-        who: &ApiCaller,
-        request: v1::GetNodeRequest,
+        view: &View,
+        request: &v1::GetNodeRequest,
     ) -> Result<v1::GetNodeResponse, Refusal> {
-        let view = self.view(who, None).await?;
         let id = yard_convert::node_id(&view.state, &request.node)?;
         let node = view.state.nodes.get(id).map(|node| {
             let silent_ms = Some(self.leases.silent_ms(id));
@@ -99,10 +103,26 @@ impl Api {
         }
         let (applied_index, now) = (view.applied_index(), view.now());
         let kept_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
-        let leaving = drains::of_nodes(&view, [id]);
+        let leaving = drains::of_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
         let machine = machine.map(|machine| view.machine(machine));
-        Ok(v1::GetNodeResponse { node, applied_index, now, facts, kept_bytes, leaving, machine })
+        let warnings = Vec::from_iter(facts.is_none().then(|| {
+            format!(
+                "the inventory of {} is unknown: its agent is not connected to the leader, or has \
+                 not reported yet",
+                request.node
+            )
+        }));
+        Ok(v1::GetNodeResponse {
+            node,
+            applied_index,
+            now,
+            facts,
+            kept_bytes,
+            leaving,
+            machine,
+            warnings,
+        })
     }
 
     /// Adds what its stream tells: how the leader reaches it, and what else is wrong with it.

@@ -5,6 +5,7 @@ pub(super) mod certificates;
 pub(super) mod drains;
 mod evacuated;
 pub(super) mod evacuated_logs;
+mod leader_reads;
 pub(super) mod log_replicas;
 pub(super) mod read;
 mod redact;

@@ -53,6 +53,9 @@ impl Api {
         let found = volume(&view.state, workspace, name).filter(|one| server_of(one).is_some());
         let export = found.and_then(|one| one.options.into_iter().next());
         let Some((_, export)) = export else { return Ok(()) };
+        if !self.leads() {
+            return Err(self.not_leading());
+        }
         let end = format!(":/{export}");
         let mut users = Vec::new();
         self.sessions.each_facts(|node, facts| {

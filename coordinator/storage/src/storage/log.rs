@@ -61,6 +61,22 @@ impl Gauge {
     pub fn last(&self) -> Option<Position> {
         self.index.lock().unwrap_or_else(PoisonError::into_inner).last()
     }
+
+    /// Like [`Log::read`], but blocks.
+    ///
+    /// # Errors
+    /// If the disk cannot be read or holds something else.
+    pub fn read(
+        &self,
+        from: LogIndex,
+        to: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = index.range(from, to, bytes_max);
+        drop(index);
+        load_all(found)
+    }
 }
 
 impl Log {
@@ -192,18 +208,16 @@ impl Log {
         if let Some(entries) = here {
             return Ok(entries);
         }
-        let load = move || {
-            let mut entries = Vec::with_capacity(found.len());
-            for found in found {
-                entries.push(match found {
-                    Found::Here(entry) => entry,
-                    Found::There(place) => load(&place)?,
-                });
-            }
-            Ok(entries)
-        };
-        run_blocking(&*self.env, load).await
+        run_blocking(&*self.env, move || load_all(found)).await
     }
+}
+
+fn load_all(found: Vec<Found>) -> Result<Vec<Entry>, StorageError> {
+    let entry = |found| match found {
+        Found::Here(entry) => Ok(entry),
+        Found::There(place) => load(&place),
+    };
+    found.into_iter().map(entry).collect()
 }
 
 /// Reads one entry from the disk, and checks it.

@@ -97,6 +97,38 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
 }
 
 #[test]
+fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
+    let cluster = Cluster::start(1);
+    cluster.kill("coordinator");
+    let config = cluster.dev("coordinator.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap() + "\nhistory_mib = 1\n").unwrap();
+    cluster.start_again();
+    let oldest = archive(&cluster, || {
+        let oldest = run(&cluster, "name: oldest", "yard report loss=1");
+        let value = "x".repeat(55_000);
+        let fields = format!("hold: true\nenv: {{A: {value}, B: {value}, C: {value}, D: {value}}}");
+        for _ in 0..6 {
+            cluster.yard(&["cancel", &submit(&cluster, &fields, "true")]).ok();
+        }
+        yard(&cluster, "user add eve --role admin").ok();
+        assert_eq!(items(&cluster, &["audit", "user", "eve"]).len(), 1);
+        cluster.yard(&["metrics", &oldest]).run().says(&["evicted", "history_mib"]);
+        assert_eq!(points(&cluster, &[&run(&cluster, "", "yard report loss=2")]), "loss@0=2.0");
+        for command in ["cluster status", "doctor"] {
+            let shown = yard(&cluster, command).run();
+            assert!(shown.out.contains("limit of 1MiB, and has evicted"), "{shown}");
+        }
+        oldest
+    });
+    for job in [oldest.as_str(), "oldest"] {
+        cluster.yard(&["show", job]).exits(66).says(&["evicted"]);
+    }
+    yard(&cluster, "ls --all").ok().says(&["evicted"]);
+    let audit = cluster.yard(&["audit", "job", &oldest]).ok();
+    assert!(audit.out.contains("submit") && !audit.err.contains("warning"), "{audit}");
+}
+
+#[test]
 fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "held");

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod history;
+mod history_faults;
 mod monitoring;
 mod sources;
 mod third_party;

@@ -110,6 +110,12 @@ impl Trio {
         self.home.yard(words)
     }
 
+    /// `yard` with a command line that it sends to this coordinator.
+    pub(crate) fn ask(&self, member: u8, line: &str) -> Yard {
+        let address = address(self.wires.is_some(), member);
+        self.yard(&["--address", &address].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+    }
+
     /// How the cluster is.
     pub(crate) fn status(&self) -> Option<v1::StatusResponse> {
         let request = v1::StatusRequest::default();

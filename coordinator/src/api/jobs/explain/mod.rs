@@ -13,7 +13,6 @@ mod unavailable_mounts;
 mod unreachable_nodes;
 
 use crate::api::Api;
-use crate::api::auth::ApiCaller;
 use crate::api::jobs::positions;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
@@ -38,13 +37,12 @@ use yard_proto::v1::constraint::What;
 use yard_scheduler::{Explanation, Policy, explain};
 
 impl Api {
-    /// Explains one task of a job.
-    pub(crate) async fn explain_job(
+    /// Explains one task of a job. The explanation is complete only on the leader.
+    pub(crate) async fn explain_task(
         &self,
-        who: &ApiCaller,
+        view: View,
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, Refusal> {
-        let view = self.view(who, None).await?;
         self.refuse_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = match request.task_index {

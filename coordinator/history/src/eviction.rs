@@ -1,0 +1,189 @@
+//! The size limit: evicts the oldest metrics and job records of the user who has the most.
+//!
+//! **Invariants.** Audit and usage records are never evicted. Each eviction leaves a tombstone,
+//! which explains the loss to readers and keeps peers from sending the same data again. Tombstones
+//! are replicated like other records, but delete nothing: a coordinator with too low a limit does
+//! not destroy the copies of the others.
+
+use crate::database::{Reader, Result, Writer, clamp};
+use crate::jobs::{self, Scopes};
+use crate::limits::EVICTIONS_MAX;
+use rusqlite::{Row, params};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use yard_common::id::JobId;
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{EvictedJob, HistoryRecord};
+
+/// Job records and metrics may always use the limit divided by this. Otherwise a long audit log
+/// would leave no space for the metrics of running jobs.
+const GUARANTEED_SHARE_DIVISOR: u64 = 4;
+
+/// The bytes of job records and of metrics, in separate rows for each owner. Texts sort after the
+/// ids of jobs in `quotas`.
+const EVICTABLE: &str = "(SELECT owner, bytes FROM job_bytes
+                          UNION ALL SELECT holder, bytes FROM quotas WHERE holder >= '')";
+
+/// Numbers of evictions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Evicted {
+    /// Job records.
+    pub jobs: u64,
+    /// Jobs whose metrics were evicted.
+    pub metrics: u64,
+}
+
+/// All that a database has evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EvictionTotals {
+    /// The numbers.
+    pub evicted: Evicted,
+    /// The cluster time of the last eviction.
+    pub last_ms: u64,
+    /// The size limit at that time.
+    pub bytes_max: u64,
+}
+
+fn job_key(job: JobId) -> String {
+    format!("evicted/job/{job}")
+}
+
+fn metrics_key(job: JobId) -> String {
+    format!("evicted/metrics/{job}")
+}
+
+fn tombstone(key: String, what: What, cluster_ms: u64) -> HistoryRecord {
+    HistoryRecord { key, version: clamp(cluster_ms), cluster_ms, what: Some(what) }
+}
+
+impl Reader<'_> {
+    /// Whether [`Writer::evict`] has work to do.
+    pub fn needs_eviction(&self, bytes_max: u64) -> Result<bool> {
+        if self.used_bytes()? <= bytes_max {
+            return Ok(false);
+        }
+        let evictable = self.value(&format!("SELECT sum(bytes) FROM {EVICTABLE}"), [])?;
+        Ok(evictable > Some(clamp(bytes_max / GUARANTEED_SHARE_DIVISOR)))
+    }
+
+    /// All that this database has evicted.
+    pub fn eviction_totals(&self) -> Result<EvictionTotals> {
+        let totals = |row: &Row<'_>| {
+            let evicted = Evicted { jobs: row.get(0)?, metrics: row.get(1)? };
+            Ok(EvictionTotals { evicted, last_ms: row.get(2)?, bytes_max: row.get(3)? })
+        };
+        Ok(self.rows("SELECT * FROM evictions", [], totals)?.pop().unwrap_or_default())
+    }
+
+    /// When the last evicted job finished that a search might have found, in milliseconds since
+    /// 1970. An empty `owner` matches all.
+    pub fn last_evicted_end(
+        &self,
+        scopes: &Scopes,
+        owner: &str,
+        ended_wall_ms: Range<u64>,
+    ) -> Result<Option<u64>> {
+        let sql = "SELECT scope, last_ended_ms FROM evicted_periods
+                   WHERE ? IN ('', owner) AND last_ended_ms >= ? AND first_ended_ms < ?";
+        let values = params![owner, clamp(ended_wall_ms.start), clamp(ended_wall_ms.end)];
+        let periods: Vec<(String, u64)> =
+            self.rows(sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+        Ok(periods.iter().filter(|(scope, _)| scopes.contains(scope)).map(|(_, end)| *end).max())
+    }
+
+    /// The tombstone of a job's record.
+    pub(crate) fn evicted_job(&self, job: JobId) -> Result<Option<EvictedJob>> {
+        match self.record(&job_key(job))?.and_then(|record| record.what) {
+            Some(What::EvictedJob(job)) => Ok(Some(job)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Whether this is a job record from before the eviction of that job.
+    pub(crate) fn is_evicted_job(&self, record: &HistoryRecord) -> Result<bool> {
+        let Some(What::Job(job)) = &record.what else { return Ok(false) };
+        let Some(job) = jobs::summary(job) else { return Ok(false) };
+        Ok(self.version(&job_key(JobId(job.id)))? >= Some(clamp(record.cluster_ms)))
+    }
+
+    /// Whether a job's metrics from this cluster time were evicted. Later ones are stored again.
+    pub(crate) fn are_evicted_metrics(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
+        Ok(self.version(&metrics_key(job))? >= Some(clamp(cluster_ms)))
+    }
+
+    /// Whether a job's metrics were evicted, and this database has none from before that.
+    pub(crate) fn lacks_evicted_metrics(&self, job: JobId) -> Result<bool> {
+        let Some(evicted_ms) = self.version(&metrics_key(job))? else { return Ok(false) };
+        let sql = "SELECT 1 FROM recordings WHERE job = ? AND +cluster_ms <= ?";
+        Ok(self.value::<bool>(sql, [clamp(job.0), evicted_ms])?.is_none())
+    }
+}
+
+impl Writer<'_> {
+    /// Evicts until the database fits in `bytes_max`, or [`EVICTIONS_MAX`] is reached. Returns what
+    /// each owner has lost.
+    pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, Evicted>> {
+        let largest = format!("SELECT owner FROM {EVICTABLE} GROUP BY 1 ORDER BY sum(bytes) DESC");
+        let mut losses: BTreeMap<String, Evicted> = BTreeMap::new();
+        for _ in 0..EVICTIONS_MAX {
+            if !self.needs_eviction(bytes_max)? {
+                break;
+            }
+            let Some(owner) = self.value::<String>(&largest, [])? else { break };
+            let Some(evicted) = self.evict_oldest(&owner, now_ms)? else {
+                // Damage has changed the length of a record, so the owner's sums were wrong.
+                self.run("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
+                self.run("UPDATE quotas SET bytes = 0 WHERE holder = ?", [&owner])?;
+                continue;
+            };
+            self.run(
+                "UPDATE evictions
+                 SET jobs = jobs + ?, metrics = metrics + ?, cluster_ms = ?, bytes_max = ?",
+                [evicted.jobs, evicted.metrics, now_ms, bytes_max].map(clamp),
+            )?;
+            let loss = losses.entry(owner).or_default();
+            loss.jobs += evicted.jobs;
+            loss.metrics += evicted.metrics;
+        }
+        Ok(losses)
+    }
+
+    /// Evicts the metrics of an owner's oldest finished job or, if it has none, its record. The
+    /// metrics of unfinished jobs go last. None: the owner has nothing.
+    fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<Evicted>> {
+        let oldest = match self.value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])? {
+            None => self.value("SELECT min(job) FROM recordings WHERE owner = ?", [owner])?,
+            finished => finished,
+        };
+        let Some(job) = oldest.map(JobId) else { return Ok(None) };
+        // The clock of the coordinator that received a record may be slightly ahead.
+        let sql = "SELECT max(+cluster_ms) FROM recordings WHERE job = ?";
+        if let Some(started_ms) = self.value::<u64>(sql, [job.0])? {
+            self.delete_metrics(job)?;
+            let what = What::EvictedMetricsJobId(job.0);
+            self.put_one(&tombstone(metrics_key(job), what, now_ms.max(started_ms)))?;
+            return Ok(Some(Evicted { jobs: 0, metrics: 1 }));
+        }
+        let sql = "SELECT scope, ended_ms, cluster_ms, seq FROM jobs JOIN records USING (seq)
+                   WHERE id = ?";
+        let columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?));
+        let found: Option<(String, u64, u64, i64)> = self.rows(sql, [job.0], columns)?.pop();
+        let Some((scope, ended_wall_ms, ended_ms, seq)) = found else { return Ok(None) };
+        self.run("DELETE FROM records WHERE seq = ?", [seq])?;
+        let evicted = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
+        // The tombstone of another coordinator may already be stored.
+        self.index_evicted_job(&evicted, now_ms)?;
+        self.put_one(&tombstone(job_key(job), What::EvictedJob(evicted), now_ms.max(ended_ms)))?;
+        Ok(Some(Evicted { jobs: 1, metrics: 0 }))
+    }
+
+    pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
+        if self.version(&jobs::key(JobId(job.job_id)))?.is_some() {
+            return Ok(());
+        }
+        let sql = "INSERT INTO evicted_periods VALUES (?1, ?2, ?3, ?3, ?4) ON CONFLICT DO UPDATE
+                   SET first_ended_ms = min(first_ended_ms, ?3),
+                   last_ended_ms = max(last_ended_ms, ?3), cluster_ms = max(cluster_ms, ?4)";
+        self.run(sql, params![job.scope, job.owner, clamp(job.ended_wall_ms), clamp(cluster_ms)])
+    }
+}

@@ -1,0 +1,65 @@
+//! Replaces damaged batches of a recording by the copy of another coordinator.
+
+use super::Merged;
+use crate::database::{Reader, Result, Writer};
+use crate::records::seal;
+use prost::Message;
+use rusqlite::{Row, params};
+use yard_metrics::limits::SERIES_POINTS_MAX;
+use yard_metrics::recording::Recording;
+use yard_proto::internal::history_record::What;
+use yard_proto::internal::{HistoryRecord, MetricBatch};
+
+impl Reader<'_> {
+    /// Identifies the recording to which a row of `records` belongs.
+    pub(crate) fn recording_at(&self, seq: i64) -> Result<Option<MetricBatch>> {
+        let sql = "SELECT job, task, attempt, rank, is_system
+                   FROM records JOIN recordings ON id = recording WHERE seq = ?";
+        let identity = |row: &Row<'_>| {
+            Ok(MetricBatch {
+                job_id: row.get(0)?,
+                task: row.get(1)?,
+                attempt: row.get(2)?,
+                rank: row.get(3)?,
+                is_system: row.get(4)?,
+                ..MetricBatch::default()
+            })
+        };
+        Ok(self.rows(sql, [seq], identity)?.pop())
+    }
+
+    /// All intact batches of a recording, as one record.
+    pub(crate) fn whole_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
+        let Some((_, id)) = self.recording_of(identity)? else { return Ok(None) };
+        let Merged { mut recording, last, .. } = self.merge_batches(id, 0)?;
+        let Some((mut record, _)) = last else { return Ok(None) };
+        recording.downsample(SERIES_POINTS_MAX);
+        if let Some(What::Metrics(batch)) = &mut record.what {
+            batch.recording = recording.to_bytes().into();
+        }
+        Ok(Some(record))
+    }
+}
+
+impl Writer<'_> {
+    /// Deletes the damaged batches of a recording, if this copy has all that they held.
+    pub(crate) fn repair_recording(
+        &self,
+        record: &HistoryRecord,
+        copy: &MetricBatch,
+    ) -> Result<()> {
+        let Some((latest, id)) = self.recording_of(copy)? else { return Ok(()) };
+        let Merged { mut recording, damaged, .. } = self.merge_batches(id, 0)?;
+        recording.merge(Recording::from_bytes(&copy.recording).unwrap_or_default());
+        if damaged.is_empty() || !recording.covers(&latest) {
+            return Ok(());
+        }
+        damaged.iter().try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
+        let body = seal(record.encode_to_vec());
+        self.run("INSERT INTO records (recording, body) VALUES (?, ?)", params![id, body])?;
+        recording.keep_last();
+        let latest = seal(recording.to_bytes());
+        self.run("UPDATE recordings SET latest = ? WHERE id = ?", params![latest, id])?;
+        self.compact(id)
+    }
+}

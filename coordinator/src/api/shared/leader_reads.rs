@@ -1,0 +1,111 @@
+//! Reads that need the agents' reports, which only the leader has.
+//!
+//! **Invariant:** a follower returns the leader's answer. If it cannot get one, it answers from its
+//! own state, and says what that answer lacks.
+
+use super::read::View;
+use super::refusal::Refusal;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use yard_common::id::{LogIndex, PrincipalId};
+use yard_proto::internal::forward_read_request::Read;
+use yard_proto::internal::{ForwardReadRequest, ForwardReadResponse};
+use yard_proto::v1;
+
+impl Api {
+    pub(crate) async fn get_node(
+        &self,
+        who: &ApiCaller,
+        request: v1::GetNodeRequest,
+    ) -> Result<v1::GetNodeResponse, Refusal> {
+        let view = self.view(who, None).await?;
+        Ok(self.read_on_leader(view, Read::Node(request)).await?.node.unwrap_or_default())
+    }
+
+    pub(crate) async fn list_nodes(
+        &self,
+        who: &ApiCaller,
+        request: v1::ListNodesRequest,
+    ) -> Result<v1::ListNodesResponse, Refusal> {
+        let view = self.view(who, request.page.as_ref()).await?;
+        Ok(self.read_on_leader(view, Read::Nodes(request)).await?.nodes.unwrap_or_default())
+    }
+
+    pub(crate) async fn explain_job(
+        &self,
+        who: &ApiCaller,
+        request: v1::ExplainRequest,
+    ) -> Result<v1::ExplainResponse, Refusal> {
+        let view = self.view(who, None).await?;
+        Ok(self.read_on_leader(view, Read::Explain(request)).await?.explain.unwrap_or_default())
+    }
+
+    /// Answers for a follower.
+    pub(crate) async fn answer_forwarded_read(
+        &self,
+        request: ForwardReadRequest,
+    ) -> Result<ForwardReadResponse, Refusal> {
+        let read = request.read.ok_or_else(|| Refusal::not_yet("this forwarded read"))?;
+        let state = self.fresh(LogIndex(0)).await?;
+        if !self.leads() {
+            return Err(self.not_leading());
+        }
+        self.read_here(self.view_of(state, PrincipalId(request.user_id)), read).await
+    }
+
+    async fn read_on_leader(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
+        if self.leads() {
+            return self.read_here(view, read).await;
+        }
+        let cause = match self.ask_leader(view.user, read.clone()).await {
+            Ok(response) => return Ok(response),
+            Err(cause) => cause,
+        };
+        // If the leader has refused the request itself, this coordinator does so too.
+        let mut response = self.read_here(view, read).await?;
+        let warning = format!(
+            "the agents' latest reports are missing (inventory, health warnings, caches and \
+             preparation steps), because coordinator {} cannot query the leader: {cause}",
+            self.id
+        );
+        if let Some(node) = &mut response.node {
+            node.warnings = vec![warning];
+        } else if let Some(nodes) = &mut response.nodes {
+            nodes.warnings.push(warning);
+        } else if let Some(v1::ExplainResponse { explanation: Some(explanation), .. }) =
+            &mut response.explain
+        {
+            explanation.remarks.push(format!("warning: {warning}"));
+        }
+        Ok(response)
+    }
+
+    async fn ask_leader(
+        &self,
+        user: PrincipalId,
+        read: Read,
+    ) -> Result<ForwardReadResponse, String> {
+        let leader = self.leader().and_then(|id| Some((id, self.address_of(id)?.address)));
+        let (leader, address) = leader.ok_or("an election is in progress")?;
+        let request = ForwardReadRequest { user_id: user.0, read: Some(read) };
+        self.peers.forward_read(leader, &address, request).await.map_err(|error| {
+            if error.is_unimplemented() {
+                "the leader's version is older than 0.11.0".into()
+            } else {
+                error.to_string()
+            }
+        })
+    }
+
+    async fn read_here(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
+        let mut response = ForwardReadResponse::default();
+        match read {
+            Read::Node(request) => response.node = Some(self.node_details(&view, &request)?),
+            Read::Nodes(request) => response.nodes = Some(self.node_page(&view, &request)?),
+            Read::Explain(request) => {
+                response.explain = Some(self.explain_task(view, request).await?);
+            }
+        }
+        Ok(response)
+    }
+}

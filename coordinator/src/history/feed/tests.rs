@@ -1,0 +1,104 @@
+//! The feed of a single coordinator whose recorder is far behind.
+
+use super::*;
+use crate::env::{MemoryDisk, TestEnv};
+use crate::limits::OUTCOMES_MAX;
+use crate::proposer::{DiskOptions, Options, ROUND_TRIP_MS, Service};
+use crate::raft::{Letter, Transport, TransportError};
+use crate::storage::{Identity, Peer};
+use crate::version::Build;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use std::time::Duration;
+use tokio::time::sleep;
+use yard_common::id::{ClusterId, MemberId};
+use yard_core::command::{Actor, Cluster, Command};
+
+struct NoPeers;
+
+impl Transport for NoPeers {
+    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        Box::pin(async move { Err(TransportError::Timeout(letter.to)) })
+    }
+}
+
+/// Starts a cluster. The feed has delivered all of its entries.
+async fn start() -> (Service, Feed) {
+    let cluster = ClusterId::from_u128(7);
+    let incarnation = Incarnation(1);
+    let options = Options {
+        identity: Identity { cluster, incarnation, member: MemberId(1) },
+        folder: "data".into(),
+        disk: DiskOptions { reserve_bytes: 0, ..DiskOptions::DEFAULT },
+        round_trip_ms: ROUND_TRIP_MS,
+        build: Build::CURRENT,
+    };
+    let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
+    let (service, updates) =
+        Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
+    let first =
+        Command::Cluster(Cluster::Initialise { cluster, admin: "admin".into(), unix: None });
+    service.handle().init_cluster(Peer { address: "m1:1".into() }, &first).await.unwrap().unwrap();
+    let mut feed = Feed::new(service.handle(), incarnation, updates, LogIndex(0));
+    drain(&mut feed);
+    (service, feed)
+}
+
+/// Applies this many entries, and returns their indexes.
+async fn apply(raft: &Handle, entries: usize) -> Vec<u64> {
+    let mut indexes = Vec::new();
+    for _ in 0..entries {
+        raft.propose(Actor::Leader, None, &Command::Cluster(Cluster::Tick)).await.unwrap().unwrap();
+        indexes.push(raft.state().0.0);
+    }
+    indexes
+}
+
+/// The indexes of the waiting entries, and the gaps.
+fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
+    let mut indexes = Vec::new();
+    let mut gaps = Vec::new();
+    while let Some(item) = feed.advance().unwrap() {
+        match item {
+            Item::Entry(entry) => {
+                assert_eq!(entry.states.as_ref().unwrap().after.applied, entry.index);
+                indexes.push(entry.index.0);
+            }
+            Item::Gap(gap) => gaps.push(gap.entries),
+            Item::Skipped => {}
+        }
+    }
+    (indexes, gaps)
+}
+
+#[tokio::test(start_paused = true)]
+async fn missed_entries_are_replayed_and_a_snapshot_waits_for_them() {
+    let (service, mut feed) = start().await;
+    let raft = service.handle();
+    let mut expected = apply(&raft, 50).await;
+    raft.take_snapshot().await.unwrap();
+    raft.compaction_hold().blocks_snapshot().await;
+    expected.extend(apply(&raft, OUTCOMES_MAX + 50).await);
+    assert_eq!(raft.snapshot(), None);
+    assert_eq!(drain(&mut feed), (expected, vec![]));
+
+    raft.compaction_hold().release_through(feed.delivered());
+    while raft.snapshot().is_none() {
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_that_were_compacted_anyway_are_a_gap() {
+    let (service, mut feed) = start().await;
+    let raft = service.handle();
+    let after = feed.delivered().0;
+    let through = apply(&raft, 50).await[49];
+    raft.compaction_hold().release_through(LogIndex(through));
+    raft.take_snapshot().await.unwrap();
+    while raft.snapshot().is_none() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let expected = apply(&raft, OUTCOMES_MAX + 50).await;
+    assert_eq!(drain(&mut feed), (expected, vec![LogRange { after, through }]));
+}

@@ -1,0 +1,18 @@
+//! A follower gives the same answers as the leader.
+
+use crate::world::await_true;
+use crate::world::trio::{MEMBERS, Setup, Trio};
+use serde_json::Value;
+
+#[test]
+fn every_coordinator_shows_the_inventory_of_a_node_as_root() {
+    let trio = Trio::start(Setup { node: true, ..Setup::default() });
+    let hostname = |member| -> Value {
+        trio.ask(member, "node show n1 -o json").ok().json()["facts"]["hostname"].take()
+    };
+    await_true("the agent has reported", || hostname(trio.leader()).is_string());
+    for member in MEMBERS {
+        assert!(hostname(member).is_string(), "coordinator {member}");
+        trio.ask(member, "node show n2").exits(66);
+    }
+}
