@@ -357,6 +357,7 @@ fn keep(
         lease_ms: response.lease_ms,
         token: request.token,
         addresses: options.addresses.clone(),
+        is_managed: response.is_managed,
     };
     // Last: with it the machine has joined.
     node_files.save_node(&file)?;

@@ -14,6 +14,8 @@ pub fn standby_shims() -> usize {
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
 /// Accounts with the rights of root that a node may name for its jobs.
 pub const ROOT_LOGINS_MAX: usize = 16;
+/// Entries of `dropped_groups`; a longer list is refused.
+pub const DROPPED_GROUPS_MAX: usize = 64;
 /// Addresses that a node may keep its jobs from. The programs that do so grow with them.
 pub const REFUSED_ADDRESSES_MAX: usize = 64;
 /// How often the disk that jobs with a bound use is measured, in milliseconds, if that is quick.
@@ -67,8 +69,13 @@ pub const SETUP_KILL_MS: u64 = 10_000;
 pub const SETUP_REBOOTS_MAX: u32 = 3;
 /// How long a setup waits for its reboot before it fails, in milliseconds.
 pub const SETUP_REBOOT_MS: u64 = 5 * 60_000;
-/// Arguments of `reboot_command`; a longer list is refused.
+/// Arguments of `reboot_command` and of `power_off_command`; a longer list is refused.
 pub const REBOOT_ARGUMENTS_MAX: usize = 16;
+/// The largest `power_off_after_ms`, 30 days; a larger one is refused.
+pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
+/// The age up to which metrics that no coordinator has stored keep a machine. Then their loss is
+/// noted in the job's log, and the machine may be deleted.
+pub const UNSENT_METRICS_MS: u64 = 10 * 60_000;
 /// Entries of `account_ids`; a longer list is refused.
 pub const ACCOUNT_IDS_MAX: usize = 4_096;
 

@@ -9,6 +9,7 @@
 mod health;
 mod leaving;
 mod options;
+pub mod power_off;
 mod reset;
 mod samples;
 mod start;

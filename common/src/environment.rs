@@ -116,6 +116,11 @@ pub const JOB: &[Group] = &[
                 "YARD_NODE_RANK YARD_NODE_NAME YARD_NUM_NODES",
                 "This node's index and name, and the number of nodes.",
             ),
+            (
+                "YARD_MANAGED_NODE",
+                "`true` on a machine that a [managed pool](../operating/autoscaling.md) has \
+                 created, and unset on other nodes.",
+            ),
             ("YARD_NUM_GPUS", "The number of the attempt's GPUs on this node."),
             (
                 "YARD_HOSTS YARD_MASTER_ADDR",

@@ -284,6 +284,17 @@ impl<'a> Section<'a> {
         self.entries(key, count_max, what).unwrap_or(default)
     }
 
+    /// A list of values that are read from strings, if the key is there.
+    pub fn optional_list<T: FromStr<Err: Display>>(
+        &mut self,
+        key: &'static str,
+        count_max: usize,
+        what: &str,
+    ) -> Option<Vec<T>> {
+        self.note(key, &format!("a list of {what}"), None);
+        self.entries(key, count_max, what)
+    }
+
     /// What is in a list; none: it is not there.
     fn entries<T: FromStr<Err: Display>>(
         &mut self,

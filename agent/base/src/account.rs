@@ -1,5 +1,6 @@
 //! The account that ranks run as.
 
+use crate::dropped_groups::Membership;
 use crate::prepare_error::PrepareError;
 use nix::unistd::{Uid, User, geteuid, getgrouplist};
 use std::ffi::CString;
@@ -25,13 +26,23 @@ pub struct Account {
     pub gid: u32,
     /// Whom a process becomes; none: it already is.
     pub identity: Option<Identity>,
+    /// The account's groups that its processes do not get.
+    pub dropped_groups: Vec<String>,
 }
 
 impl Account {
     /// Whoever makes copies for all accounts.
     pub fn everybody() -> Account {
         let (name, home, shell) = (String::new(), "/".into(), "/bin/false".into());
-        Account { name, home, shell, uid: EVERYBODY, gid: EVERYBODY, identity: None }
+        Account {
+            name,
+            home,
+            shell,
+            uid: EVERYBODY,
+            gid: EVERYBODY,
+            identity: None,
+            dropped_groups: Vec::new(),
+        }
     }
 
     /// Gives a file to it. Only root gives away; anybody else keeps what is theirs anyway.
@@ -51,7 +62,7 @@ impl Account {
             _ => (geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
         let (name, home, shell) = ("nobody".into(), "/".into(), "/bin/sh".into());
-        Account { name, home, shell, uid, gid, identity: None }
+        Account { name, home, shell, uid, gid, identity: None, dropped_groups: Vec::new() }
     }
 }
 
@@ -64,6 +75,8 @@ pub struct Policy<'a> {
     pub as_agent: bool,
     /// Accounts with the rights of root that jobs may run as.
     pub roots: &'a [String],
+    /// Names or GIDs of the groups that jobs do not get.
+    pub dropped_groups: &'a [String],
 }
 
 /// The same, for those who keep it.
@@ -75,6 +88,8 @@ pub struct AccountPolicy {
     pub as_agent: bool,
     /// Accounts with root privileges that jobs may run as.
     pub roots: Vec<String>,
+    /// Names or GIDs of the groups that jobs do not get.
+    pub dropped_groups: Vec<String>,
 }
 
 /// The account on this node of somebody who runs nothing there: that which a job of theirs would
@@ -83,13 +98,13 @@ pub struct AccountPolicy {
 /// # Errors
 /// If there is none, or jobs may not run as it.
 pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
-    let AccountPolicy { node, as_agent, roots } = policy;
-    resolve(login, &Policy { node, as_agent: *as_agent, roots })
+    let AccountPolicy { node, as_agent, roots, dropped_groups } = policy;
+    resolve(login, &Policy { node, as_agent: *as_agent, roots, dropped_groups })
 }
 
 /// The account of a job's owner on this node.
 pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
-    let Policy { node, as_agent, roots } = *policy;
+    let Policy { node, as_agent, roots, dropped_groups } = *policy;
     let own = geteuid();
     let user = match login {
         Some(login) => by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
@@ -112,21 +127,23 @@ pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, Prep
     if [u32::MAX, EVERYBODY].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
-    let identity = match own.is_root() && !user.uid.is_root() {
-        true => Some(Identity {
-            uid: user.uid.as_raw(),
-            gid: user.gid.as_raw(),
-            groups: groups(&user)?,
-        }),
-        false => None,
+    let (identity, dropped_groups) = if own.is_root() && !user.uid.is_root() {
+        let mut groups = Membership { primary: user.gid.as_raw(), all: groups(&user)? };
+        let lookup = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
+        let dropped = groups.remove(dropped_groups).map_err(lookup)?;
+        let uid = user.uid.as_raw();
+        (Some(Identity { uid, gid: groups.primary, groups: groups.all }), dropped)
+    } else {
+        (None, Vec::new())
     };
     Ok(Account {
         home: user.dir.to_string_lossy().into_owned(),
         shell: user.shell.to_string_lossy().into_owned(),
         uid: user.uid.as_raw(),
-        gid: user.gid.as_raw(),
+        gid: identity.as_ref().map_or(user.gid.as_raw(), |identity| identity.gid),
         name: user.name,
         identity,
+        dropped_groups,
     })
 }
 
@@ -134,9 +151,32 @@ pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, Prep
 ///
 /// # Errors
 /// If there is no such account here, or this process cannot become it.
-pub fn identity_of(login: &str) -> Result<Option<Identity>, PrepareError> {
-    let policy = Policy { node: "this", as_agent: true, roots: &[login.to_string()] };
+pub fn identity_of(
+    login: &str,
+    dropped_groups: &[String],
+) -> Result<Option<Identity>, PrepareError> {
+    let policy =
+        Policy { node: "this", as_agent: true, roots: &[login.to_string()], dropped_groups };
     Ok(resolve(Some(login), &policy)?.identity)
+}
+
+/// The argument that names the account of a helper program: `LOGIN[:DROPPED_GROUP]...`. An empty
+/// login stands for the agent's own account.
+#[must_use]
+pub fn helper_argument(login: &str, dropped_groups: &[String]) -> String {
+    dropped_groups.iter().fold(login.to_string(), |argument, group| argument + ":" + group)
+}
+
+/// The identity that a [`helper_argument`] names; none: this process already has it.
+///
+/// # Errors
+/// As for [`identity_of`].
+pub fn helper_identity(argument: &str) -> Result<Option<Identity>, PrepareError> {
+    let mut parts = argument.split(':');
+    match parts.next() {
+        None | Some("") => Ok(None),
+        Some(login) => identity_of(login, &parts.map(String::from).collect::<Vec<_>>()),
+    }
 }
 
 /// The login of this process, if it has one.
@@ -179,7 +219,7 @@ mod tests {
     }
 
     fn policy(as_agent: bool, roots: &[String]) -> Policy<'_> {
-        Policy { node: "n1", as_agent, roots }
+        Policy { node: "n1", as_agent, roots, dropped_groups: &[] }
     }
 
     #[test]
@@ -201,6 +241,16 @@ mod tests {
             assert!(matches!(error, PrepareError::OtherAccount { .. }), "{error}");
             assert_eq!(resolve(None, &policy(false, &[])).unwrap().name, login);
         }
+    }
+
+    #[test]
+    fn helper_programs_drop_the_same_groups() {
+        assert!(geteuid().is_root(), "this test needs root: run it with sudo");
+        let plain = helper_identity(&helper_argument("daemon", &[])).unwrap().unwrap();
+        let dropped = ["docker".to_string(), plain.gid.to_string()];
+        let reduced = helper_identity(&helper_argument("daemon", &dropped)).unwrap().unwrap();
+        assert!(reduced.gid != plain.gid && !reduced.groups.contains(&plain.gid), "{reduced:?}");
+        assert_eq!(helper_identity(&helper_argument("", &dropped)).unwrap(), None);
     }
 
     #[test]

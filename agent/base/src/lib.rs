@@ -6,8 +6,8 @@
 //!   deadlines that all shims read), `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
 //! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
-//!   `account`, `search_path`, `elf`.
-//! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`.
+//!   `account`, `dropped_groups`, `search_path`, `elf`.
+//! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`, `result_paths`.
 //! - Disk use: `tree` walks and removes directories of users (docs/adr/0033), `disk` measures them,
 //!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.
 //! - `helper`: how a job calls its shim, also from inside an image.
@@ -21,6 +21,7 @@ pub mod cache;
 pub mod cgroup;
 pub mod disk;
 pub mod download;
+pub mod dropped_groups;
 pub mod elf;
 pub mod frames;
 pub mod helper;
@@ -36,6 +37,7 @@ pub mod paths;
 pub mod prepare_error;
 pub mod process;
 pub mod python_package;
+pub mod result_paths;
 pub mod search_path;
 pub mod secret_files;
 pub mod shim_dir;

@@ -45,3 +45,5 @@ pub(crate) const LOG_TURNS_MAX: usize = 16_384;
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_BACKLOG_BYTES_MAX);
+/// Paths in the `result_paths` of one attempt; further ones are not recorded.
+pub(crate) const RESULT_PATHS_MAX: usize = 256;

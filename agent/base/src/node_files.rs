@@ -64,6 +64,10 @@ pub struct NodeFile {
     /// Where it asked to join: tried when no member is where it was.
     #[n(8)]
     pub addresses: Vec<String>,
+    /// Whether a managed pool has created the machine.
+    #[n(9)]
+    #[cbor(default)]
+    pub is_managed: bool,
 }
 
 impl NodeFile {

@@ -10,6 +10,7 @@
 //!   jobs/812/57-0/ its scratch directory, of the job's user
 //!   logs/812/3.1/  output of the ranks of task 3, attempt 1
 //!   copy-queue/    attempts whose outputs still lack copies on coordinators
+//!   receipts/      attempts whose outputs and logs the coordinators have in full
 //!   trees/         files that travel with jobs, as they were fetched
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      by which names the leader knows what is in it
@@ -93,6 +94,12 @@ impl Paths {
     #[must_use]
     pub fn copy_queue(&self) -> PathBuf {
         self.root.join("copy-queue")
+    }
+
+    /// The attempts whose outputs and logs the coordinators have in full.
+    #[must_use]
+    pub fn receipts(&self) -> PathBuf {
+        self.root.join("receipts")
     }
 
     /// Metrics that no coordinator has stored yet.

@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_base::account::identity_of;
+use yard_agent_base::account::helper_identity;
 use yard_agent_sys::become_user;
 use yard_common::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX, EVACUATED_FILES_MAX,
@@ -57,9 +57,7 @@ fn pack(
     directory: &Path,
     (files_max, bytes_max): (usize, u64),
 ) -> Result<(), Box<dyn Error>> {
-    if !login.is_empty()
-        && let Some(identity) = identity_of(login)?
-    {
+    if let Some(identity) = helper_identity(login)? {
         become_user(&identity)?;
     }
     let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);

@@ -46,6 +46,10 @@ pub struct Options {
     pub cpus_bound: bool,
     /// Accounts with the rights of root that jobs may run as.
     pub root_logins: Vec<String>,
+    /// Names or GIDs of the groups that jobs do not get.
+    pub dropped_groups: Vec<String>,
+    /// Whether a managed pool has created the machine.
+    pub is_managed: bool,
     /// Where the device files of GPUs are described.
     pub gpu_nodes: GpuNodes,
     /// Where an agent without memory begins; see `yard_core::agent::PersistentState::new`.
@@ -472,6 +476,8 @@ impl Options {
             cgroup_programs: false,
             cpus_bound: self.cpus_bound,
             root_logins: self.root_logins.clone(),
+            dropped_groups: self.dropped_groups.clone(),
+            is_managed: self.is_managed,
             gpu_nodes: self.gpu_nodes.clone(),
             // Who cannot try it finds out with the first file.
             lacks_holes: !makes_holes(&self.root).unwrap_or(true),

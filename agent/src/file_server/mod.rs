@@ -86,6 +86,14 @@ impl FileServer {
         self.wanted.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
     }
 
+    /// Whether it serves any, or has served some and has not received its exports since the start.
+    pub(crate) fn may_have_data(&self, paths: &Paths) -> bool {
+        match &*self.wanted.borrow() {
+            Some(wanted) => !wanted.exports.is_empty(),
+            None => !Server::new(paths, Support::none()).settings().is_empty(),
+        }
+    }
+
     /// Checks a directory for who uses it beside the server: what is below a disk that is not
     /// mounted is no volume.
     ///

@@ -112,6 +112,8 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
         cgroup_programs: false,
         cpus_bound: false,
         root_logins: Vec::new(),
+        dropped_groups: Vec::new(),
+        is_managed: false,
         gpu_nodes: GpuNodes::default(),
         lacks_holes: false,
         volume_programs: Vec::new(),

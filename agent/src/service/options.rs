@@ -1,9 +1,10 @@
 //! Settings of an agent, from its configuration file. Who it is stands in its directory instead.
 
+use super::power_off;
 use crate::health::{self, OwnProcesses};
 use crate::limits::{
-    LABELS_MAX, MAINTENANCE_MS_MAX, MEMBERS_MAX, NODE_DEVICES_MAX, REBOOT_ARGUMENTS_MAX,
-    REFUSED_ADDRESSES_MAX, ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
+    DROPPED_GROUPS_MAX, LABELS_MAX, MAINTENANCE_MS_MAX, MEMBERS_MAX, NODE_DEVICES_MAX,
+    REBOOT_ARGUMENTS_MAX, REFUSED_ADDRESSES_MAX, ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
 };
 use crate::peers::Listener;
 use crate::session::Visits;
@@ -16,6 +17,7 @@ use tokio::sync::mpsc;
 use yard_agent_base::account::AccountPolicy;
 use yard_agent_base::cache;
 use yard_agent_base::cgroup::{GpuNodes, Support};
+use yard_agent_base::dropped_groups::ROOT_EQUIVALENT;
 use yard_agent_base::node_files::NodeFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_data::packages;
@@ -83,6 +85,10 @@ pub struct Options {
     pub cpus_bound: bool,
     /// Accounts with the rights of root that jobs may run as.
     pub root_logins: Vec<String>,
+    /// The groups that jobs do not get; none: the default, which depends on the kind of node.
+    pub dropped_groups: Option<Vec<String>>,
+    /// When and how the node powers off without coordinators.
+    pub power_off: power_off::Options,
     /// Whether, and with which uids, the accounts of jobs are created.
     pub accounts: accounts::Options,
     /// Addresses that jobs may not reach, but to ask for names.
@@ -132,6 +138,8 @@ impl Options {
             jobs_as_agent: false,
             cpus_bound: true,
             root_logins: Vec::new(),
+            dropped_groups: None,
+            power_off: power_off::Options::default(),
             accounts: accounts::Options::default(),
             refused_addresses: METADATA.iter().filter_map(|text| text.parse().ok()).collect(),
             maintenance_ms: MAINTENANCE_MS,
@@ -150,6 +158,14 @@ impl Options {
     /// If it cannot be read, or has problems; all of them are told.
     pub fn read(path: &Path, program: PathBuf) -> Result<Options, ConfigError> {
         config::read(path, |root| Some(Options::build(root, program)))
+    }
+
+    /// Parses the text of a configuration file. `file` is its name in messages.
+    ///
+    /// # Errors
+    /// If it has invalid values or unknown keys.
+    pub fn parse(text: &str, file: &str) -> Result<Options, ConfigError> {
+        config::parse(text, file, |root| Some(Options::build(root, PathBuf::new())))
     }
 
     /// Every setting of a configuration file.
@@ -177,13 +193,7 @@ impl Options {
         options.labels.sort();
         root.about("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
-        root.about("Number of fake GPUs, for testing");
-        let fake = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
-        options.gpus_fake = u16::try_from(fake).ok().filter(|count| *count > 0);
-        root.about("Whether to detect GPUs");
-        if !root.flag("gpus", true) {
-            options.gpus_fake = Some(0);
-        }
+        options.gpus_fake = read_fake_gpus(root);
         root.about("PATH of jobs");
         options.job_path = root.value("job_path", options.job_path, "\"/usr/bin:/bin\"");
         root.about("Rendezvous directory for gangs whose nodes share this machine, for testing");
@@ -220,7 +230,9 @@ impl Options {
         root.about("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
         options.offered = read_offered(root, options.cpus_bound);
+        options.dropped_groups = read_dropped_groups(root);
         options.accounts = accounts::Options::read(root);
+        options.power_off = power_off::Options::read(root);
         options.cloud = cloud::Settings::read(root);
         options.setup = read_setup(root);
         options.health = root.section("health", super::health::read);
@@ -291,6 +303,8 @@ impl Options {
             jobs_as_agent: self.jobs_as_agent,
             cpus_bound: self.cpus_bound,
             root_logins: self.root_logins.clone(),
+            dropped_groups: self.dropped_groups(node),
+            is_managed: node.is_managed,
             gpu_nodes: GpuNodes::default(),
             begin: (node.fence(), Sequence(0)),
             checks,
@@ -310,10 +324,20 @@ impl Options {
         Images::new(&paths, self.program.clone(), self.images.clone(), cgroups.clone())
     }
 
+    /// The groups that jobs do not get on this node.
+    fn dropped_groups(&self, node: &NodeFile) -> Vec<String> {
+        match &self.dropped_groups {
+            Some(groups) => groups.clone(),
+            None if node.is_managed => ROOT_EQUIVALENT.map(String::from).into(),
+            None => Vec::new(),
+        }
+    }
+
     /// How people get to volumes: as the accounts that jobs run as here.
     pub(super) fn visits(&self, node: &NodeFile, cgroups: &Support) -> Visits {
         let (as_agent, roots) = (self.jobs_as_agent, self.root_logins.clone());
-        let policy = AccountPolicy { node: node.name.clone(), as_agent, roots };
+        let dropped_groups = self.dropped_groups(node);
+        let policy = AccountPolicy { node: node.name.clone(), as_agent, roots, dropped_groups };
         Visits::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
 
@@ -355,6 +379,17 @@ impl Options {
     }
 }
 
+/// Reads `gpus_fake` and `gpus`. None: the node detects its GPUs.
+fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
+    root.about("Number of fake GPUs, for testing");
+    let fake = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
+    root.about("Whether to detect GPUs");
+    if !root.flag("gpus", true) {
+        return Some(0);
+    }
+    u16::try_from(fake).ok().filter(|count| *count > 0)
+}
+
 /// Reads the resources of a node that shares its machine.
 fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered {
     root.about("CPUs to offer instead of the detected ones; requires cpus_bound = false");
@@ -366,6 +401,14 @@ fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered 
     root.about("Memory to offer to jobs instead of the detected amount");
     let memory = root.optional("offered_memory", "an amount such as \"8GiB\"");
     inventory::Offered { cpus, memory }
+}
+
+/// None: the file does not have the setting.
+fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
+    root.about("Groups that jobs do not get; default: those equivalent to root, in managed pools");
+    let groups =
+        root.optional_list::<GroupName>("dropped_groups", DROPPED_GROUPS_MAX, "\"docker\"");
+    Some(groups?.into_iter().map(|group| group.0).collect())
 }
 
 /// Reads `reboot_command` and the section `[setup]`.
@@ -390,6 +433,21 @@ fn read_packages(section: &mut Section<'_>) -> packages::Settings {
     section.about("CA certificates for the index; default: the system's");
     let ca = section.optional::<AbsPath>("ca", "an absolute path");
     packages::Settings { index, ca: ca.map(|path| path.to_string()) }
+}
+
+/// The name or the GID of a Unix group.
+struct GroupName(String);
+
+impl std::str::FromStr for GroupName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<GroupName, &'static str> {
+        let text = text.trim();
+        if text.is_empty() || text.contains([':', ',']) || text.contains(char::is_control) {
+            return Err("expected one group name or GID");
+        }
+        Ok(GroupName(text.into()))
+    }
 }
 
 /// Where packages come from.
@@ -593,6 +651,8 @@ mod tests {
             ("listen = \"10.0.0.17:7101\"", "listen = \"10.0.0.17\""),
             ("listen = \"none\"", "listen = \"no\""),
             ("packages.index = \"/srv/wheels\"", "packages.index = \"pypi.example.org\""),
+            ("dropped_groups = [\"lxd\", \"999\"]", "dropped_groups = [\"lxd, docker\"]"),
+            ("power_off_after_ms = 3_600_000", "power_off_after_ms = 60"),
             ("cloud = \"ec2\"", "cloud = \"aws\""),
             ("cloud_endpoint = \"[::1]:80\"", "cloud_endpoint = \"http://[::1]\""),
             ("packages.ca = \"/etc/ca.pem\"", "packages.ca = \"ca.pem\""),

@@ -1,6 +1,8 @@
 //! Starts the parts of an agent and connects them.
 
-use super::{Handle, Options, Service, ServiceError, health, leaving, load_identity, samples};
+use super::{
+    Handle, Options, Service, ServiceError, health, leaving, load_identity, power_off, samples,
+};
 use crate::accounts::Accounts;
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
@@ -133,7 +135,7 @@ impl Service {
             }),
             delays: status.delays,
             late_output: status.late_output,
-            evacuation: output::Evacuations::default(),
+            evacuation: output::Evacuations::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
             self_check,
             path_checks: watch::Sender::new(None),
@@ -161,6 +163,10 @@ impl Service {
         let (sampled, rounds) = mpsc::channel(SAMPLE_ROUNDS_MAX);
         startup.tasks.spawn("samples", samples::run(shared.clone(), sampled, stop.clone()));
         startup.tasks.spawn("metrics", metrics::run(shared.clone(), rounds, stop.clone()));
+        if options.power_off.is_enabled() {
+            let task = power_off::run(shared.clone(), options.power_off.clone(), stop.clone());
+            startup.tasks.spawn("power off", task);
+        }
         let generation = startup.certificates.clone();
         let renewer = Renewer { shared: shared.clone(), identity, generation };
         startup.spawn_fallible("certificate", renewer.run(stop));
@@ -380,6 +386,7 @@ impl Startup {
         let checker = PathChecker {
             program: options.program.clone(),
             directories: options.job_path.clone(),
+            dropped_groups: shared.visits.policy.dropped_groups.clone(),
             requested: shared.path_checks.subscribe(),
             results,
         };
@@ -454,6 +461,7 @@ impl Startup {
             driver: shared.driver.clone(),
             trees,
             accounts: shared.accounts.clone(),
+            dropped_groups: shared.visits.policy.dropped_groups.clone(),
             images: shared.images.clone(),
             volumes: shared.volumes.clone(),
             file_server: shared.file_server.clone(),

@@ -16,6 +16,8 @@ pub(crate) mod output;
 mod reboot;
 mod run;
 
+pub(crate) use reboot::run as run_system_command;
+
 use crate::fatal::Fatal;
 use crate::limits::{SETUP_PAUSE_MS, SETUP_PAUSE_MS_MAX, SETUP_REBOOT_MS, SETUP_REBOOTS_MAX};
 use minicbor::{Decode, Encode};

@@ -44,7 +44,7 @@ async fn is_delayed() -> bool {
 }
 
 /// The stdout of a command, or why it failed.
-async fn run(command: &mut Command) -> Result<String, String> {
+pub(crate) async fn run(command: &mut Command) -> Result<String, String> {
     let output = timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

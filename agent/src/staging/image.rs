@@ -73,7 +73,8 @@ fn report(
 async fn account(staged: &Staged) -> Result<Account, PreflightFailure> {
     let (settings, login) = (&staged.orders.settings, staged.orders.assignment.login.clone());
     let (node, roots) = (settings.node.clone(), settings.root_logins.clone());
-    let policy = AccountPolicy { node, as_agent: settings.jobs_as_agent, roots };
+    let dropped_groups = settings.dropped_groups.clone();
+    let policy = AccountPolicy { node, as_agent: settings.jobs_as_agent, roots, dropped_groups };
     // The name service may take its time.
     match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
         Ok(found) => found.map_err(|it| PreflightFailure { step: it.step(), why: it.to_string() }),

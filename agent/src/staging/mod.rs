@@ -75,6 +75,8 @@ pub(crate) struct Context {
     pub(crate) trees: Arc<Trees>,
     /// None: this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
+    /// The groups that jobs do not get.
+    pub(crate) dropped_groups: Vec<String>,
     pub(crate) images: Arc<Images>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) file_server: Arc<FileServer>,

@@ -162,8 +162,9 @@ fn last_log(staged: &Staged) -> Option<JobLog> {
 
 async fn bring(staged: &Staged, secrets: Values) -> Result<(), Failure> {
     let login = staged.orders.assignment.login.clone();
+    let dropped_groups = staged.orders.settings.dropped_groups.clone();
     // The name service may take its time.
-    let account = move || login.map_or(Ok(None), |login| identity_of(&login));
+    let account = move || login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
     let account = tokio::task::spawn_blocking(account).await.map_err(|error| error.to_string())?;
     let identity = account.map_err(|error| error.to_string())?;
     let own = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());

@@ -24,6 +24,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use yard_agent_base::account::helper_argument;
 use yard_agent_base::output_record::{KeptOutput, Record};
 use yard_agent_base::output_size::{DirectorySize, size_of};
 use yard_agent_data::outputs::kept;
@@ -196,7 +197,8 @@ async fn pack(context: &Context, login: Option<&str>, from: &Path) -> Result<Fil
     let file = File::from(file.map_err(|errno| failed(errno.into()))?);
     let _ = std::fs::remove_file(&path);
     let mut command = Command::new(&context.program);
-    command.arg("pack").arg(login.unwrap_or_default()).arg(from).current_dir("/").env_clear();
+    let account = helper_argument(login.unwrap_or_default(), &context.dropped_groups);
+    command.arg("pack").arg(account).arg(from).current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(Stdio::piped());
     let running = command.kill_on_drop(true).spawn().map_err(failed)?;
     let ended = running.wait_with_output().await.map_err(failed)?;

@@ -157,6 +157,8 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: Support) -> Options {
         cpus_bound: true,
         // The stories run as whoever runs the tests.
         root_logins: vec!["root".into()],
+        dropped_groups: Vec::new(),
+        is_managed: false,
         gpu_nodes: GpuNodes::default(),
         begin: (Fence::NONE, Sequence(0)),
         checks: None,

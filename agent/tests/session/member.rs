@@ -266,6 +266,7 @@ impl AgentService for Member {
             incarnation: 1,
             members: Some(self.members(told, 1)),
             lease_ms: 3_000,
+            is_managed: false,
         }))
     }
 

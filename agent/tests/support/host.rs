@@ -93,6 +93,8 @@ fn options(root: &str, group: &str) -> Options {
         jobs_as_agent: false,
         cpus_bound: true,
         root_logins: vec!["root".into()],
+        dropped_groups: Vec::new(),
+        is_managed: false,
         gpu_nodes: GpuNodes::default(),
         begin: (Fence::NONE, Sequence(0)),
         checks: None,

@@ -53,6 +53,7 @@ pub const PLACEHOLDERS: &[&str] = &[
 pub const ENVIRONMENT_ONLY: &[&str] = &[
     "YARD_ASSIGNMENT",
     "YARD_IMAGE_DIGEST",
+    "YARD_MANAGED_NODE",
     "YARD_MASTER_PORT",
     "YARD_PYTHON_OVERLAY",
     "YARD_ROLE_RANK",

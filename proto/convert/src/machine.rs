@@ -6,11 +6,21 @@ use yard_common::id::JobId;
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::provision::{
-    ErrorKind, Machine, MachinePhase, MachineTime, PoolError, ProviderError, Reason,
+    ErrorKind, Machine, MachinePhase, MachineTime, PoolError, ProviderError, Reason, Unsaved,
 };
 use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
+
+/// The data that keeps a machine. Its agent keeps retrying, so the agent's answer is newer than the
+/// one with which the drain was cancelled.
+fn current_unsaved<'a>(machine: &'a Machine, node: Option<&'a Node>) -> Option<&'a Unsaved> {
+    let at_cancellation = machine.unsaved.as_ref()?;
+    match node.and_then(|node| node.facts.evacuation.as_ref()) {
+        Some(answer) if answer.drain == machine.drains => answer.unsaved.as_ref(),
+        Some(_) | None => Some(at_cancellation),
+    }
+}
 
 /// A machine at the time `now`. It names only the jobs that `is_visible` accepts.
 #[must_use]
@@ -23,7 +33,7 @@ pub fn machine(
     let node = machine.node.and_then(|id| state.nodes.get(id));
     let mut job_ids = node.map(|node| crate::node::job_ids(state, node)).unwrap_or_default();
     job_ids.retain(|job| is_visible(JobId(*job)));
-    let unsaved = machine.unsaved.as_ref().map(|data| v1::UnsavedData {
+    let unsaved = current_unsaved(machine, node).map(|data| v1::UnsavedData {
         bytes: data.bytes,
         job_ids: data.jobs.iter().filter(|job| is_visible(**job)).map(|job| job.0).collect(),
         why: data.why.to_string(),

@@ -28,6 +28,8 @@ pub struct PathChecker {
     pub program: PathBuf,
     /// The directories in which ranks look for programs.
     pub directories: String,
+    /// The groups that ranks do not get.
+    pub dropped_groups: Vec<String>,
     /// What is to be looked for; none: nobody has said so since the agent began.
     pub requested: watch::Receiver<Option<Vec<PathCheck>>>,
     /// What was found.
@@ -95,7 +97,7 @@ impl PathChecker {
             } else if running.len() < 2 * LOOKS_MAX {
                 (check.looks, check.due) = (true, now + Duration::from_millis(LOOK_HANGS_MS));
                 let mut command = Command::new(&self.program);
-                command.args(program::words(look, &self.directories));
+                command.args(program::words(look, &self.directories, &self.dropped_groups));
                 running.spawn(once(command, look.clone()));
             } else {
                 check.due = now + Duration::from_millis(LOOK_MS);

@@ -9,15 +9,15 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use yard_agent_base::account::identity_of;
+use yard_agent_base::account::{helper_argument, helper_identity};
 use yard_agent_sys::become_user;
 use yard_core::command::{Lack, PathCheck};
 
 /// The words that it is started with.
-pub(super) fn words(look: &PathCheck, directories: &str) -> [String; 5] {
+pub(super) fn words(look: &PathCheck, directories: &str, dropped_groups: &[String]) -> [String; 5] {
     let mounted = if look.mounted { "mounted" } else { "" };
-    let login = look.login.as_deref().unwrap_or_default();
-    ["look", login, mounted, directories, &look.path].map(str::to_string)
+    let login = helper_argument(look.login.as_deref().unwrap_or_default(), dropped_groups);
+    ["look", &login, mounted, directories, &look.path].map(str::to_string)
 }
 
 /// Runs it with the arguments after its name.
@@ -42,11 +42,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn find(login: &str, mounted: bool, directories: &str, path: &str) -> io::Result<Option<Lack>> {
-    let identity = match login {
-        "" => None,
-        login => identity_of(login).map_err(io::Error::other)?,
-    };
-    if let Some(identity) = identity {
+    if let Some(identity) = helper_identity(login).map_err(io::Error::other)? {
         become_user(&identity)?;
     }
     if mounted {

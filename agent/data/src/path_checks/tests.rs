@@ -17,6 +17,7 @@ fn checker(folder: &Path, script: &str) -> (PathChecker, watch::Sender<Option<Ve
     let checker = PathChecker {
         program,
         directories: "/bin".into(),
+        dropped_groups: Vec::new(),
         requested: requested.subscribe(),
         results,
     };

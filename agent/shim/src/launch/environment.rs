@@ -144,6 +144,9 @@ impl Sandbox {
         set(all, "YARD_LOCAL_WORLD_SIZE", assignment.node().map_or(0, |node| node.ranks));
         set(all, "YARD_NODE_RANK", assignment.node_rank);
         set(all, "YARD_NODE_NAME", &self.orders.settings.node);
+        if self.orders.settings.is_managed {
+            set(all, "YARD_MANAGED_NODE", "true");
+        }
         set(all, "YARD_NUM_NODES", nodes.len());
         let addresses: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
         set(all, "YARD_HOSTS", addresses.join(","));

@@ -23,6 +23,7 @@ mod offer;
 mod open_mpi;
 mod orders;
 mod port;
+mod result_paths;
 mod sandbox;
 mod task;
 mod tracker;

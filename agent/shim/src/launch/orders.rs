@@ -97,6 +97,14 @@ pub struct NodeSettings {
     /// What packages and copies of inputs may take of the disk; none: a part of it.
     #[n(17)]
     pub cache_bytes: Option<u64>,
+    /// Names or GIDs of the groups that jobs do not get.
+    #[n(18)]
+    #[cbor(default)]
+    pub dropped_groups: Vec<String>,
+    /// Whether a managed pool has created the machine.
+    #[n(19)]
+    #[cbor(default)]
+    pub is_managed: bool,
 }
 
 impl NodeSettings {

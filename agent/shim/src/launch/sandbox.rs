@@ -107,15 +107,26 @@ impl Sandbox {
             node: &settings.node,
             as_agent: settings.jobs_as_agent,
             roots: &settings.root_logins,
+            dropped_groups: &settings.dropped_groups,
         };
+        let account = account::resolve(assignment.login.as_deref(), &policy)?;
+        let mut notes = Vec::new();
+        if !account.dropped_groups.is_empty() {
+            notes.push(format!(
+                "account: the job runs without these groups of {}: {}; an operator can change \
+                 that with dropped_groups in agent.toml",
+                account.name,
+                account.dropped_groups.join(", ")
+            ));
+        }
         Ok(Sandbox {
-            account: account::resolve(assignment.login.as_deref(), &policy)?,
+            account,
             home: home.into(),
             scratch: Paths::new(&settings.root).scratch(assignment.job, *id),
             directory: c"/".into(),
             variables: Variables::new(),
             limits: Vec::new(),
-            notes: Vec::new(),
+            notes,
             group: settings.cgroups().find(&tag(*id)),
             entrance: None,
             mounts: None,

@@ -123,6 +123,7 @@ impl Sandbox {
             let noted = export.note(&files.directory);
             noted.map_err(|source| PrepareError::Scratch { path: path(), source })?;
         }
+        self.record_result_paths(task, attempt);
         Ok(files)
     }
 

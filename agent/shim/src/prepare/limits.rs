@@ -26,7 +26,9 @@ impl Step for Limits {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.group = make_group(sandbox)?;
         sandbox.entrance = sandbox.group.open_v2()?;
-        (sandbox.limits, sandbox.notes) = of(&sandbox.launch.limits);
+        let (limits, notes) = of(&sandbox.launch.limits);
+        sandbox.limits = limits;
+        sandbox.notes.extend(notes);
         super::egress::restrict(sandbox).map_err(PrepareError::Egress)
     }
 }

@@ -3,11 +3,11 @@
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
-use yard_core::launch::{OutputPlace, OutputSpec};
+use yard_core::launch::OutputPlace;
 
 /// How long a volume may take to make directories, in milliseconds.
 const TIMEOUT_MS: u64 = 60_000;
@@ -62,7 +62,7 @@ impl Step for Outputs {
     /// opens.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
-            let path = directory(sandbox, &output)?;
+            let path = sandbox.output_directory(&output)?;
             if output.to == OutputPlace::Kept {
                 path.parent().map_or(Ok(()), |above| make_dir(above, 0o711))?;
                 make_dir(&path, 0o700)?;
@@ -78,7 +78,7 @@ impl Step for Outputs {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut outputs = Vec::new();
         for output in sandbox.launch.outputs.iter().filter(|it| it.to != OutputPlace::Kept) {
-            let path = directory(sandbox, output)?;
+            let path = sandbox.output_directory(output)?;
             let place = match (sandbox.is_on_volume(&path), &sandbox.launch.image) {
                 (true, _) => "volume",
                 (false, Some(_)) => "image",
@@ -111,29 +111,6 @@ pub(super) fn set_variables(sandbox: &mut Sandbox, id: &str, path: &Path) {
     let name = id.to_ascii_uppercase();
     sandbox.set(&format!("YARD_OUTPUT_{name}"), path.display());
     sandbox.set(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
-}
-
-/// Where an output goes. Without the attempt in its name, where it is on a volume: what an attempt
-/// left is found by the next one.
-fn directory(sandbox: &Sandbox, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
-    let (task, attempt) = sandbox.first_task()?;
-    let assignment = &sandbox.orders.assignment;
-    Ok(match &output.to {
-        OutputPlace::Kept => sandbox.outputs(task, attempt).join(&*output.id),
-        OutputPlace::At(path) => PathBuf::from(&**path),
-        OutputPlace::Below { prefix, suffix } => {
-            let experiment = assignment.experiment.as_deref().unwrap_or("_");
-            let job = format!("{}-{}", assignment.job_name, assignment.job);
-            let mut path = PathBuf::from(&**prefix);
-            path.extend([assignment.workspace.as_str(), experiment, job.as_str()]);
-            if assignment.task_count > 1 {
-                path.push(assignment.shown(task).to_string());
-            }
-            path.push(&*output.id);
-            path.extend(suffix.as_deref());
-            path
-        }
-    })
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ mod kill_timer;
 pub mod message;
 mod metrics;
 mod mpi_watch;
+mod node_shutdown;
 mod output;
 mod pipes;
 mod pmi;

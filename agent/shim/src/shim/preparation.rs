@@ -278,6 +278,7 @@ impl Shim {
 
     fn preparation_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         (self.preparation, self.waits_for_lease) = (None, false);
+        let cause = self.cause_unless_shut_down(cause);
         self.on_prepare_failed(cause)
     }
 }

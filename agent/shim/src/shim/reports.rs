@@ -238,6 +238,9 @@ impl Shim {
                 "{max} reports are already pending on this node; report from one rank only"
             ));
         }
+        if let Some((task, attempt)) = task {
+            sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
+        }
         let number = last.map_or(0, |last| last.number) + 1;
         let new = CheckpointReport { number, uri, step, answers_stop: self.signal_by_ms.is_some() };
         if let Err(error) = saved_report::write(&sandbox.home.join(CHECKPOINT), &new) {

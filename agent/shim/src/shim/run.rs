@@ -8,6 +8,7 @@ use super::journal::Journal;
 use super::kill_timer::KillTimer;
 use super::message::FromShim;
 use super::metrics::Metrics;
+use super::node_shutdown::NodeShutdown;
 use super::pipes::Pipes;
 use super::preparation::Preparation;
 use super::rank_server::RankServer;
@@ -71,6 +72,7 @@ pub(super) struct Shim {
     /// When output is looked at next, while no agent does.
     pub(super) output_at_ms: Option<u64>,
     pub(super) fence: Fence,
+    pub(super) node_shutdown: NodeShutdown,
     /// How long a task may run, as its agent has told.
     pub(super) time_limit_ms: Option<u64>,
     /// Once a stop has asked for a checkpoint: when its signal comes at the latest.
@@ -123,6 +125,7 @@ impl Shim {
             zombies: Vec::new(),
             output_at_ms: None,
             fence: Fence::default(),
+            node_shutdown: NodeShutdown::default(),
             time_limit_ms: None,
             signal_by_ms: None,
             reports: Reports::default(),
@@ -162,7 +165,9 @@ impl Shim {
     pub(super) fn run(mut self) -> Result<(), ShimError> {
         while !self.leaves {
             self.wait()?;
-            while let Ok(Some(_)) = self.signals.read_signal() {}
+            while let Ok(Some(signal)) = self.signals.read_signal() {
+                self.node_shutdown.on_signal(signal.ssi_signo);
+            }
             // What has ended before an order came is not blamed on the order.
             self.look_at_children()?;
             self.listen_to_agents()?;
@@ -345,6 +350,7 @@ impl Shim {
             // An agent of an earlier version would not tell when the limit changes.
             self.time_limit_ms = None;
             self.journal.greet(wire);
+            self.node_shutdown.on_agent_connected();
             // But what hangs or takes its time, which it tells beside.
             self.kill_timer.tell_again();
             self.preparation.iter_mut().for_each(Preparation::tell_again);

@@ -201,13 +201,13 @@ fn listen(home: &File, directory: &Path, name: &str) -> io::Result<UnixListener>
     Ok(listener)
 }
 
-/// Children are told of by a file descriptor; what stops services passes a shim by.
+/// Children are told of by a file descriptor; what stops services passes a shim by. SIGTERM is
+/// read from it too, see `node_shutdown`: Linux queues a blocked signal even if it is ignored.
 fn signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
         sys::ignore(signal)?;
     }
-    let mut children = SigSet::empty();
-    children.add(Signal::SIGCHLD);
-    nix::sys::signal::sigprocmask(SigmaskHow::SIG_BLOCK, Some(&children), None)?;
-    SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+    let read = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
+    nix::sys::signal::sigprocmask(SigmaskHow::SIG_BLOCK, Some(&read), None)?;
+    SignalFd::with_flags(&read, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }

@@ -319,6 +319,9 @@ impl Shim {
             Some(KillReason::Disk) if !status.is_success() => status = ExitCause::DiskFull,
             Some(KillReason::Deadline | KillReason::Disk | KillReason::Ordered) | None => {}
         }
+        if !stopped {
+            status = self.cause_unless_shut_down(status);
+        }
         if let Some(sandbox) = self.sandbox.as_ref().filter(|_| !status.is_success() && !stopped) {
             remind(&running, rank, sandbox.owner());
         }

@@ -288,9 +288,10 @@ pub(super) async fn write(
         return Err(DataError::not_found("cannot write to an attempt that has finished").into());
     };
     let login = orders.assignment.login;
+    let dropped_groups = orders.settings.dropped_groups;
     // The name service may take its time.
     let identity = move || {
-        let identity = login.map_or(Ok(None), |login| identity_of(&login));
+        let identity = login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
         identity.map_err(|error| DataError::not_allowed(error.to_string()))
     };
     let identity = blocking(identity).await?.map(|one| (one.uid, one.gid, one.groups));

@@ -13,7 +13,7 @@ mod lost_logs;
 mod progress;
 mod replicate;
 
-pub(crate) use evacuate::Evacuations;
+pub(crate) use evacuate::{Evacuations, only_copy};
 pub(crate) use lost_logs::LostLogs;
 
 use super::Shared;

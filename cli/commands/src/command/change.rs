@@ -153,8 +153,11 @@ pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Fa
             reason: args.reason.clone(),
             ..v1::SuspendRequest::default()
         };
-        session.client.suspend(request).await?;
+        let changed = session.client.suspend(request).await?;
         say(&format!("{one}: suspended; resume it with `yard resume {one}`"));
+        for warning in &changed.warnings {
+            say(&format!("warning: {}", view::submission::warning(warning)));
+        }
         Ok(0)
     })
     .await

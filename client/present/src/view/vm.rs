@@ -141,6 +141,10 @@ pub fn unsaved(data: &v1::UnsavedData) -> String {
         // All of them, since the operator must save their files before a forced removal.
         ids => format!(" of jobs {}", ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")),
     };
+    if data.bytes == 0 {
+        // Checkpoints, metrics and served volumes are not measured.
+        return format!("data{of}");
+    }
     format!("{} of outputs and logs{of}", text::bytes(data.bytes))
 }
 
@@ -150,9 +154,14 @@ pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
     let (name, why) = (&machine.name, one_line(&data.why));
     let problem =
         format!("machine {name} is kept, because it has the only copy of {}: {why}", unsaved(data));
+    let remedy = if data.bytes == 0 {
+        "remove that cause"
+    } else {
+        "download the data, delete its jobs with `yard rm JOB`"
+    };
     let fix = format!(
-        "download the data, delete its jobs with `yard rm JOB`, and run `yard machine rm {name}`; \
-         or discard it with `yard machine rm {name} --force`"
+        "{remedy}, and run `yard machine rm {name}`; or discard the data with `yard machine rm \
+         {name} --force`"
     );
     Some((problem, fix))
 }

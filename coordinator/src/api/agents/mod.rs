@@ -263,6 +263,7 @@ impl Api {
             incarnation: state.incarnation.0,
             members: Some(self.members()),
             lease_ms: pool.map_or(0, |pool| state.lease_ms(pool)),
+            is_managed: state.nodes.get(node).is_some_and(|node| node.machine.is_some()),
         })
     }
 

@@ -7,6 +7,7 @@ mod logs;
 mod pending_reasons;
 mod remove;
 mod submit;
+mod suspend_warning;
 mod watch;
 
 pub(crate) use explain::ended_attempts;
@@ -264,8 +265,13 @@ impl Api {
         who: &ApiCaller,
         request: v1::SuspendRequest,
     ) -> Result<v1::JobChanged, Refusal> {
-        let command = JobCommand::Suspend { job: JobId(request.job_id), reason: request.reason };
-        self.change_job(who, &request.request_id, command).await
+        let job = JobId(request.job_id);
+        // Afterwards the job may have left its nodes.
+        let (_, before) = self.raft.state();
+        let command = JobCommand::Suspend { job, reason: request.reason };
+        let mut changed = self.change_job(who, &request.request_id, command).await?;
+        changed.warnings.extend(suspend_warning::local_checkpoint(&before, job));
+        Ok(changed)
     }
 
     async fn resume_job(
@@ -289,7 +295,7 @@ impl Api {
             Reply::Tasks(tasks) => tasks,
             _ => 0,
         };
-        Ok(v1::JobChanged { tasks, applied_index: written.index.0 })
+        Ok(v1::JobChanged { tasks, applied_index: written.index.0, warnings: Vec::new() })
     }
 
     async fn adjust_job(

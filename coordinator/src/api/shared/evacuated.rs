@@ -13,6 +13,8 @@ use crate::packs::{Label, PacksError, Pin, Share};
 use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
+use yard_core::command::Role;
+use yard_core::state::State;
 use yard_proto::internal::{EvacuatedHead, PutOutputRequest, PutOutputResponse};
 use yard_runtime::archive::Manifest;
 
@@ -42,8 +44,7 @@ impl Api {
             return Ok(PutOutputResponse { is_stored: false, is_forgotten: true });
         }
         // One user must not fill the space: then the machines of the others could not be deleted.
-        let users = state.principals.iter().filter(|(_, user)| !user.disabled).take(2).count();
-        let share = if users > 1 { Share::Half } else { Share::All };
+        let share = if has_several_submitters(&state) { Share::Half } else { Share::All };
         drop(state);
         let (owner, pin) = (self.owner_of_copy(&label)?, pin(&head, self.env.wall_ms())?);
         if head.is_probe {
@@ -73,6 +74,14 @@ impl Api {
         upload.finish().await.map_err(refusal)?;
         Ok(PutOutputResponse { is_stored: true, is_forgotten: false })
     }
+}
+
+/// Whether more than one user can submit jobs. Services, viewers and disabled users cannot.
+fn has_several_submitters(state: &State) -> bool {
+    let users = state.principals.iter().filter(|(id, _)| !state.services.contains(id));
+    let mut submitters = users
+        .filter(|(_, user)| user.grants.iter().any(|grant| user.has(Role::User, grant.workspace)));
+    submitters.nth(1).is_some()
 }
 
 /// The copy is kept until the date that the node has shown, even if the node's clock is behind.

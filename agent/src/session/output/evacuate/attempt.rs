@@ -3,7 +3,7 @@
 
 use super::unsaved::Problem;
 use super::upload::{Item, Source, Uploader};
-use super::{Attempt, blocking};
+use super::{Attempt, blocking, only_copies};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, FILES_DEPTH_MAX, OUTPUT_NOTE_BYTES_MAX};
 use crate::session::Shared;
 use crate::session::data::list_outputs;
@@ -31,6 +31,29 @@ struct Plan {
     logs: Item,
     /// What `yard show` prints about the outputs. It is stored with the logs.
     listing: OutputSizes,
+}
+
+/// A summary of the files of one attempt.
+pub(super) struct Contents {
+    pub(super) bytes: u64,
+    /// Changes whenever a file changes.
+    pub(super) version: Hash,
+}
+
+impl Plan {
+    /// None: the job wrote nothing.
+    fn contents(&self) -> Option<Contents> {
+        let items = || self.outputs.iter().chain([&self.logs]);
+        let mut versions: Vec<&[u8]> = items().map(|item| &item.version[..]).collect();
+        versions.sort_unstable();
+        let bytes = items().map(|item| item.size_bytes).fold(0, u64::saturating_add);
+        items().any(|item| !item.is_empty).then(|| Contents { bytes, version: digest(&versions) })
+    }
+}
+
+/// None: the attempt has no files, or they have expired.
+pub(super) fn contents(paths: &Paths, at: Attempt) -> io::Result<Option<Contents>> {
+    Ok(plan(paths, at, wall_ms())?.and_then(|plan| plan.contents()))
 }
 
 /// All attempts that have a directory, sorted.
@@ -74,15 +97,16 @@ pub(super) fn has_large_output(paths: &Paths, at: Attempt) -> Option<bool> {
 /// Copies the files of an attempt, and returns what is still unsaved.
 pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) -> Vec<Problem> {
     let (paths, job) = (shared.paths.clone(), at.job);
-    let Plan { outputs, mut logs, mut listing } =
-        match blocking(move || plan(&paths, at, wall_ms())).await {
-            Ok(Some(plan)) => plan,
-            Ok(None) => return Vec::new(),
-            Err(error) => {
-                let why = format!("cannot read the files of job {job}: {error}");
-                return vec![Problem::temporary(Some(job), 0, why)];
-            }
-        };
+    let plan = match blocking(move || plan(&paths, at, wall_ms())).await {
+        Ok(Some(plan)) => plan,
+        Ok(None) => return Vec::new(),
+        Err(error) => {
+            let why = format!("cannot read the files of job {job}: {error}");
+            return vec![Problem::temporary(Some(job), 0, why)];
+        }
+    };
+    let contents = plan.contents();
+    let Plan { outputs, mut logs, mut listing } = plan;
     let problem = |what: &str, item: &Item, cause: Problem| Problem {
         job: Some(job),
         bytes: item.size_bytes,
@@ -105,6 +129,15 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, at: Attempt) 
     logs.version = digest(&[&logs.version, &missing]);
     let stored = uploader.store(at, &logs, Some(listing)).await;
     problems.extend(stored.err().map(|cause| problem("the logs", &logs, cause)));
+    if let Some(contents) =
+        contents.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
+    {
+        let paths = shared.paths.clone();
+        let saved = blocking(move || only_copies::save_receipt(&paths, at, &contents.version));
+        if let Err(error) = saved.await {
+            tracing::warn!(%job, %error, "cannot record that a job's results were copied");
+        }
+    }
     problems
 }
 

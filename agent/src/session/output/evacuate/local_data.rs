@@ -3,7 +3,8 @@
 
 use super::unsaved::Problem;
 use crate::session::Shared;
-use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
+use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, open, openat2};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use tokio::task::spawn_blocking;
 use yard_agent_volumes::mounts::table;
@@ -28,27 +29,38 @@ pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) 
     });
     let problem = |NeededCheckpoint { job_id, path }| {
         let why = format!(
-            "job {job_id} resumes from a checkpoint on the node's own disk; let it finish or \
-             cancel it, and put checkpoint.dir on a shared volume: {path}"
+            "job {job_id} has not finished, and its checkpoint is on the machine's own disk; let \
+             it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
+             {job_id}`. The checkpoint is {path}"
         );
         Problem::lasting(Some(JobId(job_id)), 0, why)
     };
     served.into_iter().chain(local.await.unwrap_or_default().into_iter().map(problem)).collect()
 }
 
-/// Whether a path exists on a local file system. The path is a job's, so no symlink is followed,
-/// nothing is read, and no network file system is accessed.
+/// Whether a path on a local file system is a file, or a directory that is not empty.
+pub(super) fn has_local_files(path: &Path) -> bool {
+    let Some(found) = open_local(path) else { return false };
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let entries = rustix::fs::openat(found, ".", flags, Mode::empty()).and_then(Dir::new);
+    // An empty directory has the entries `.` and `..`.
+    entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
+}
+
 fn is_on_local_disk(path: &Path) -> bool {
+    open_local(path).is_some()
+}
+
+/// Opens a path that exists on a local file system. The path is a job's, so no symlink is followed,
+/// no file is read, and no network file system is accessed.
+fn open_local(path: &Path) -> Option<OwnedFd> {
     let mount = path.ancestors().find_map(|at| Some((at, table::find(at).ok()??)));
-    let Some((root, _)) = mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))
-    else {
-        return false;
-    };
+    let (root, _) = mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))?;
     let below = Path::new(".").join(path.strip_prefix(root).unwrap_or(path));
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV | ResolveFlags::BENEATH;
     let root = open(root, flags, Mode::empty());
-    root.and_then(|root| openat2(root, &below, flags, Mode::empty(), resolve)).is_ok()
+    root.and_then(|root| openat2(root, &below, flags, Mode::empty(), resolve)).ok()
 }
 
 #[cfg(test)]

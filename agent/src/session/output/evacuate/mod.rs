@@ -6,30 +6,35 @@
 //! - `upload`: stores one archive on two coordinators
 //! - `unsaved`: what could not be copied, as the leader receives it
 //! - `local_data`: data that cannot be copied at all
+//! - `metrics`: metrics that no coordinator has stored
+//! - `only_copies`: what a node without coordinators would lose if it powered off
 //!
 //! **Invariants.** An answer belongs to one request, and is dropped with it. Whatever cannot be
-//! listed, read or stored counts as unsaved. No progress is recorded on the node: the coordinators
-//! report which copies they already have.
+//! listed, read or stored counts as unsaved. An answer relies on no record on the node: the
+//! coordinators report which copies they already have.
 
 mod attempt;
 mod local_data;
 mod log_archive;
+mod metrics;
+mod only_copies;
 mod unsaved;
 mod upload;
+
+pub(crate) use only_copies::only_copy;
 
 use super::limits::Attempt;
 use crate::session::Shared;
 use futures_util::{StreamExt, stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use unsaved::{Problem, summarize};
 use upload::Uploader;
-use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_core::provision::Evacuation;
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
@@ -38,7 +43,7 @@ use yard_runtime::backoff::Backoff;
 /// Attempts that are copied concurrently.
 const CONCURRENT_ATTEMPTS: usize = 4;
 /// The first and the longest pause between two rounds, in milliseconds.
-const RETRY_MS: (u64, u64) = (1_000, 30_000);
+const RETRY_MS: (u64, u64) = (1_000, 10_000);
 /// Rounds that must fail before an error that may be temporary is reported.
 const ROUNDS_BEFORE_ANSWER: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
@@ -47,7 +52,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The interval between checks of both.
 const POLL: Duration = Duration::from_millis(50);
-/// How often a spot machine checks for attempts that have finished.
+/// How often a machine that copies early checks for attempts that have finished.
 const SCAN: Duration = Duration::from_secs(2);
 /// The pause after which it retries a copy.
 const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
@@ -57,9 +62,15 @@ const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct Evacuations {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
+    /// Whether the node powers off without coordinators, and so copies small results early.
+    may_power_off: bool,
 }
 
 impl Evacuations {
+    pub(crate) fn new(may_power_off: bool) -> Evacuations {
+        Evacuations { may_power_off, ..Evacuations::default() }
+    }
+
     /// Sets the request. A repeated one, as after a reconnect, does not interrupt the copies.
     pub(in crate::session) fn request(&self, request: Evacuate) {
         replace_if_changed(&self.request, request);
@@ -71,16 +82,26 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
     // For each attempt that was checked, when to retry its early copy; none: never.
     let mut early: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
+    // The same for the copies of an idle node.
+    let mut idle = BTreeMap::new();
+    let mut lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
         replace_if_changed(&shared.evacuation.answer, None);
         if let Some(drain) = request.drain {
             tokio::select! {
                 _ = requests.changed() => {}
-                never = evacuate(shared, drain, &request.checkpoints) => match never {},
+                never = evacuate(shared, drain, &request.checkpoints, &mut lost_metrics) => {
+                    match never {}
+                }
             }
-        } else if request.after_each_attempt {
-            copy_early(shared, &mut early, &requests).await;
+        } else if request.after_each_attempt || shared.evacuation.may_power_off {
+            if request.after_each_attempt {
+                copy_early(shared, &mut early, &requests).await;
+            }
+            if shared.evacuation.may_power_off {
+                only_copies::copy_while_idle(shared, &mut idle, &requests).await;
+            }
             let _ = timeout(SCAN, requests.changed()).await;
         } else {
             let _ = requests.changed().await;
@@ -89,7 +110,12 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
 }
 
 /// Copies everything and answers. While something is unsaved, it retries and updates the answer.
-async fn evacuate(shared: &Shared, drain: u32, checkpoints: &[NeededCheckpoint]) -> Infallible {
+async fn evacuate(
+    shared: &Shared,
+    drain: u32,
+    checkpoints: &[NeededCheckpoint],
+    lost_metrics: &mut BTreeSet<Attempt>,
+) -> Infallible {
     let (started, mut pause) = (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
     let (mut remaining, mut rounds) = (None, 0u32);
     loop {
@@ -97,7 +123,22 @@ async fn evacuate(shared: &Shared, drain: u32, checkpoints: &[NeededCheckpoint])
         let round = copy_remaining(shared, &mut remaining).await;
         let mut problems = round.unwrap_or_else(|why| vec![Problem::temporary(None, 0, why)]);
         problems.extend(local_data::problems(shared, checkpoints).await);
-        problems.extend(unsent_metrics(&shared.paths).await);
+        let paths = shared.paths.clone();
+        let unsent = blocking(move || metrics::unsent(&paths)).await.unwrap_or_default();
+        // Old metrics get a few rounds too: the coordinators may have just returned.
+        let is_lost = |written: &SystemTime| {
+            rounds >= ROUNDS_BEFORE_ANSWER && metrics::are_overdue(*written, SystemTime::now())
+        };
+        if problems.is_empty() && unsent.values().all(is_lost) {
+            let mut changed: Vec<Attempt> = unsent.into_keys().collect();
+            changed.retain(|at| metrics::note_loss(&shared.paths, *at, lost_metrics));
+            if !changed.is_empty() {
+                remaining = Some(changed);
+                continue;
+            }
+        } else {
+            problems.extend(unsent.into_keys().map(metrics::problem));
+        }
         let is_temporary = |problem: &Problem| problem.is_temporary;
         if rounds >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
             let answer = Evacuation { drain, unsaved: summarize(&problems) };
@@ -225,10 +266,4 @@ fn replace_if_changed<T: PartialEq>(channel: &watch::Sender<T>, new: T) -> bool 
         *old = new;
         is_new
     })
-}
-
-async fn unsent_metrics(paths: &Paths) -> Option<Problem> {
-    let spool = paths.metric_spool();
-    let job = blocking(move || SpoolFile::list(&spool)).await.ok()?.first()?.job;
-    Some(Problem::temporary(Some(job), 0, format!("no coordinator has stored job {job}'s metrics")))
 }

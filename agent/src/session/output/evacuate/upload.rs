@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use yard_agent_base::account::helper_argument;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
@@ -170,7 +171,7 @@ impl<'a> Uploader<'a> {
             }
             let (out, pieces) = mpsc::channel(QUEUED_PIECES);
             let (read, answers) = tokio::join!(
-                archive(&self.shared.program, item, out),
+                archive(self.shared, item, out),
                 send(targets, head(at, item, listing.clone(), false), pieces)
             );
             read.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
@@ -280,11 +281,12 @@ async fn send(
 }
 
 /// Writes the archive of an item to a channel. A closed channel is no error of the archive.
-async fn archive(program: &Path, item: &Item, out: mpsc::Sender<Bytes>) -> io::Result<()> {
+async fn archive(shared: &Shared, item: &Item, out: mpsc::Sender<Bytes>) -> io::Result<()> {
     match &item.source {
         Source::Directory { login, path } => {
             let limit = Duration::from_secs(300 + item.size_bytes / HASH_BYTES_PER_SECOND);
-            pack(program, login, path, limit, out).await
+            let account = helper_argument(login, &shared.visits.policy.dropped_groups);
+            pack(&shared.program, &account, path, limit, out).await
         }
         Source::Logs(logs) => {
             let logs = logs.clone();
@@ -299,13 +301,13 @@ async fn archive(program: &Path, item: &Item, out: mpsc::Sender<Bytes>) -> io::R
 /// Runs `yard pack`, which reads the directory as the job's user. It may pause for `limit`.
 async fn pack(
     program: &Path,
-    login: &str,
+    account: &str,
     path: &Path,
     limit: Duration,
     out: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     let mut command = Command::new(program);
-    command.arg("pack").arg(login).arg(path).arg("evacuate").current_dir("/").env_clear();
+    command.arg("pack").arg(account).arg(path).arg("evacuate").current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn()?;
     let mut stdout = child.stdout.take().expect("its stdout is piped");

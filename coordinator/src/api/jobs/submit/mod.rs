@@ -8,7 +8,7 @@ mod prices;
 mod quota_warning;
 mod unknown_names;
 pub(super) mod unsatisfiable;
-mod vm_paths;
+pub(super) mod vm_paths;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;

@@ -1,6 +1,7 @@
 //! Warns about a job's paths that will not exist on the VMs of a managed pool, or not outlive them.
 
 use std::path::Path;
+use yard_common::id::PoolId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_core::command::Submit;
@@ -70,18 +71,23 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
 
 /// A pool of VMs in which the job may run, and which neither mounts nor requires `path`.
 fn pool_without<'a>(state: &'a State, submit: &Submit, path: &str) -> Option<&'a Pool> {
-    let is_below = |directory: &str| Path::new(path).starts_with(directory);
     let allowed = &state.queues.get(submit.queue)?.set.pools;
-    let mounts_it = |pool: &Pool| {
-        let volumes = pool.set.mounts.iter().flatten().map(|mount| &mount.path);
-        volumes.chain(pool.set.needs.iter().flatten()).any(|shared| is_below(shared))
-    };
-    state.managed_pools.iter().find_map(|(id, managed)| {
+    state.managed_pools.iter().find_map(|(id, _)| {
         let mut shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
         let may_run = (allowed.is_empty() || allowed.contains(id))
             && shapes.any(|shape| shape.pool.is_none_or(|named| named == *id));
-        state.pools.get(*id).filter(|pool| may_run && !is_local(state, managed) && !mounts_it(pool))
+        state.pools.get(*id).filter(|_| may_run && is_on_vm_disk(state, *id, path))
     })
+}
+
+/// Whether a pool consists of VMs, and neither mounts nor requires `path`.
+pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
+    let Some((pool, managed)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
+        return false;
+    };
+    let volumes = pool.set.mounts.iter().flatten().map(|mount| &mount.path);
+    let mut shared = volumes.chain(pool.set.needs.iter().flatten());
+    !is_local(state, managed) && !shared.any(|directory| Path::new(path).starts_with(&**directory))
 }
 
 /// Until an instance has connected, only the name of the service indicates its driver.

@@ -1,0 +1,88 @@
+//! The groups that a job's processes do not get, although their account is a member.
+//!
+//! `no_new_privs` stops `sudo`, but not a job that may open the socket of Docker or a raw disk.
+//!
+//! **Invariant:** groups are compared by GID, so a second name for a dropped group grants nothing.
+
+use nix::errno::Errno;
+use nix::unistd::Group;
+
+/// The groups that are equivalent to root on common images. Machines of managed pools drop them
+/// by default.
+pub const ROOT_EQUIVALENT: [&str; 16] = [
+    "admin",
+    "disk",
+    "docker",
+    "google-sudoers",
+    "incus-admin",
+    "kmem",
+    "libvirt",
+    "libvirtd",
+    "lxd",
+    "microk8s",
+    "podman",
+    "root",
+    "shadow",
+    "snap_microk8s",
+    "sudo",
+    "wheel",
+];
+
+/// The GID of `nogroup`. It replaces a dropped primary group.
+const NO_GROUP: u32 = 65_534;
+
+/// The groups of a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Membership {
+    pub(crate) primary: u32,
+    /// The supplementary GIDs. The name service includes the primary one.
+    pub(crate) all: Vec<u32>,
+}
+
+impl Membership {
+    /// Removes the groups with these names or GIDs. Returns those that it had.
+    pub(crate) fn remove(&mut self, groups: &[String]) -> Result<Vec<String>, Errno> {
+        let mut removed = Vec::new();
+        for group in groups {
+            if gid_of(group)?.is_some_and(|gid| self.remove_gid(gid)) {
+                removed.push(group.clone());
+            }
+        }
+        Ok(removed)
+    }
+
+    fn remove_gid(&mut self, gid: u32) -> bool {
+        let was_member = self.all.contains(&gid);
+        self.all.retain(|other| *other != gid);
+        if self.primary == gid {
+            self.primary = NO_GROUP;
+        }
+        was_member
+    }
+}
+
+/// None: the node has no such group.
+fn gid_of(group: &str) -> Result<Option<u32>, Errno> {
+    if let Ok(gid) = group.parse() {
+        return Ok(Some(gid));
+    }
+    match Group::from_name(group) {
+        Ok(found) => Ok(found.map(|found| found.gid.as_raw())),
+        // Some name services report a missing entry as an error; see getgrnam(3).
+        Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
+        Err(errno) => Err(errno),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_removed_by_name_or_gid_even_if_they_are_primary() {
+        let mut groups = Membership { primary: 0, all: vec![0, 44, 999] };
+        let dropped = ["no-such-group", "999", "998", "root"].map(String::from);
+        assert_eq!(groups.remove(&dropped).unwrap(), ["999", "root"]);
+        assert_eq!(groups, Membership { primary: NO_GROUP, all: vec![44] });
+    }
+}

@@ -1,0 +1,56 @@
+//! Where a task saves its results. Paths that the cluster does not store are recorded, see
+//! [`yard_agent_base::result_paths`].
+
+use super::sandbox::Sandbox;
+use std::path::{Path, PathBuf};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::result_paths;
+use yard_agent_base::shim_dir::log;
+use yard_common::id::{AttemptNumber, TaskIndex};
+use yard_core::launch::{OutputPlace, OutputSpec};
+
+impl Sandbox {
+    /// Where an output goes. Without the attempt in its name, where it is on a volume: what an
+    /// attempt left is found by the next one.
+    pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
+        let (task, attempt) = self.first_task()?;
+        let assignment = &self.orders.assignment;
+        Ok(match &output.to {
+            OutputPlace::Kept => self.outputs(task, attempt).join(&*output.id),
+            OutputPlace::At(path) => PathBuf::from(&**path),
+            OutputPlace::Below { prefix, suffix } => {
+                let experiment = assignment.experiment.as_deref().unwrap_or("_");
+                let job = format!("{}-{}", assignment.job_name, assignment.job);
+                let mut path = PathBuf::from(&**prefix);
+                path.extend([assignment.workspace.as_str(), experiment, job.as_str()]);
+                if assignment.task_count > 1 {
+                    path.push(assignment.shown(task).to_string());
+                }
+                path.push(&*output.id);
+                path.extend(suffix.as_deref());
+                path
+            }
+        })
+    }
+
+    /// Records the paths that the job's spec names.
+    pub(super) fn record_result_paths(&self, task: TaskIndex, attempt: AttemptNumber) {
+        let checkpoints = self.launch.checkpoint.iter();
+        let checkpoints = checkpoints.map(|own| self.checkpoint_directory(own, task, attempt));
+        let outputs = self.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept);
+        let outputs = outputs.filter_map(|output| self.output_directory(output).ok());
+        let scores = self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output));
+        for path in checkpoints.chain(outputs).chain(scores) {
+            self.record_result_path(task, attempt, &path);
+        }
+    }
+
+    /// Records one path, unless it is on a volume. A full disk is no reason to fail the task.
+    pub(crate) fn record_result_path(&self, task: TaskIndex, attempt: AttemptNumber, path: &Path) {
+        if !self.is_on_volume(path)
+            && let Err(error) = result_paths::add(&self.log_directory(task, attempt), path)
+        {
+            log(format_args!("cannot record the result path {}: {error}", path.display()));
+        }
+    }
+}

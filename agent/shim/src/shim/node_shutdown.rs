@@ -1,0 +1,62 @@
+//! Recognizes a shutdown of a node without systemd, which sends SIGTERM to all processes together.
+//!
+//! The agent cannot distinguish that from its own restart, and the ranks exit before any stop is
+//! ordered. But no restart of the agent signals a shim. So a task that exits soon after the shim
+//! has received SIGTERM was interrupted, even with exit code 0: it may only have saved its work.
+
+use super::run::Shim;
+use nix::libc::SIGTERM;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use std::time::Duration;
+use yard_agent_sys::boot_ms;
+use yard_common::ExitCause;
+use yard_common::cause::LostReason;
+
+/// How long after its SIGTERM a shim expects the shutdown. Init systems send SIGKILL sooner.
+const SHUTDOWN_MS: u64 = 120_000;
+/// How much later than a rank the shim may be signaled, if init signals processes one by one.
+const SIGNAL_DELAY: Duration = Duration::from_millis(100);
+
+/// When the shim last received SIGTERM.
+#[derive(Debug, Default)]
+pub(super) struct NodeShutdown {
+    signaled_ms: Option<u64>,
+}
+
+impl NodeShutdown {
+    pub(super) fn on_signal(&mut self, signal: u32) {
+        if signal == SIGTERM as u32 {
+            self.signaled_ms = Some(boot_ms());
+        }
+    }
+
+    /// An agent has started, so the node is not shutting down, as after `pkill yard`.
+    pub(super) fn on_agent_connected(&mut self) {
+        self.signaled_ms = None;
+    }
+
+    /// Reads a SIGTERM that has arrived since the shim's loop read its signals.
+    fn poll(&mut self) {
+        let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
+        let signals = SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), flags);
+        if let Ok(Some(signal)) = signals.and_then(|signals| signals.read_signal()) {
+            self.on_signal(signal.ssi_signo);
+        }
+    }
+}
+
+impl Shim {
+    /// The cause to report for a task or a preparation that exited with `cause` on its own.
+    pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
+        let is_terminated = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
+        if self.node_shutdown.signaled_ms.is_none() && is_terminated.contains(&cause) {
+            std::thread::sleep(SIGNAL_DELAY);
+        }
+        self.node_shutdown.poll();
+        match self.node_shutdown.signaled_ms {
+            Some(at_ms) if boot_ms() < at_ms + SHUTDOWN_MS => ExitCause::Lost(LostReason::Reboot),
+            Some(_) | None => cause,
+        }
+    }
+}

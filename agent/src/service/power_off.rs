@@ -1,0 +1,203 @@
+//! Powers off an idle VM that has lost its cluster, because then no provider would delete it
+//! (docs/adr/0085).
+//!
+//! **Invariants.** Without `power_off_command`, which only the first boot of a VM sets by default,
+//! nothing here runs. Whatever cannot be checked keeps the node on.
+
+use crate::limits::{POWER_OFF_AFTER_MS_MAX, REBOOT_ARGUMENTS_MAX};
+use crate::session::{Shared, output};
+use crate::setup;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+use yard_agent_base::lease_file::{LeaseFile, held_now};
+use yard_agent_base::process;
+use yard_agent_sys::boot_ms;
+use yard_runtime::config::Section;
+use yard_runtime::shutdown::CancellationToken;
+
+/// The default of `power_off_after_ms`. The first-boot script has the same.
+const AFTER_MS: u64 = 3_600_000;
+/// How long an agent tries to reach the coordinators after its start, or after a pause of the VM.
+const RECONNECT_MS: u64 = 60_000;
+/// The longest interval between two checks.
+const CHECK_MS: u64 = 30_000;
+/// When the command is repeated, if the node is still on.
+const REPEAT: Duration = Duration::from_secs(5 * 60);
+
+/// The settings `power_off_command` and `power_off_after_ms`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// The program and its arguments; empty: the node never powers off.
+    pub command: Vec<String>,
+    /// How long the coordinators must have been unreachable.
+    pub after_ms: u64,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { command: Vec::new(), after_ms: AFTER_MS }
+    }
+}
+
+impl Options {
+    pub(super) fn read(root: &mut Section<'_>) -> Options {
+        root.about("Command that powers off an idle node without coordinators; default: none");
+        let command = root.list("power_off_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
+        root.about("How long the coordinators must be unreachable before that, in milliseconds");
+        let after_ms = root.number("power_off_after_ms", AFTER_MS, 1_000..=POWER_OFF_AFTER_MS_MAX);
+        Options { command, after_ms }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        !self.command.is_empty()
+    }
+}
+
+/// How long the node has had no lease.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    /// Since the last lease expired, or since the boot if there was none.
+    total_ms: u64,
+    /// The part of it in which this agent has been trying to renew the lease.
+    observed_ms: u64,
+}
+
+/// What the node would lose.
+#[derive(Clone, Debug, Default)]
+struct Holdings {
+    /// Assignments that run, or whose results the cluster has not acknowledged.
+    assignments: usize,
+    /// A description of data that exists only on this node.
+    only_copy: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Decision {
+    Wait,
+    /// The time is over, and the node stays on for this reason.
+    StayOn(String),
+    PowerOff,
+}
+
+impl Outage {
+    fn exceeds(self, after_ms: u64) -> bool {
+        self.total_ms >= after_ms && self.observed_ms >= after_ms.min(RECONNECT_MS)
+    }
+}
+
+fn decide(after_ms: u64, outage: Outage, holdings: Holdings) -> Decision {
+    if !outage.exceeds(after_ms) {
+        Decision::Wait
+    } else if holdings.assignments > 0 {
+        Decision::StayOn("a job is running, or its exit has not been reported".into())
+    } else if let Some(data) = holdings.only_copy {
+        Decision::StayOn(format!("it has the only copy of {data}"))
+    } else {
+        Decision::PowerOff
+    }
+}
+
+/// Checks the node until it is stopped.
+pub(super) async fn run(shared: Arc<Shared>, options: Options, stop: CancellationToken) {
+    stop.run_until_cancelled(monitor(&shared, &options)).await;
+}
+
+async fn monitor(shared: &Shared, options: &Options) {
+    let earlier_lease_ms = stored_lease_ms(shared);
+    // Unlike the boot clock, this one stands still while the VM is suspended.
+    let mut observed_since = Instant::now();
+    let mut seen_lease_ms = 0;
+    let mut last_decision = Decision::Wait;
+    let mut outage = || {
+        let lease = *shared.held.borrow();
+        if held_now(&lease).is_some() || lease.strict_ms > seen_lease_ms {
+            observed_since = Instant::now();
+        }
+        seen_lease_ms = seen_lease_ms.max(lease.strict_ms);
+        Outage {
+            total_ms: boot_ms().saturating_sub(seen_lease_ms.max(earlier_lease_ms)),
+            observed_ms: u64::try_from(observed_since.elapsed().as_millis()).unwrap_or(u64::MAX),
+        }
+    };
+    loop {
+        sleep(Duration::from_millis(CHECK_MS.min(options.after_ms / 4))).await;
+        if !outage().exceeds(options.after_ms) {
+            last_decision = Decision::Wait;
+            continue;
+        }
+        let holdings = holdings(shared).await;
+        // A coordinator may have returned while the disk was scanned.
+        let outage = outage();
+        let decision = decide(options.after_ms, outage, holdings);
+        let unreachable_s = outage.total_ms / 1_000;
+        match &decision {
+            Decision::StayOn(why) if decision != last_decision => {
+                tracing::warn!(unreachable_s, why, "not powering off without coordinators");
+            }
+            Decision::Wait | Decision::StayOn(_) => {}
+            Decision::PowerOff => {
+                tracing::warn!(unreachable_s, "powering off: the coordinators are unreachable");
+                if let Err(why) = power_off(&options.command).await {
+                    tracing::error!(why, "cannot power off; check power_off_command");
+                }
+                sleep(REPEAT).await;
+            }
+        }
+        last_decision = decision;
+    }
+}
+
+/// When the last lease of an earlier agent in this boot expired, by the boot clock; 0: unknown.
+fn stored_lease_ms(shared: &Shared) -> u64 {
+    let file = process::boot_id().and_then(|boot| LeaseFile::create(&shared.paths.lease(), boot));
+    file.ok().and_then(|file| file.read()).map_or(0, |lease| lease.strict_ms)
+}
+
+async fn holdings(shared: &Shared) -> Holdings {
+    match shared.driver.shares().await {
+        Ok((_, shares)) if shares.is_empty() => {
+            Holdings { assignments: 0, only_copy: output::only_copy(shared).await }
+        }
+        Ok((_, shares)) => Holdings { assignments: shares.len(), only_copy: None },
+        // The agent is exiting, and jobs may still run.
+        Err(_) => Holdings { assignments: 1, only_copy: None },
+    }
+}
+
+async fn power_off(command: &[String]) -> Result<(), String> {
+    let Some((program, arguments)) = command.split_first() else { return Ok(()) };
+    setup::run_system_command(Command::new(program).args(arguments)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(total_ms: u64, observed_ms: u64, holdings: Holdings) -> Decision {
+        decide(AFTER_MS, Outage { total_ms, observed_ms }, holdings)
+    }
+
+    #[test]
+    fn a_node_never_powers_off_by_default() {
+        assert!(!Options::default().is_enabled());
+    }
+
+    #[test]
+    fn a_restarted_agent_continues_the_count_but_tries_to_reconnect_first() {
+        let idle = Holdings::default;
+        assert_eq!(after(AFTER_MS - 1, AFTER_MS - 1, idle()), Decision::Wait);
+        assert_eq!(after(AFTER_MS, RECONNECT_MS, idle()), Decision::PowerOff);
+        assert_eq!(after(9 * AFTER_MS, RECONNECT_MS - 1, idle()), Decision::Wait);
+    }
+
+    #[test]
+    fn a_job_or_an_only_copy_keeps_the_node_on() {
+        let busy = Holdings { assignments: 1, only_copy: None };
+        assert!(matches!(after(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
+        let holder = Holdings { assignments: 0, only_copy: Some("logs".into()) };
+        let expected = Decision::StayOn("it has the only copy of logs".into());
+        assert_eq!(after(u64::MAX, u64::MAX, holder), expected);
+    }
+}

@@ -1,0 +1,161 @@
+//! The data that a node would lose if it powered off while no coordinator is reachable
+//! (docs/adr/0085).
+//!
+//! Such a node cannot evacuate, nor ask which copies exist. So it copies small results while it is
+//! idle, and keeps a **receipt** for each attempt that was copied in full.
+//!
+//! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
+//! change. A lost or damaged receipt only keeps the node on.
+
+use super::upload::Uploader;
+use super::{Attempt, EARLY_RETRY, attempt, blocking, list_attempts, local_data};
+use crate::limits::CODE_BYTES_MAX;
+use crate::session::Shared;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fs, io};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use yard_agent_base::lease_file::held_now;
+use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::result_paths;
+use yard_proto::internal::Evacuate;
+use yard_runtime::digest::Hash;
+
+/// Describes data that exists only on this node; none: there is none.
+pub(crate) async fn only_copy(shared: &Shared) -> Option<String> {
+    if shared.file_server.may_have_data(&shared.paths) {
+        return Some("the volumes that it serves".into());
+    }
+    let paths = shared.paths.clone();
+    let found = blocking(move || find(&paths)).await;
+    found.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
+}
+
+fn find(paths: &Paths) -> io::Result<Option<String>> {
+    if has_assignments(paths)? || !attempt::names_in(&paths.volume_caches())?.is_empty() {
+        return Ok(Some("files that a job is still saving".into()));
+    }
+    for at in attempt::list(paths)? {
+        if at.export(paths).is_some() || uncopied_bytes(paths, at)?.is_some() {
+            return Ok(Some(format!("outputs or logs of job {}", at.job)));
+        }
+        let results = result_paths::read(&at.directory(paths))?;
+        if let Some(path) = results.iter().find(|path| local_data::has_local_files(path)) {
+            return Ok(Some(format!("the files of job {} in {}", at.job, path.display())));
+        }
+    }
+    Ok(None)
+}
+
+/// Copies the attempts whose results are small, while the node is idle. `checked` has the time of
+/// each attempt's next try; none: never.
+pub(super) async fn copy_while_idle(
+    shared: &Shared,
+    checked: &mut BTreeMap<Attempt, Option<Instant>>,
+    requests: &watch::Receiver<Evacuate>,
+) {
+    let may_copy = || {
+        held_now(&shared.held.borrow()).is_some()
+            && requests.has_changed().is_ok_and(|has_changed| !has_changed)
+            && has_assignments(&shared.paths).is_ok_and(|is_busy| !is_busy)
+    };
+    if !may_copy() {
+        return;
+    }
+    let Ok(attempts) = list_attempts(&shared.paths).await else { return };
+    let count = checked.len();
+    checked.retain(|at, _| attempts.binary_search(at).is_ok());
+    if checked.len() < count {
+        let (paths, attempts) = (shared.paths.clone(), attempts.clone());
+        let _ = blocking(move || remove_other_receipts(&paths, &attempts)).await;
+    }
+    let uploader = Uploader::new(shared);
+    for at in attempts {
+        let is_due = |retry: &Option<Instant>| retry.is_some_and(|time| time <= Instant::now());
+        // The logs can change until they are exported.
+        if !checked.get(&at).is_none_or(is_due) || at.export(&shared.paths).is_some() {
+            continue;
+        }
+        if !may_copy() {
+            return;
+        }
+        let paths = shared.paths.clone();
+        let uncopied = blocking(move || uncopied_bytes(&paths, at)).await;
+        let mut retry = None;
+        if uncopied.is_ok_and(|bytes| bytes.is_some_and(|bytes| bytes <= CODE_BYTES_MAX))
+            && let Some(problem) = attempt::copy(shared, &uploader, at).await.first()
+        {
+            tracing::warn!(job = %at.job, why = problem.why, "cannot copy a job's results");
+            retry = Some(Instant::now() + EARLY_RETRY);
+        }
+        checked.insert(at, retry);
+    }
+}
+
+/// Records that the coordinators have this version of an attempt's files.
+pub(super) fn save_receipt(paths: &Paths, at: Attempt, version: &Hash) -> io::Result<()> {
+    fs::create_dir_all(paths.receipts())?;
+    fs::write(paths.receipts().join(receipt_name(at)), version)
+}
+
+/// The size of an attempt's outputs and logs; none: they are empty, or have a receipt.
+fn uncopied_bytes(paths: &Paths, at: Attempt) -> io::Result<Option<u64>> {
+    let Some(contents) = attempt::contents(paths, at)? else { return Ok(None) };
+    let receipt = fs::read(paths.receipts().join(receipt_name(at))).unwrap_or_default();
+    Ok((receipt != contents.version).then_some(contents.bytes))
+}
+
+fn receipt_name(at: Attempt) -> String {
+    format!("{}.{}.{}", at.job, at.task, at.attempt)
+}
+
+fn remove_other_receipts(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
+    let needed: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
+    let mut names = attempt::names_in(&paths.receipts())?;
+    names.retain(|name| !needed.contains(name));
+    names.iter().try_for_each(|name| fs::remove_file(paths.receipts().join(name)))
+}
+
+fn has_assignments(paths: &Paths) -> io::Result<bool> {
+    Ok(attempt::names_in(&paths.shims())?.iter().any(|name| from_tag(name).is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_common::id::{AttemptNumber, JobId};
+
+    const AT: Attempt = Attempt { job: JobId(8), task: 0, attempt: AttemptNumber(1) };
+
+    #[test]
+    fn logs_count_until_their_last_version_has_a_receipt() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path());
+        fs::create_dir_all(AT.directory(&paths)).unwrap();
+        let log = AT.directory(&paths).join("0.out");
+        fs::write(&log, "").unwrap();
+        assert_eq!(find(&paths).unwrap(), None);
+        fs::write(&log, "epoch 1\n").unwrap();
+        assert_eq!(find(&paths).unwrap().unwrap(), "outputs or logs of job 8");
+        let copied = attempt::contents(&paths, AT).unwrap().unwrap();
+        save_receipt(&paths, AT, &copied.version).unwrap();
+        remove_other_receipts(&paths, &[AT]).unwrap();
+        assert_eq!(find(&paths).unwrap(), None);
+        fs::write(&log, "epoch 1\nepoch 2\n").unwrap();
+        assert!(find(&paths).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_checkpoint_directory_counts_once_it_has_a_file() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path().canonicalize().unwrap());
+        let checkpoints = paths.root().join("ckpt");
+        fs::create_dir_all(AT.directory(&paths)).unwrap();
+        result_paths::add(&AT.directory(&paths), &checkpoints).unwrap();
+        assert_eq!(find(&paths).unwrap(), None);
+        fs::create_dir(&checkpoints).unwrap();
+        assert_eq!(find(&paths).unwrap(), None);
+        fs::write(checkpoints.join("step-5.pt"), "weights").unwrap();
+        assert!(find(&paths).unwrap().unwrap().starts_with("the files of job 8 in /"));
+    }
+}

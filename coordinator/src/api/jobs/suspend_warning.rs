@@ -1,0 +1,45 @@
+//! The warning of `yard suspend` for a job whose checkpoint is on the disk of a pool's VM.
+
+use super::submit::vm_paths::is_on_vm_disk;
+use yard_common::id::JobId;
+use yard_common::spec::JobSpec;
+use yard_core::state::State;
+use yard_proto::v1::Warning;
+
+/// None: the job has no checkpoints, or they outlive the machines.
+pub(super) fn local_checkpoint(state: &State, id: JobId) -> Option<Warning> {
+    let job = state.jobs.get(id)?;
+    let spec = JobSpec::from_json(&job.spec).ok()?;
+    let directory = spec.checkpoint.as_ref()?.dir.as_str();
+    let checkpoints = job.checkpoints.iter().flat_map(|all| all.iter());
+    let mut reported = checkpoints
+        .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri, true)))
+        .peekable();
+    let allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
+    let shares = allocations.flat_map(|(_, allocation)| &allocation.shares);
+    // A job that has reported a checkpoint elsewhere does not resume from its directory.
+    let has_reported = reported.peek().is_some();
+    let running = shares.filter(|_| !has_reported).map(|share| (share.node, directory, false));
+    reported.chain(running).find_map(|(node, path, is_reported)| {
+        let node = state.nodes.get(node)?;
+        let machine = &state.machine_of(node)?.name;
+        let is_mounted = spec.mounts.iter().any(|mount| mount.covers(path));
+        if !path.starts_with('/') || is_mounted || !is_on_vm_disk(state, node.pool, path) {
+            return None;
+        }
+        let consequence = if is_reported {
+            "the machine is kept, and billed, while the job is suspended"
+        } else {
+            "the machine is kept, and billed, if the job reports a checkpoint before it stops. \
+             Otherwise the machine is deleted with these files when it is idle"
+        };
+        Some(Warning {
+            field: "checkpoint.dir".into(),
+            message: format!("{path} is not on a volume but on machine {machine}: {consequence}"),
+            fix: format!(
+                "resume the job soon, or run `yard cancel {id}`; for long pauses, put \
+                 checkpoint.dir on a volume"
+            ),
+        })
+    })
+}
