@@ -77,7 +77,18 @@ async fn interruptible(
 
 /// Reads a configuration file.
 pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
-    Config::read(file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))
+    let config =
+        Config::read(file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
+    // The provider does not depend on the agent, so only this program can check the agent's keys.
+    if let Err(error) = Options::parse(&config.first_boot.agent_toml, "agent_toml") {
+        let message = format!(
+            "{}: no VM could join, because its agent would refuse first_boot.agent_toml\n{}",
+            file.display(),
+            chain(&error)
+        );
+        return Err(Failure::new(exit::USAGE, message, ""));
+    }
+    Ok(config)
 }
 
 /// What the drivers of the service with this data directory get from the program.

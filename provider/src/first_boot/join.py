@@ -5,6 +5,8 @@ Uses only the standard library of Python 3.6. Its output goes to the console.
 
 # ruff: noqa: UP035
 
+import ast
+import contextlib
 import hashlib
 import ipaddress
 import json
@@ -29,11 +31,16 @@ SETTINGS = ROOT / "run/yard-first-boot/settings.json"
 PROGRAM = ROOT / "usr/local/bin/yard"
 CONFIG = ROOT / "etc/yard/agent.toml"
 UNITS = ROOT / "etc/systemd/system"
+STARTED = SETTINGS.with_name("started")
+INSTANCE = ROOT / "run/cloud-init/instance-data.json"
 JOINED = ROOT / "var/lib/yard/joined"
 MARK = "# Written at first boot by yard\n"
 PROGRAM_BYTES_MAX = 1 << 30
 # At most this many lines of the agent reach the console in ten minutes.
 LINES_MAX = 100
+POWER_OFF_COMMAND = ["systemctl", "poweroff"]
+# The agent has the same default.
+POWER_OFF_AFTER_MS = 3_600_000
 
 
 class Retry(Exception):
@@ -49,25 +56,66 @@ def say(text: str) -> None:
 
 
 def retry(step: Callable[[], T]) -> T:
-    """Has no deadline: the cluster replaces a machine that does not join in time."""
+    """Never gives up: the cluster replaces a machine that does not join in time."""
     pause = 1
     while True:
         try:
             return step()
         except (Retry, OSError) as error:
             say(f"error: {error}; retrying in {pause} s")
+        power_off_if_due()
         time.sleep(pause)
         pause = min(2 * pause, 15)
 
 
-def run(*argv: str, secret: str = "") -> None:
+def agent_setting(key: str, default: Any) -> Any:
+    """A number or a list of strings from the operator's agent.toml. Python 3.6 cannot read TOML."""
+    text = operator_toml()
+    found = find_key(key, text)
+    lines = text[found.end() :].splitlines() if found else []
+    for count in range(1, len(lines) + 1):
+        with contextlib.suppress(SyntaxError, ValueError):
+            return ast.literal_eval("\n".join(lines[:count]))
+    return default
+
+
+def find_key(key: str, text: str) -> Any:
+    return re.search(rf"""(?m)^\s*["']?{key}["']?\s*=\s*""", text)
+
+
+def operator_toml() -> str:
+    """The provider's agent_toml, or else the image's agent.toml."""
+    image = read(CONFIG)
+    if not image or image.startswith(MARK):
+        image = read(CONFIG.with_name("agent.toml.image"))
+    return str(json.loads(read(SETTINGS))["agent_toml"] or image)
+
+
+def power_off_if_due() -> bool:
+    """Nothing deletes a VM whose cluster is gone. Returns whether the time is still to come."""
+    command = agent_setting("power_off_command", POWER_OFF_COMMAND)
+    if JOINED.exists() or not command:
+        return False
+    after_s = agent_setting("power_off_after_ms", POWER_OFF_AFTER_MS) / 1000
+    if time.monotonic() - float(read(STARTED)) < after_s:
+        return True
+    say(f"powering off: this VM has not joined the cluster within {after_s:.0f} s")
+    try:
+        run(*command)
+    except (Retry, OSError) as error:
+        say(f"error: cannot power off: {error}")
+    return False
+
+
+def run(*argv: str, secret: str = "") -> str:
     ran = subprocess.run(
         argv, check=False, input=secret.encode(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
+    text = ran.stdout.decode("ascii", "ignore").strip()
     if ran.returncode != 0:
-        text = ran.stdout.decode("ascii", "ignore").strip()
         text = text.replace(secret, "***") if secret else text
         raise Retry(f"`{' '.join(argv)}` exited with {ran.returncode}: {text}")
+    return text
 
 
 def write(path: Path, text: str) -> None:
@@ -178,7 +226,8 @@ def download(urls: Any, sha256: str, is_cluster: bool) -> None:
     raise Retry("cannot download the yard program")
 
 
-def check_program() -> None:
+def check_program() -> str:
+    """Returns its version line."""
     machine = platform.machine()
     fix = f"set [first_boot.programs.{machine}] in the provider's configuration"
     with PROGRAM.open("rb") as ours, open(sys.executable, "rb") as native:
@@ -187,20 +236,20 @@ def check_program() -> None:
         if head.startswith(b"\x7fELF") and head[18:] != native.read(20)[18:]:
             raise Fatal(f"the yard program is not built for this VM's {machine} CPU; {fix}")
     try:
-        run(str(PROGRAM), "--version")
+        return run(str(PROGRAM), "--version")
     except (Retry, OSError) as error:
         libc = " ".join(platform.libc_ver()).strip() or "no glibc"
         problem = f"the yard program does not run on this image, which has {libc}: {error}"
         raise Fatal(f"{problem}; use a newer image, or {fix}") from None
 
 
-def configure(settings: Any, address: str) -> None:
+def configure(settings: Any, address: str, version: str) -> None:
     image = CONFIG.with_name("agent.toml.image")
     if CONFIG.exists() and not read(CONFIG).startswith(MARK):
         CONFIG.replace(image)
     if settings["agent_toml"] and image.exists():
         say("the provider's agent_toml replaces the image's agent.toml")
-    rest = settings["agent_toml"] or read(image)
+    rest = operator_toml()
     keys = {
         "address": address,
         "create_accounts": settings["create_accounts"],
@@ -208,14 +257,22 @@ def configure(settings: Any, address: str) -> None:
     }
     if settings["cloud"]:
         keys["cloud"] = settings["cloud"]
-    unset = [key for key in keys if not re.search(rf"(?m)^\s*{key}\s*=", rest)]
+    # An older agent would refuse the key. The coordinators may be older than the provider.
+    if re.match(r"yard 0\.(\d|10)\.", version):
+        say(f"warning: {version} does not power off a VM that has lost its cluster")
+    else:
+        keys["power_off_command"] = POWER_OFF_COMMAND
+    unset = [key for key in keys if not find_key(key, rest)]
     write(CONFIG, MARK + "".join(f"{key} = {json.dumps(keys[key])}\n" for key in unset) + rest)
 
 
 def join(settings: Any) -> None:
     name = settings["name"]
     # The `qemu` provider describes its network in the instance metadata.
-    instance = json.loads(read(ROOT / "run/cloud-init/instance-data.json") or "{}")
+    instance = json.loads(read(INSTANCE) or "{}")
+    # cloud-init may have written the file again since bootcmd made it private.
+    with contextlib.suppress(FileNotFoundError):
+        INSTANCE.chmod(0o600)
     hints = instance.get("ds", {}).get("meta_data", {})
     servers = [reachable(at, hints.get("yard_hypervisor", "")) for at in settings["servers"]]
     address = hints.get("yard_address") or retry(lambda: own_address(servers))
@@ -227,13 +284,14 @@ def join(settings: Any) -> None:
     other = settings["programs"].get(platform.machine())
     urls = [other["url"]] if other else [f"https://{at}{settings['path']}" for at in servers]
     retry(lambda: download(urls, (other or settings)["sha256"], not other))
-    check_program()
-    configure(settings, address)
+    configure(settings, address, check_program())
     if (UNITS / "yard-agent.service").exists():
         # After a reboot right after the join, the agent holds the lock that a join needs.
         retry(lambda: run("systemctl", "stop", "yard-agent"))
     say("installing the agent")
     retry(lambda: run(str(PROGRAM), "agent", "install"))
+    # The operator's text may contain credentials, such as those of a proxy.
+    CONFIG.chmod(0o600)
     # Coordinators do not serve the program to a machine that has joined.
     retry(lambda: run("sync", "--file-system", str(PROGRAM), str(UNITS)))
     say("joining the cluster at " + ", ".join(servers))
@@ -262,10 +320,15 @@ def relay_agent_log() -> None:
 
 def main() -> None:
     os.umask(0o022)
+    # The file outlives a restart of this script, but not a reboot.
+    if not STARTED.exists():
+        write(STARTED, str(time.monotonic()))
     try:
         join(json.loads(read(SETTINGS)))
     except Fatal as error:
         say(f"error: {error}")
+        while power_off_if_due():
+            time.sleep(1)
         sys.exit(78)
     retry(lambda: run("systemctl", "start", "--no-block", "yard-agent"))
     # On a small VM, journalctl would delay the first job. It also prints the earlier lines.

@@ -26,8 +26,10 @@ pub const USER_DATA_BYTES_MAX: usize = 16_384;
 const SCRIPT: &str = include_str!("join.py");
 
 /// The service waits for cloud-init, so that the image's own provisioning precedes the pool's
-/// setup. Exit code 78 means that a retry cannot help.
+/// setup. Exit code 78 means that a retry cannot help. Before version 25.2, cloud-init leaves
+/// Google's user data unredacted in `instance-data.json`, which every user can read.
 const START: &str = "\
+chmod -f 600 /run/cloud-init/instance-data.json
 python=$(command -v python3 || echo /usr/libexec/platform-python)
 cat >/run/systemd/system/yard-first-boot.service <<END
 [Unit]
@@ -64,8 +66,9 @@ pub fn user_data(
     let command = Zeroizing::new(format!(
         "mkdir -p -m 700 /run/yard-first-boot\n\
          cat >/run/yard-first-boot/settings.json <<'END'\n{}\nEND\n\
-         cat >/run/yard-first-boot/join.py <<'END'\n{SCRIPT}END\n{START}",
-        values.as_str()
+         cat >/run/yard-first-boot/join.py <<'END'\n{}END\n{START}",
+        values.as_str(),
+        compact_script()
     ));
     let mut text = Zeroizing::new(String::with_capacity(USER_DATA_BYTES_MAX));
     // Writing to a string cannot fail.
@@ -85,6 +88,21 @@ pub fn user_data(
         )));
     }
     Ok(text)
+}
+
+/// The script without comment lines, and with one space for each level of indentation. That leaves
+/// more of [`USER_DATA_BYTES_MAX`] to the operator.
+fn compact_script() -> String {
+    let mut compact = String::new();
+    for line in SCRIPT.lines() {
+        let code = line.trim_start();
+        if !code.starts_with('#') {
+            let level = (line.len() - code.len()) / 4;
+            // Writing to a string cannot fail.
+            let _ = writeln!(compact, "{}{code}", " ".repeat(level));
+        }
+    }
+    compact
 }
 
 /// The script's settings, as one line of ASCII JSON, which neither YAML nor the shell interprets.

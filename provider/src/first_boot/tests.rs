@@ -33,6 +33,10 @@ struct Guest(TempDir);
 impl Guest {
     /// A VM that expects `program`, and receives one of `responses` for each request.
     fn new(program: &[u8], responses: &[&[u8]]) -> Guest {
+        Guest::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
+    }
+
+    fn with_agent_toml(program: &[u8], responses: &[&[u8]], agent_toml: &str) -> Guest {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/yard?signature=hidden", listener.local_addr().unwrap());
         let responses: Vec<Vec<u8>> = responses.iter().map(|body| body.to_vec()).collect();
@@ -47,8 +51,7 @@ impl Guest {
         sha256.update(program);
         let program = Program { url, sha256: hex(&sha256.finish()) };
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
-        let settings =
-            Settings { cloud: None, programs, agent_toml: "labels = [\"site=Köln\"]\n".into() };
+        let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
         let guest = Guest(tempfile::tempdir().unwrap());
         let values = values("gpu-a", TOKEN, &bootstrap(), &settings);
         guest.write("run/yard-first-boot/settings.json", &values);
@@ -56,7 +59,7 @@ impl Guest {
         let instance = json!({"ds": {"meta_data": hints}}).to_string();
         guest.write("run/cloud-init/instance-data.json", &instance);
         guest.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
-        guest.write("join.py", SCRIPT);
+        guest.write("join.py", &compact_script());
         guest.write("bin/systemctl", RECORDER);
         guest.write("bin/sync", "#!/bin/sh\n");
         guest.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
@@ -76,6 +79,10 @@ impl Guest {
 
     fn read(&self, path: &str) -> String {
         fs::read_to_string(self.path(path)).unwrap_or_default()
+    }
+
+    fn mode(&self, path: &str) -> u32 {
+        fs::metadata(self.path(path)).unwrap().permissions().mode() & 0o777
     }
 
     /// The script's exit code and console output.
@@ -145,6 +152,10 @@ fn a_vm_runs_only_the_right_program_and_joins_once() {
     assert_eq!(config["address"].as_str(), Some("198.18.0.9"));
     assert_eq!(config["create_accounts"].as_bool(), Some(true));
     assert_eq!(config["labels"][0].as_str(), Some("site=Köln"));
+    assert_eq!(config["power_off_command"].to_string(), r#"["systemctl", "poweroff"]"#);
+    for private in ["etc/yard/agent.toml", "run/cloud-init/instance-data.json"] {
+        assert_eq!(guest.mode(private), 0o600, "{private}");
+    }
 
     // The server is gone: a reboot just before the end needs no second download.
     fs::remove_file(guest.path("var/lib/yard/joined")).unwrap();
@@ -160,8 +171,46 @@ fn a_program_that_cannot_run_is_explained() {
     let foreign = [b"\x7fELF".as_slice(), &[0xff; 60]].concat();
     let old_libc = b"#!/bin/sh\necho \"version GLIBC_2.99 not found\"; exit 1\n";
     for (program, expected) in [(&foreign[..], "not built for"), (&old_libc[..], "GLIBC_2.99")] {
-        let (code, console) = Guest::new(program, &[program]).boot();
+        let (code, console) =
+            Guest::with_agent_toml(program, &[program], "power_off_command = []").boot();
         assert_eq!(code, Some(78), "{console}");
         assert!(console.contains(expected) && console.contains("first_boot.programs"), "{console}");
     }
+}
+
+/// A power-off command that only writes a file, and ends the script as a power-off would.
+const FAKE_POWER_OFF: &str = "'power_off_command' = [\n  'sh', # a [comment]\n  '-c',\n  \
+                              'echo off >>$CALLS; kill $PPID',\n]\npower_off_after_ms = 1_000\n";
+
+#[test]
+fn a_vm_that_cannot_join_powers_off() {
+    let broken = b"#!/bin/sh\nexit 1\n";
+    // Either no server answers, or the program does not run.
+    for responses in [&[][..], &[&broken[..]]] {
+        let guest = Guest::with_agent_toml(broken, responses, FAKE_POWER_OFF);
+        let (_, console) = guest.boot();
+        assert_eq!(guest.read("calls"), "off\n", "{console}");
+        assert!(console.contains("powering off: this VM has not joined"), "{console}");
+    }
+}
+
+#[test]
+fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
+    let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF);
+    guest.write("var/lib/yard/joined", "");
+    guest.write("run/yard-first-boot/started", "-1e9");
+    guest.write("bin/systemctl", "#!/bin/sh\n[ -e $CALLS ] || { : >$CALLS; exit 1; }\n");
+    let (code, console) = guest.boot();
+    assert!(console.contains("retrying"), "{console}");
+    assert_eq!((code, guest.read("calls")), (Some(0), String::new()), "{console}");
+}
+
+#[test]
+fn an_older_agent_gets_no_setting_that_it_would_refuse() {
+    let old = b"#!/bin/sh\necho yard 0.10.0\n";
+    let guest = Guest::new(old, &[old]);
+    let (code, console) = guest.boot();
+    assert_eq!(code, Some(0), "{console}");
+    assert!(console.contains("warning: yard 0.10.0 does not power off"), "{console}");
+    assert!(!guest.read("etc/yard/agent.toml").contains("power_off"));
 }
