@@ -1,5 +1,6 @@
 """Third-party programs with the SDK, its plugins, `yard ssh` and `yard notebook`."""
 
+import json
 import os
 import signal
 import subprocess
@@ -65,6 +66,41 @@ def test_notebook(run):
     assert "jupyter-lab is not installed" in run(
         "env -u VIRTUAL_ENV yard notebook --env PATH=/none", code=127
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("work", ["kernel", "terminal"])
+def test_notebook_stops_when_idle_but_not_during_work(run, work):
+    import websocket
+
+    done = Path("done").absolute()
+    command = ["yard", "notebook", "--no-browser", "--cpus=1", "--idle-limit=8s"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
+        try:
+            address, token = client.stdout.readline().strip().split("/lab?token=")
+            created = urllib.request.urlopen(f"{address}/api/{work}s?token={token}", b"{}")
+            model = json.load(created)
+            # The work prints nothing and uses no CPU, for longer than the limit.
+            if work == "kernel":
+                path = f"api/kernels/{model['id']}/channels"
+                code = f"import time; time.sleep(20); open({str(done)!r}, 'w').close()"
+                header = {"msg_id": "1", "msg_type": "execute_request", "version": "5.3"}
+                message = {"header": header, "content": {"code": code, "silent": False}}
+                message |= {"channel": "shell", "parent_header": {}, "metadata": {}}
+                reply = "execute_input"
+            else:
+                path = f"terminals/websocket/{model['name']}"
+                message, reply = ["stdin", f"echo $((6 * 707)); sleep 20; touch {done}\r"], "4242"
+            socket = websocket.create_connection(f"ws{address[4:]}/{path}?token={token}", 60)
+            socket.send(json.dumps(message))
+            while reply not in socket.recv():
+                pass
+            socket.close()
+        finally:
+            client.send_signal(signal.SIGINT)
+    yard.job("last").wait(timeout=120)
+    assert done.exists()
+    assert "stopping JupyterLab: idle for 8 s" in run("yard logs last")
 
 
 @pytest.mark.slow

@@ -2,11 +2,16 @@
 
 use super::FieldFlags;
 use clap::Args;
+use std::str::FromStr;
+use yard_common::spec::time::DurationMs;
+
+/// A shorter idle limit could pass before the user has connected.
+const IDLE_LIMIT_MS_MIN: u64 = 5_000;
 
 #[derive(Debug, Args)]
 pub struct NotebookArgs {
     /// Reconnect to this notebook job instead of submitting one
-    #[arg(value_name = "JOB", conflicts_with_all = ["FieldFlags", "set"])]
+    #[arg(value_name = "JOB", conflicts_with_all = ["FieldFlags", "set", "idle_limit"])]
     pub job: Option<String>,
     /// Local port [default: a free one]
     #[arg(long)]
@@ -14,11 +19,37 @@ pub struct NotebookArgs {
     /// Only print the URL
     #[arg(long)]
     pub no_browser: bool,
+    /// Stop the notebook after this long without activity, or none [default: 1h in managed pools]
+    #[arg(long, value_name = "DURATION")]
+    pub idle_limit: Option<IdleLimit>,
     /// Set any job file field, e.g. resources.memory=64GiB; repeatable
     #[arg(long, value_name = "FIELD=VALUE")]
     pub set: Vec<String>,
     #[command(flatten)]
     pub fields: FieldFlags,
+}
+
+/// The value of `--idle-limit`; none: no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleLimit(pub Option<DurationMs>);
+
+impl FromStr for IdleLimit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<IdleLimit, String> {
+        if ["none", "never", "off", "0"].contains(&&*text.trim().to_ascii_lowercase()) {
+            return Ok(IdleLimit(None));
+        }
+        let limit: DurationMs = text.parse()?;
+        match limit.ms() {
+            0 => Ok(IdleLimit(None)),
+            1..IDLE_LIMIT_MS_MIN => Err(format!(
+                "the minimum is {}s; write none for no limit",
+                IDLE_LIMIT_MS_MIN / 1_000
+            )),
+            _ => Ok(IdleLimit(Some(limit))),
+        }
+    }
 }
 
 #[derive(Debug, Args)]

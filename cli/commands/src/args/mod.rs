@@ -27,7 +27,7 @@ pub use daemon::*;
 pub use files::*;
 pub use history::*;
 pub use images::*;
-pub use interactive::{NotebookArgs, SshArgs};
+pub use interactive::{IdleLimit, NotebookArgs, SshArgs};
 pub use job::*;
 pub use machines::*;
 pub use portal::*;

@@ -30,6 +30,7 @@ mod metrics;
 mod mounts;
 mod nodes;
 mod notebook;
+mod notebook_idle;
 mod output_report;
 mod owned_jobs;
 mod pool_networks;

@@ -3,7 +3,8 @@
 //! **Invariant:** the token is created on the node, and is in no job spec, log or argument list.
 
 use super::exec::{listen, place, until_it_runs, wait_for_port};
-use super::{run, submit};
+use super::notebook_idle::{self, IdlePolicy};
+use super::{pools, run, submit};
 use crate::args::{Global, NotebookArgs, SubmissionArgs};
 use crate::failure::{Failure, exit};
 use crate::output::{put, say};
@@ -64,6 +65,11 @@ pub(super) async fn notebook(
         _ = interrupts.recv() => Ok(0),
         Ok(ended) = handle.wait() => {
             say(handle.why().await?.trim_end());
+            if ended.state() == v1::JobState::Succeeded {
+                say(&format!(
+                    "JupyterLab was shut down or reached its idle limit; see yard logs {job_id}"
+                ));
+            }
             super::output_report::warn(session, job_id).await?;
             return Ok(crate::outcome::exit_code(&ended));
         }
@@ -79,12 +85,23 @@ async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Resul
     fields.name.get_or_insert_with(|| "notebook".into());
     fields.launch.get_or_insert_with(|| "custom".into());
     let set = [&args.set[..], &[format!("labels.{LABEL}=jupyterlab")]].concat();
-    let words = ["/bin/sh", "-c", SERVE].map(String::from).into();
+    let idle = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
+    let mut words = vec!["/bin/sh".to_string(), "-c".to_string()];
+    match &idle {
+        Some(idle) => {
+            words.push(format!("{}{SERVE}", notebook_idle::INSTALL));
+            words.extend(idle.arguments());
+        }
+        None => words.push(SERVE.into()),
+    }
     let prepared =
         submit::prepare(global, &SubmissionArgs { words, set, fields, ..Default::default() })
             .await?;
     let job = yard_sdk::submit::send(session, &prepared, false).await?.job_id;
     say(&format!("job {job} ({}) is submitted", prepared.spec.name()));
+    if let Some(idle) = idle {
+        say(&idle.describe());
+    }
     if prepared.spec.code.is_some() || prepared.spec.container().is_some() {
         say(&format!(
             "note: notebooks are saved on the node; save them on a volume, or download them after \
@@ -92,6 +109,13 @@ async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Resul
         ));
     }
     Ok(job)
+}
+
+/// The pool of `--pool`, or else all pools.
+async fn possible_pools(session: &Session, args: &NotebookArgs) -> Result<Vec<v1::Pool>, Failure> {
+    let mut pools = pools::all(&session.client).await?;
+    pools.retain(|pool| args.fields.pool.as_ref().is_none_or(|name| *name == pool.name));
+    Ok(pools)
 }
 
 async fn connect(
