@@ -3,6 +3,7 @@
 mod crashes;
 mod demand;
 mod evacuation;
+mod node_side;
 mod pools;
 mod prices;
 mod providers;

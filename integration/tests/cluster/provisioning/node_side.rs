@@ -1,0 +1,269 @@
+//! What the agent of a pool's VM does on its own: dropped groups, power-off, and shutdown.
+
+use super::providers::{add_command_service, start_command_service};
+use super::{await_machines, create_local_pool, local_vms, machines};
+use crate::documents::root;
+use crate::world::gate::Gate;
+use crate::world::yard::Running;
+use crate::world::{COORDINATOR, Cluster, SMALL, await_some, await_true, need_root, process};
+use serde_json::Value;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+use tempfile::TempDir;
+
+/// The example provider, with its VMs in `HERE/vms`. Their agents get the settings in `HERE/extra`,
+/// and see the account database in `HERE` if it has one.
+const PROVIDER: &str = r#"import sys
+sys.path.insert(0, "EXAMPLE")
+import provider
+provider.BOOT = "umask 022; cat HERE/extra >>$3; chmod 755 . .. ../..\n" + provider.BOOT.replace(
+    "exec ", "exec sh HERE/run ")
+sys.argv[1] = "HERE/vms"
+provider.main()
+"#;
+const RUN: &str = r#"[ -e HERE/group ] || exec "$@"
+exec unshare --mount sh -c \
+  'mount --bind HERE/passwd /etc/passwd && mount --bind HERE/group /etc/group && exec "$@"' sh "$@"
+"#;
+
+/// A cluster with the pool `p`, whose machines are processes.
+struct Cloud {
+    _provider: Running,
+    cluster: Cluster,
+    directory: TempDir,
+}
+
+impl Cloud {
+    /// `HERE` in the files stands for the cloud's directory.
+    fn start(files: &[(&str, &str)], flags: &[&str]) -> Cloud {
+        let cluster = Cluster::start(1);
+        let directory = tempfile::tempdir().expect("a directory can be created");
+        let public = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(directory.path(), public).expect("it is ours");
+        let here = directory.path().display().to_string();
+        let example = root().join("examples/provider").display().to_string();
+        for (name, text) in
+            [("cloud.py", PROVIDER), ("run", RUN), ("extra", "")].iter().chain(files)
+        {
+            let text = text.replace("HERE", &here).replace("EXAMPLE", &example);
+            fs::write(directory.path().join(name), text).expect("a file can be written");
+        }
+        add_command_service(&cluster, &directory.path().join("cloud.py"));
+        let provider = start_command_service(&cluster);
+        let create = ["pool", "create", "p", "--provider", "cloud", "--shape", "small"];
+        cluster.yard(&[&create[..], &["--max", "1"], flags].concat()).ok();
+        Cloud { _provider: provider, cluster, directory }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// The directory of the only VM.
+    fn vm(&self) -> PathBuf {
+        let mut vms =
+            super::subdirectories(self.path("vms")).into_iter().flat_map(super::subdirectories);
+        vms.next().expect("the pool has a VM")
+    }
+
+    fn submit(&self, flags: &[&str], script: &str) -> u64 {
+        let head = ["--pool", "p", "--workdir", "/"];
+        self.cluster.submit(&[&head[..], flags, &["--", "sh", "-ec", script]].concat())
+    }
+
+    fn await_console(&self, text: &str) {
+        await_true(&format!("the agent logs {text:?}"), || {
+            fs::read_to_string(self.vm().join("console.log")).is_ok_and(|log| log.contains(text))
+        });
+    }
+}
+
+impl Drop for Cloud {
+    fn drop(&mut self) {
+        for process in process::started_with(&self.path("vms")) {
+            process.tree().into_iter().for_each(process::Process::kill);
+        }
+    }
+}
+
+fn await_kept(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -> Value {
+    await_some("the machine is kept", || {
+        let machine = machines(cluster, "p").pop()?;
+        Some(machine["unsaved"].clone()).filter(|data| data.is_object() && is_expected(data))
+    })
+}
+
+#[test]
+fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root() {
+    need_root();
+    let passwd = "root:x:0:0::/root:/bin/sh\nann:x:4000:998::/:/bin/sh\n";
+    let group = "root:x:0:ann\nvideo:x:44:ann\ndocker:x:998:\nlxd:x:997:\ncontainers:x:997:ann\n";
+    let cloud = Cloud::start(&[("passwd", passwd), ("group", group)], &["--lease", "1m"]);
+    let cluster = &cloud.cluster;
+    cluster.yard(&["user", "set", "admin", "--unix", "ann"]).ok();
+    let job = cloud.submit(&["--set", "prepare=id -G"], "id -G; exec sleep 600").to_string();
+    let logs = await_some("the rank has started", || {
+        Some(cluster.yard(&["logs", &job]).run().out).filter(|out| !out.is_empty())
+    });
+    assert_eq!(logs, "65534 44\n");
+    assert_eq!(cluster.yard(&["exec", &job, "--", "id", "-G"]).ok().out, "65534 44\n");
+    let prepare = cluster.yard(&["logs", &job, "--prepare"]).ok();
+    assert!(prepare.out.contains("65534 44\n"), "{prepare}");
+    assert!(prepare.to_string().contains("groups of ann: docker, lxd, root;"), "{prepare}");
+    cluster.yard(&["cancel", &job]).ok();
+    cluster.wait(job.parse().expect("an id"));
+}
+
+#[test]
+fn an_idle_vm_without_coordinators_powers_off_unless_it_has_an_only_copy() {
+    let extra = "power_off_command = ['touch', 'HERE/off']\npower_off_after_ms = 1000\n";
+    let cloud = Cloud::start(&[("extra", extra)], &["--min", "1", "--lease", "3s"]);
+    let checkpoints = cloud.path("ckpt").display().to_string();
+    let script = format!("mkdir -p {checkpoints}; echo weights | tee {checkpoints}/step-1");
+    let job = cloud.submit(&["--set", &format!("checkpoint.dir={checkpoints}")], &script);
+    assert_eq!(cloud.cluster.wait(job), 0);
+    let receipts = cloud.vm().join("agent/receipts");
+    await_true("the logs are copied", || {
+        fs::read_dir(&receipts).is_ok_and(|mut files| files.next().is_some())
+    });
+    assert!(!cloud.path("off").exists());
+
+    cloud.cluster.kill(COORDINATOR);
+    cloud.await_console(&format!("only copy of the files of job {job} in {checkpoints}"));
+    // An agent that starts during the outage knows the same.
+    let agent = process::started_with(&cloud.vm().join("agent.toml")).pop().expect("it runs");
+    let words = agent.words();
+    agent.kill();
+    agent.await_end();
+    assert!(!cloud.path("off").exists());
+    fs::remove_dir_all(checkpoints).expect("it exists");
+    let arguments: Vec<&str> = words.split_whitespace().skip(1).collect();
+    let _restarted = cloud.cluster.yard(&arguments).spawn();
+    await_true("the VM powers off", || cloud.path("off").exists());
+}
+
+#[test]
+fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
+    let cloud = Cloud::start(&[], &["--idle", "1s", "--lease", "1m"]);
+    let cluster = &cloud.cluster;
+    let field = format!("checkpoint={{dir: {}, notice: 0s}}", cloud.path("ckpt").display());
+    let script = "mkdir -p $YARD_CHECKPOINT_DIR; touch $YARD_CHECKPOINT_DIR/w
+        yard report --checkpoint w --step 1; exec sleep 600";
+    let job = cloud.submit(&["--set", &field], script);
+    await_true("it has a checkpoint", || cluster.job(job)["checkpoint"].is_object());
+    let suspended = cluster.yard(&["suspend", &job.to_string()]).ok();
+    suspended.says(&["warning: checkpoint.dir", "is kept, and billed, while the job is suspended"]);
+    await_kept(cluster, |_| true);
+    let shown = cluster.yard(&["pool", "show", "p"]).ok().out;
+    assert!(
+        shown.contains(&format!("only copy of data of job {job}: job {job} has not")),
+        "{shown}"
+    );
+    assert!(!shown.contains("0B of") && !shown.contains("yard rm"), "{shown}");
+    cluster.yard(&["cancel", &job.to_string()]).ok();
+    await_true("the pool is empty", || machines(cluster, "p").is_empty());
+}
+
+#[test]
+fn one_user_gets_all_space_and_a_kept_machine_shows_its_current_reason() {
+    let cluster = Cluster::start(1);
+    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("it exists");
+    fs::write(cluster.dev("coordinator.toml"), settings + "evacuated_mib = 2\n")
+        .expect("it is ours");
+    cluster.kill(COORDINATOR);
+    cluster.start_again();
+    cluster.yard(&["user", "add", "auditor", "--role", "viewer"]).ok();
+    create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
+    // The logs have 1.3 MB, which is more than half of the space, then 4.1 MB and 2.7 MB.
+    let jobs = ["200000", "600000", "400000"].map(|lines| {
+        let job = cluster.submit(&["--pool", "p", "--", "seq", lines]);
+        assert_eq!(cluster.wait(job), 0);
+        job
+    });
+    cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).ok();
+    let first = await_kept(&cluster, |_| true);
+    assert_eq!(first["job_ids"], serde_json::json!([jobs[1], jobs[2]]), "{first}");
+    cluster.yard(&["rm", &jobs[1].to_string(), "--yes"]).ok();
+    let second = await_kept(&cluster, |data| data["job_ids"] == serde_json::json!([jobs[2]]));
+    assert!(second["bytes"].as_u64() < first["bytes"].as_u64(), "{second}");
+}
+
+#[test]
+#[ignore = "slow: waits for several rounds of an evacuation"]
+fn unsent_metrics_keep_a_machine_only_for_a_limited_time() {
+    let cluster = Cluster::start(1);
+    create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
+    let job = cluster.submit(&["--pool", "p", "--", "true"]);
+    assert_eq!(cluster.wait(job), 0);
+    await_machines(&cluster, "p", 1, "Idle");
+    // The agent cannot read a directory, so it never uploads this entry of its spool.
+    let unsent = local_vms(&cluster)[0].join(format!("agent/metrics/{job}.0.1.0.99.last"));
+    fs::create_dir(&unsent).expect("the spool exists");
+    cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).ok();
+    let kept = await_kept(&cluster, |_| true);
+    assert!(kept["why"].as_str().is_some_and(|why| why.contains("metrics")), "{kept}");
+    let an_hour_ago = SystemTime::now() - Duration::from_secs(3_600);
+    fs::File::open(unsent).and_then(|file| file.set_modified(an_hour_ago)).expect("it is ours");
+    await_true("the pool is empty", || machines(&cluster, "p").is_empty());
+    let log = cluster.yard(&["logs", &job.to_string(), "--prepare"]).ok();
+    assert!(log.to_string().contains("metrics of this attempt are lost"), "{log}");
+}
+
+#[test]
+fn ranks_that_a_shutdown_terminates_are_neither_blamed_nor_successful() {
+    let cluster = Cluster::start(1);
+    let jobs = [("dies", "true"), ("saves", "trap 'exit 0' TERM")].map(|(name, handler)| {
+        let gate = Gate::new(&cluster, name);
+        let script = format!("{handler}; {}", gate.script());
+        let submit = ["--set", "retry.infra=0", "--", "bash", "-c", &script];
+        (cluster.submit(&submit), gate.only_process(0))
+    });
+    for (job, rank) in jobs {
+        // Without systemd, init signals all processes.
+        rank.shim().tree().into_iter().for_each(process::Process::terminate);
+        assert_ne!(cluster.wait(job), 0);
+        let why = cluster.yard(&["why", &job.to_string()]).ok().out;
+        assert!(why.contains("Lost(Reboot)") && !why.contains("yours"), "{why}");
+    }
+}
+
+#[test]
+fn a_notebook_gets_an_idle_limit_only_in_a_managed_pool() {
+    let cluster = Cluster::start(1);
+    create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
+    let machine = await_machines(&cluster, "p", 1, "Idle").remove(0);
+    let fake = cluster.home.work().join("jupyter-lab");
+    let script = "#!/bin/sh\necho limit=$NOTEBOOK_IDLE_LIMIT_S.\nexec sleep 600\n";
+    fs::write(&fake, script).expect("a file can be written");
+    fs::set_permissions(fake, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    let path = format!("PATH={}:/usr/bin:/bin", cluster.home.work().display());
+    for (node, expected) in [(&*machine, "limit=3600.\n"), ("n1", "limit=.\n")] {
+        let place = format!("place.only_nodes=[{node}]");
+        let flags = ["notebook", "--no-browser", "--name", node, "--env", &path, "--set", &place];
+        let client = cluster.yard(&[&flags[..], &SMALL].concat()).spawn();
+        let logs = await_some("the fake JupyterLab runs", || {
+            Some(cluster.yard(&["logs", node]).run().out).filter(|out| !out.is_empty())
+        });
+        assert_eq!(logs, expected);
+        cluster.yard(&["cancel", node]).ok();
+        let ran = client.end();
+        ran.says(&["idle limit: in a managed pool, the notebook stops after 1h"]);
+        assert!(!ran.err.contains("warning: command"), "{ran}");
+    }
+}
+
+#[test]
+fn a_typo_in_the_agent_settings_of_a_provider_is_refused() {
+    let home = crate::world::Home::new();
+    let file = home.path("provider.toml");
+    let text = format!(
+        "driver = 'command'\ndirectory = {:?}\nfirst_boot.agent_toml = 'lables = [\"site=eu\"]'\n\
+         [command]\nprogram = '/bin/false'\naccount = 'test'\n",
+        home.path("provider")
+    );
+    fs::write(&file, text).expect("a file can be written");
+    let ran = home.yard(&["provider", "--config", &file.display().to_string()]).run();
+    ran.says(&["first_boot.agent_toml", "lables", "did you mean labels?"]);
+}
