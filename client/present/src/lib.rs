@@ -4,12 +4,13 @@
 //! the SDKs and the coordinator produce the same text and the same JSON.
 //!
 //! - [`view`] has a module for each kind of object.
-//! - [`output`] renders its rows as a table, JSON, YAML or CSV.
+//! - [`output`] renders its rows as a table, JSON, YAML or CSV; `csv` keeps formulas out.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
+mod csv;
 pub mod output;
 pub mod problems;
 pub mod text;

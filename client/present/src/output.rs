@@ -1,5 +1,6 @@
 //! How results are written: tables for people, and forms for machines that carry a version.
 
+use crate::csv::csv_line;
 use crate::text::harmless;
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
@@ -293,15 +294,6 @@ fn marked(kind: &str, value: &Value) -> Value {
 fn pretty(value: &Value) -> String {
     // A Value always has a text.
     format!("{value:#}\n")
-}
-
-/// A line of RFC 4180.
-fn csv_line(cells: &[String]) -> String {
-    let cell = |text: &String| match text.contains([',', '"', '\n', '\r']) {
-        true => format!("\"{}\"", text.replace('"', "\"\"")),
-        false => text.clone(),
-    };
-    cells.iter().map(cell).collect::<Vec<String>>().join(",") + "\n"
 }
 
 /// YAML of a value. Scalars are written as in JSON, which YAML reads in one way only.

@@ -1,0 +1,60 @@
+//! CSV that is safe to open in a spreadsheet: text stays text, and numbers stay numbers.
+
+use crate::text::NONE;
+
+/// The characters that start a formula, and the full-width forms that some locales accept.
+const FORMULA_STARTS: [char; 8] =
+    ['=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}'];
+
+/// A line of RFC 4180.
+pub(crate) fn csv_line(cells: &[String]) -> String {
+    cells.iter().map(|text| cell(text)).collect::<Vec<String>>().join(",") + "\n"
+}
+
+fn cell(text: &str) -> String {
+    let is_unsafe = is_formula(text) || text.starts_with(['\t', '\r', '\n']);
+    let prefix = if is_unsafe { "'" } else { "" };
+    // Import dialogs also split at semicolons and tabs, unless those are quoted.
+    let hides_formula = text.split([';', '\t']).skip(1).any(is_formula);
+    if hides_formula || text.contains([',', '"', '\n', '\r']) {
+        format!("\"{prefix}{}\"", text.replace('"', "\"\""))
+    } else {
+        format!("{prefix}{text}")
+    }
+}
+
+fn is_formula(text: &str) -> bool {
+    // Importers can remove leading spaces and control characters.
+    let text = text.trim_start_matches(|c: char| c.is_whitespace() || c.is_control());
+    text.starts_with(FORMULA_STARTS) && text != NONE && text.parse::<f64>().is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::{Format, Item, Listing, Row, column};
+    use serde_json::json;
+
+    #[test]
+    fn formulas_become_text_and_numbers_are_unchanged() {
+        for text in ["=1+1", "+a1", "-2+3", "@sum(a1)", "--lr", " =1", "\tx", "\u{ff1d}1"] {
+            assert_eq!(cell(text), format!("'{text}"));
+        }
+        for text in ["", "-", "-1", "+0.5", "-1e-5", "-Infinity", "a=b", "a; b", "'a"] {
+            assert_eq!(cell(text), text);
+        }
+        assert_eq!(cell("=f(\"a\",1)"), "\"'=f(\"\"a\"\",1)\"");
+        assert_eq!(cell("a;=1+1"), "\"a;=1+1\"");
+    }
+
+    #[test]
+    fn headers_and_single_objects_are_protected_and_json_is_exact() {
+        let value = json!({"=a": "=b"});
+        let row = Row { cells: vec!["=b".into()], value: value.clone(), ..Row::default() };
+        let listing = Listing { kind: "Result", columns: vec![column("=a")], rows: vec![row] };
+        assert_eq!(listing.render(Format::Csv), "'=a\n'=b\n");
+        assert_eq!(listing.to_json()["items"][0], value);
+        let item = Item::new("Result", String::new(), value, String::new());
+        assert_eq!(item.render(Format::Csv), "'=a\n'=b\n");
+    }
+}
