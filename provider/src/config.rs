@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::limits::MEMBERS_MAX;
+use yard_common::spec::nearest;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
@@ -54,6 +55,16 @@ pub trait DriverSettings: Debug + Send + Sync {
 
     /// The agent's name for the cloud whose eviction notices its machines watch.
     fn notices(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// The pools that have their own table. None: the driver itself interprets a pool's name.
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(Vec::new())
+    }
+
+    /// The host of the metadata service from which it gets this VM's cloud identity, if it does.
+    fn metadata_host(&self) -> Option<&str> {
         None
     }
 
@@ -139,7 +150,11 @@ impl Config {
         let call_timeout_ms = root.number("call_timeout_ms", CALL_TIMEOUT_MS, 100..=600_000);
         let found = DRIVERS.iter().find(|(known, _)| Some(*known) == name.as_deref());
         let Some(&(driver, read)) = found else {
-            root.refuse("driver", &name?, "there is no such driver", &format!("write {names}"));
+            // One of these tables is probably right.
+            drivers().chain(["first_boot"]).for_each(|table| root.skip(table));
+            let name = name?;
+            let fix = format!("write {}", nearest(&name, drivers()).unwrap_or(&names));
+            root.refuse("driver", &name, "there is no such driver", &fix);
             return None;
         };
         // The tables of other drivers are refused as unknown: they would have no effect.
@@ -189,5 +204,19 @@ mod tests {
             Config::parse("driver = 'qemu'\n[first_boot]", "p.toml").unwrap().driver,
             "qemu"
         );
+    }
+
+    #[test]
+    fn a_misspelled_choice_is_the_only_problem_reported() {
+        let gcp = "[gcp]\nendpoint = 'https://a'\nproject = 'p'\nzone = 'a-b-c'\nkey_file = '/k'";
+        for (driver, credentials, fix) in [
+            ("GCP", "service-account-key", "write gcp"),
+            ("gcp", "Service_Account_Key", "write \"service-account-key\""),
+        ] {
+            let text = format!("driver = '{driver}'\n{gcp}\ncredentials = '{credentials}'");
+            let error = Config::parse(&text, "p.toml").unwrap_err();
+            let fixes: Vec<&str> = error.problems().iter().map(|problem| &*problem.fix).collect();
+            assert_eq!(fixes, [fix]);
+        }
     }
 }

@@ -5,22 +5,31 @@
 use crate::config::{Config, Context};
 use crate::driver::{Driver, NewVm, VmKey, VmState};
 use crate::error::{invalid, transient};
-use std::sync::Arc;
+use crate::text;
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_common::id::ClusterId;
+use yard_common::spec::nearest;
 use yard_core::provision::{Bootstrap, Capacity, ErrorKind, Offering, ProviderError, machine_name};
 use zeroize::Zeroizing;
 
 const POLL_FIRST: Duration = Duration::from_millis(50);
 /// Azure allows one request per VM in this time.
 const POLL_MAX: Duration = Duration::from_secs(5);
+/// The pool of the VM, unless the options name one.
+const POOL: &str = "yard-test";
+/// What the first-boot data prints on the console.
+const MARKER: &str = "yard provider test";
+/// How much of the console's end an error quotes.
+const QUOTE_BYTES_MAX: usize = 300;
 
 /// The VM to test with.
 #[derive(Debug)]
 pub struct Options {
-    /// The pool whose settings in the configuration apply.
-    pub pool: String,
+    /// The pool whose settings in the configuration apply; none: the driver's defaults.
+    pub pool: Option<String>,
     /// Its machine type.
     pub shape: String,
     /// Its zone; none: the default zone.
@@ -29,8 +38,31 @@ pub struct Options {
     pub image: Option<String>,
     /// Whether it is a spot VM.
     pub spot: bool,
+    /// Whether the VM must show that it has booted.
+    pub checks_boot: bool,
     /// How long each step may take.
     pub timeout: Duration,
+}
+
+/// Checks that a pool's name selects settings, so that a typo does not test the defaults.
+///
+/// # Errors
+/// If the driver has no table for the pool; the message names the fix.
+pub fn check_pool(config: &Config, pool: &str) -> Result<(), String> {
+    let Some(tables) = config.settings.pool_tables() else { return Ok(()) };
+    if pool == POOL || tables.contains(&pool) {
+        return Ok(());
+    }
+    let others = match nearest(pool, tables.iter().copied()) {
+        Some(nearest) => format!("write --pool {nearest}, or "),
+        None if tables.is_empty() => String::new(),
+        None => format!("name one of {}, or ", tables.join(", ")),
+    };
+    Err(format!(
+        "--pool {pool} has no effect: the configuration has no table [{}.pools.{pool}]; \
+         {others}omit --pool to test the default settings",
+        config.driver
+    ))
 }
 
 /// One run of the test.
@@ -42,8 +74,11 @@ pub struct Test {
     timeout: Duration,
     visibility: Duration,
     progress: fn(&str),
-    /// The "coordinator" of a `local` machine. It never answers.
-    _listener: std::net::TcpListener,
+    checks_boot: bool,
+    /// The "coordinator" of a machine on this host. It never answers.
+    listener: TcpListener,
+    /// That machine's connection. Its agent would exit if it were closed.
+    agent: OnceLock<TcpStream>,
 }
 
 impl Test {
@@ -58,13 +93,14 @@ impl Test {
         progress: fn(&str),
     ) -> Result<Test, ProviderError> {
         let no_socket = |error| invalid(format!("cannot listen on loopback: {error}"));
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").map_err(no_socket)?;
+        let listener = TcpListener::bind("127.0.0.1:0").map_err(no_socket)?;
+        listener.set_nonblocking(true).map_err(no_socket)?;
         let servers = vec![listener.local_addr().map_err(no_socket)?.to_string().into()];
         let (name, zone) =
             (machine_name("yard-test", rand::random()), options.zone.map(Into::into));
         let vm = NewVm {
             key: VmKey { cluster: ClusterId::from_u128(rand::random()), name, zone: zone.clone() },
-            pool: options.pool.into(),
+            pool: options.pool.as_deref().unwrap_or(POOL).into(),
             offering: Offering { shape: options.shape.into(), zone, fallback: None },
             capacity: if options.spot { Capacity::Spot } else { Capacity::Dedicated },
             bootstrap: Bootstrap {
@@ -73,7 +109,10 @@ impl Test {
                 ..Bootstrap::default()
             },
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
-            user_data: Zeroizing::new("#cloud-config\nbootcmd: [echo yard provider test]\n".into()),
+            // Drivers return only the end of the console, so the marker is printed again last.
+            user_data: Zeroizing::new(format!(
+                "#cloud-config\nbootcmd: [echo {MARKER}]\nfinal_message: {MARKER}\n"
+            )),
         };
         Ok(Test {
             driver: config.settings.open(context)?,
@@ -82,7 +121,9 @@ impl Test {
             timeout: options.timeout,
             visibility: Duration::from_millis(config.settings.polling().visibility_ms),
             progress,
-            _listener: listener,
+            checks_boot: options.checks_boot,
+            listener,
+            agent: OnceLock::new(),
         })
     }
 
@@ -138,6 +179,12 @@ impl Test {
             self.running().await
         })
         .await?;
+        if self.checks_boot {
+            self.step("it boots and runs its first-boot data", async || self.booted().await)
+                .await?;
+        } else {
+            (self.progress)("skipped  it boots and runs its first-boot data");
+        }
         self.step("it can be rebooted", async || {
             driver.reboot(key).await?;
             self.running().await
@@ -181,6 +228,28 @@ impl Test {
             state @ VmState::NotFound => eventually(false, &state),
             state => must(state == VmState::Running, &state),
         }
+    }
+
+    /// A cloud reports a VM as running long before it boots, and even if it never does.
+    async fn booted(&self) -> Result<(), ProviderError> {
+        self.running().await?;
+        // A machine without cloud-init ignores the data, and starts an agent instead.
+        if let Ok((stream, _)) = self.listener.accept() {
+            self.agent.get_or_init(|| stream);
+            return Ok(());
+        }
+        let console = text::redact(&self.driver.boot_log(&self.vm.key).await?);
+        if console.contains(MARKER) {
+            return Ok(());
+        }
+        let found = match text::tail(console.trim(), QUOTE_BYTES_MAX) {
+            "" => "is empty".into(),
+            end => format!("ends with {end:?}"),
+        };
+        Err(transient(format!(
+            "the VM has not printed \"{MARKER}\", and its console {found}; check that the image \
+             has cloud-init and a serial console, or pass --no-boot-check"
+        )))
     }
 
     async fn listed(&self, expected: &[&str]) -> Result<(), ProviderError> {

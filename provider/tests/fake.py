@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import secrets
 import threading
 import time
@@ -64,6 +65,7 @@ class Fake:
         # Faults for the next create calls, and the share of all calls that get a random one.
         self.planned, self.fault_rate, self.random = [], 0, random.Random(1)
         self.retry_after, self.quota, self.is_behind_proxy = 1, 10_000, False
+        self.boots = True
         self.server = Server(("127.0.0.1", 0), Handler)
         self.server.cloud, self.url = self, f"http://127.0.0.1:{self.server.server_port}"
         threading.Thread(target=self.server.serve_forever, args=[0.05], daemon=True).start()
@@ -90,6 +92,11 @@ class Fake:
     def token(self, lifetime=3600):
         self.tokens.add(f"Bearer {(token := secrets.token_hex())}")
         return {"access_token": token, "expires_in": lifetime, "token_type": "Bearer"}
+
+    def console(self) -> str:
+        """The console of the newest VM. If it boots, cloud-init runs the `echo` of its data."""
+        data = self.user_data(self.requests[-1]) if self.boots else ""
+        return "\n".join(["console output", *re.findall(r"bootcmd: \[echo (.*)]", data)])
 
     def later(self, effect):
         self.timers.append((time.monotonic() + LAG, effect))

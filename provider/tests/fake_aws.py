@@ -1,7 +1,8 @@
 """A proxy in front of moto, which checks signatures and the documented policy's actions.
 
 The proxy validates parameters against botocore's model of EC2. It adds client tokens, eventual
-consistency, short pages, faults, the policy's conditions, quotas, and the metadata service.
+consistency, short pages, faults, the policy's resources and conditions, quotas, and the metadata
+service.
 """
 
 import base64
@@ -9,6 +10,7 @@ import json
 import os
 import re
 import time
+from fnmatch import fnmatchcase
 from xml.etree import ElementTree
 
 os.environ |= {"MOTO_EC2_LOAD_DEFAULT_AMIS": "false", "AWS_EC2_METADATA_DISABLED": "true"}
@@ -25,6 +27,15 @@ from moto.sts.models import sts_backends
 ACCOUNT, REGION, IMAGE = "123456789012", "us-east-1", "ami-12345678"
 MODEL, MOTO = Session().get_service_model("ec2"), create_backend_app("ec2").test_client()
 settings.INITIAL_NO_AUTH_ACTION_COUNT = 0
+USED_RESOURCES = {
+    "ImageId": "image",
+    "SubnetId": "subnet",
+    "KeyName": "key-pair",
+    "Placement.GroupName": "placement-group",
+    "CapacityReservationId": "capacity-reservation",
+    "LaunchTemplateName": "launch-template",
+    "MarketType": "spot-instances-request",
+}
 
 
 def wire_name(name, shape):
@@ -72,7 +83,16 @@ class Cloud(Fake):
             root_device_name="/dev/sda1",
         )
         self.launches, self.visible, self.volumes = {}, {}, set(self.ec2.volumes)
-        self.policy = json.loads((EXAMPLES / "clouds/aws-policy.json").read_text())
+        subnets = [next(iter(self.ec2.subnets[it])) for it in self.zones.split(",")]
+        text = (EXAMPLES / "clouds/aws-policy.json").read_text()
+        values = {
+            "REGION": REGION,
+            "ACCOUNT": ACCOUNT,
+            "SUBNET_A": subnets[0],
+            "SUBNET_B": subnets[1],
+            "GROUP": "*",
+        }
+        self.policy = json.loads(re.sub("|".join(values), lambda word: values[word[0]], text))
         self.iam.create_user(REGION, "yard")
         self.role_arn = self.iam.create_role("yard", "{}", "/", None, "", [], "3600").arn
         self.apply_policy()
@@ -81,7 +101,6 @@ class Cloud(Fake):
             "credentials": "keys",
             "credentials_file": self.key_file(self.key.secret_access_key),
         }
-        subnets = [next(iter(self.ec2.subnets[it])) for it in self.zones.split(",")]
         self.settings = {
             "region": REGION,
             "account": ACCOUNT,
@@ -97,12 +116,15 @@ class Cloud(Fake):
 
     def apply_policy(self):
         plain = [
-            {k: v for k, v in it.items() if k != "Condition"} for it in self.policy["Statement"]
+            {k: v for k, v in it.items() if k != "Condition"} | {"Resource": "*"}
+            for it in self.policy["Statement"]
         ]
         for put in self.iam.put_user_policy, self.iam.put_role_policy:
             put("yard", "yard", json.dumps(self.policy | {"Statement": plain}))
 
-    def require(self, action, context):
+    def require(self, action, context, resource="*"):
+        arn = f"arn:aws:ec2:{REGION}:{ACCOUNT}:{resource}"
+        context = {"aws:RequestedRegion": REGION} | context
         tests = {
             "StringEquals": lambda it, value: it == value,
             "Null": lambda it, value: (it is None) == (value == "true"),
@@ -113,11 +135,29 @@ class Cloud(Fake):
                 for test, keys in statement.get("Condition", {}).items()
                 for it in keys.items()
             ]
-            if action in statement["Action"] and all(
-                tests[test](context.get(key), value) for test, key, value in conditions
+            patterns = ["*"] if statement["Resource"] == "*" else statement["Resource"]
+            covers = any(fnmatchcase(arn, pattern) for pattern in patterns)
+            if (
+                action in statement["Action"]
+                and covers
+                and all(tests[test](context.get(key), value) for test, key, value in conditions)
             ):
                 return
         raise self.error(403, "UnauthorizedOperation", action)
+
+    def require_launch(self, form: dict[str, str]) -> None:
+        """EC2 authorizes a launch for each resource that it creates or uses."""
+        tags = {kind: {} for kind in ("instance", "volume", "network-interface")}
+        for key, name in form.items():
+            if found := re.fullmatch(r"(TagSpecification\.\d+)\.Tag\.\d+\.Key", key):
+                tags[form[f"{found[1]}.ResourceType"]][f"aws:RequestTag/{name}"] = "set"
+        for kind, context in tags.items():
+            self.require("ec2:RunInstances", context, f"{kind}/new")
+            self.require("ec2:CreateTags", {"ec2:CreateAction": "RunInstances"}, f"{kind}/new")
+        for key, value in form.items():
+            for suffix, kind in USED_RESOURCES.items():
+                if key.endswith(suffix):
+                    self.require("ec2:RunInstances", {}, f"{kind}/{value}")
 
     def error(self, status, code, message="Injected."):
         error = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
@@ -176,13 +216,20 @@ class Cloud(Fake):
         assert form.pop("Version") == MODEL.api_version
         validate(action, form)
         self.inject(request, is_create := action == "RunInstances" and "DryRun" not in form)
+        if action == "RunInstances":
+            self.require_launch(form)
         if is_create:
             return self.run(request, form)
         if target := form.get("InstanceId.1", form.get("InstanceId")):
             tags = self.tags(self.ec2.get_instance(target))
             self.require(
-                f"ec2:{action}", {f"aws:ResourceTag/{key}": it for key, it in tags.items()}
+                f"ec2:{action}",
+                {f"aws:ResourceTag/{key}": it for key, it in tags.items()},
+                f"instance/{target}",
             )
+        if action == "GetConsoleOutput":
+            output = f"<output>{base64.b64encode(self.console().encode()).decode()}</output>"
+            return re.sub("(?s)<output>.*</output>", output, self.forward(request))
         if action == "DescribeInstances":
             return self.describe(request)
         return self.forward(request)
@@ -207,7 +254,6 @@ class Cloud(Fake):
 
     def run(self, request, form):
         assert len(form["ClientToken"]) <= 64 and len(self.user_data(form)) <= 16384
-        self.require("ec2:CreateTags", {"ec2:CreateAction": "RunInstances"})
         key = form["ClientToken"], form["NetworkInterface.1.SubnetId"]
         if key not in self.launches:
             if request.fault in self.errors:

@@ -148,7 +148,7 @@ class Cloud(Fake):
             return self.metadata(request)
         if route == "/blob":
             assert "Authorization" not in request.headers
-            return "console output\n\0\0"
+            return self.console() + "\n\0\0"
         if request.headers["Authorization"] not in self.tokens:
             raise self.error(401, "ExpiredAuthenticationToken")
         self.inject(request, request.command == "PUT")

@@ -49,6 +49,20 @@ MACHINE_TYPES = {
 }
 
 
+def example(name: str) -> dict:
+    return json.loads((EXAMPLES / f"clouds/{name}.json").read_text())
+
+
+def condition_allows(instance: str) -> bool:
+    """Evaluates the role binding's condition, which must have this one form, for an instance."""
+    form = (
+        r"resource.type != 'compute.googleapis.com/Instance' \|\| !resource.name.endsWith\('(.*)'\)"
+    )
+    return not f"/instances/{instance}".endswith(
+        re.fullmatch(form, example("gcp-condition")["expression"])[1]
+    )
+
+
 def validate(value, schema, api, is_request):
     assert not (is_request and schema.get("readOnly")), value
     schema = api["schemas"][schema["$ref"]] if "$ref" in schema else schema
@@ -73,9 +87,8 @@ class Cloud(Fake):
         self.errors = {"throttle": (403, "rateLimitExceeded"), "server": (503, "backendError")}
         self.wrong = {"image": "none", "subnet": "none"}
         self.instances, self.operations, self.kept_disks = {}, {}, []
-        self.permissions = json.loads((EXAMPLES / "clouds/gcp-role.json").read_text())[
-            "includedPermissions"
-        ]
+        self.permissions = example("gcp-role")["includedPermissions"]
+        self.subnet_permissions = example("gcp-subnet-role")["includedPermissions"]
         self.keys = {"credentials": "service-account-key", "key_file": self.key_file(KEY)}
         self.settings = {
             "resource_manager_endpoint": self.url,
@@ -162,13 +175,16 @@ class Cloud(Fake):
 
     def call(self, name, request, path):
         if name.endswith("testIamPermissions"):
+            granted = self.permissions + self.subnet_permissions * (
+                "/subnetworks/vms/" in request.route
+            )
             return {
                 "permissions": [
-                    it for it in json.loads(request.body)["permissions"] if it in self.permissions
+                    it for it in json.loads(request.body)["permissions"] if it in granted
                 ]
             }
         permission = f"compute.{name}".replace("insert", "create").replace("aggregatedList", "list")
-        if permission not in self.permissions:
+        if permission not in self.permissions or not condition_allows(path.get("instance", "")):
             raise self.error(403, "forbidden", f"Required '{permission}' permission")
         if (zone := path.get("zone", ZONES[0])) not in ZONES:
             raise self.error(
@@ -204,7 +220,7 @@ class Cloud(Fake):
             case _ if vm["status"] == "STAGING":
                 raise self.error(400, "resourceNotReady")
             case "instances.getSerialPortOutput":
-                return {"contents": "console output\n"}
+                return {"contents": self.console()}
             case "instances.delete":
                 vm["status"] = "STOPPING"
                 self.later(lambda: self.evict(last))
@@ -234,6 +250,8 @@ class Cloud(Fake):
         assert (
             "/g2-" not in vm["machineType"] or vm["scheduling"]["onHostMaintenance"] == "TERMINATE"
         )
+        keys = [item["key"] for item in vm["metadata"]["items"]]
+        assert len(keys) == len(set(keys))
         if key in self.operations:
             return self.operations[key]
         if name in self.instances:

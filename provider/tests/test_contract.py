@@ -5,7 +5,7 @@ import random
 import time
 
 import pytest
-from fake import CREATE_FAULTS, EXAMPLES, FAULTS
+from fake import CREATE_FAULTS, EXAMPLES, FAULTS, Fake
 from harness import YARD, Provider, shown, until, yard
 
 
@@ -16,6 +16,21 @@ def test_clouds_conform_with_each_kind_of_credentials(provider, cloud, metadata)
     provider.test(f"--shape {cloud.shape}")
     assert (len(cloud.created), cloud.resources()) == (1, [])
     assert not cloud.is_public(cloud.requests[0]) and not cloud.is_spot(cloud.requests[0])
+
+
+def test_a_gcp_vm_that_never_boots_does_not_conform(provider: Provider, cloud: Fake) -> None:
+    provider.configure(cloud.config())
+    cloud.boots = False
+    output = yard(f"provider test --config {provider.config} --shape {cloud.shape} --timeout 2s", 1)
+    assert "FAILED   it boots" in output and 'ends with "console output"' in output
+    assert cloud.resources() == []
+    assert "skipped" in provider.test(f"--shape {cloud.shape} --no-boot-check")
+
+
+def test_a_mistyped_pool_is_refused(provider: Provider, cloud: Fake) -> None:
+    provider.configure(cloud.config() + f"[{cloud.name}.pools.large]")
+    assert "write --pool large" in provider.test(f"--shape {cloud.shape} --pool lagre", 64)
+    assert cloud.requests == []
 
 
 def command(program, *arguments):

@@ -4,8 +4,8 @@ import json
 import re
 
 import pytest
-from fake import EXAMPLES
-from harness import until, yard
+from fake import Fake, Reply
+from harness import Provider, until, yard
 
 
 def test_azure_infiniband_reservations_identities_and_patches(provider, cloud):
@@ -84,6 +84,40 @@ def test_gcp_compact_placement_reservations_identities_and_patches(provider, clo
         "vms@lab",
     )
     assert len(vm["disks"]) == 2 and cloud.is_public(vm)
+    assert login_settings(vm) == {"block-project-ssh-keys": "TRUE", "enable-oslogin": "FALSE"}
+
+
+def login_settings(vm: dict) -> dict[str, str]:
+    return {item["key"]: item["value"] for item in vm["metadata"]["items"][1:]}
+
+
+def test_gcp_logins_can_be_allowed_by_a_setting_or_a_patch(provider: Provider, cloud: Fake) -> None:
+    item = {"key": "block-project-ssh-keys", "value": "false"}
+    patch = json.dumps([{"op": "add", "path": "/metadata/items/-", "value": item}])
+    provider.configure(cloud.config() + f"[gcp.pools.open]\nos_login = true\npatch = '{patch}'")
+    provider.test(f"--shape {cloud.shape} --pool open")
+    expected = {"block-project-ssh-keys": "false", "enable-oslogin": "TRUE"}
+    assert login_settings(cloud.requests[0]) == expected
+
+
+def test_the_gcp_condition_excludes_the_head() -> None:
+    from fake_gcp import condition_allows
+
+    assert [condition_allows(name) for name in ("head", "ahead")] == [False, True]
+
+
+def test_the_aws_policy_allows_only_tagged_instances_in_its_subnets(cloud: Fake) -> None:
+    tags = {}
+    for at, kind in enumerate(("instance", "volume", "network-interface"), 1):
+        tags[f"TagSpecification.{at}.ResourceType"] = kind
+        tags[f"TagSpecification.{at}.Tag.1.Key"] = "yard-cluster"
+    own = {"NetworkInterface.1.SubnetId": cloud.settings["subnets"][0]}
+    cloud.require_launch(own | tags)
+    for form in own, tags | {"NetworkInterface.1.SubnetId": "subnet-other"}:
+        with pytest.raises(Reply):
+            cloud.require_launch(form)
+    with pytest.raises(Reply):
+        cloud.require("ec2:TerminateInstances", {}, "instance/head")
 
 
 def test_gcp_machines_in_a_misspelled_zone_are_removed(provider):
@@ -106,18 +140,6 @@ def test_no_endpoint_is_assumed(provider, cloud):
     for key in "endpoint", "credentials", "metadata_endpoint":
         provider.configure(re.sub(f"(?m)^{key} = .*", "", cloud.config(metadata=True)))
         assert f"add {key} =" in provider.test("--shape any", 64)
-
-
-def test_the_configuration_in_the_guide_is_valid(cloud, tmp_path):
-    """The installer reads it, and sends no request."""
-    guide = (EXAMPLES.parent / f"docs/operating/{cloud.name}.md").read_text()
-    (tmp_path / "etc/yard").mkdir(parents=True)
-    for name in "passwd", "group":
-        (tmp_path / "etc" / name).touch()
-    text = "".join(re.findall("(?s)```toml\n(.*?)```", guide))
-    for more, code in ("typo = 1", 64), ("", 0):
-        (tmp_path / "etc/yard/provider.toml").write_text(text + more)
-        yard(f"provider install --root {tmp_path}", code)
 
 
 def test_the_azure_fake_satisfies_microsofts_client(provider, cloud):

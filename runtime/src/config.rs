@@ -133,6 +133,7 @@ pub fn parse<T>(
     let built = build(&mut root);
     root.refuse_unknown();
     if !problems.is_empty() {
+        problems.iter_mut().for_each(|problem| explain_misplaced(problem, &settings));
         problems.sort_by_key(|problem| (problem.at.line, problem.at.column));
         return Err(ConfigError::Problems { file: file.into(), problems });
     }
@@ -156,6 +157,26 @@ pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
     // What it makes of nothing is of no interest, nor which keys it misses.
     let _ = build(&mut root);
     settings
+}
+
+/// Rewords the problem of an unknown key that is a setting of another table. A line that is
+/// appended to a file belongs to its last table.
+fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
+    if problem.code != ErrorCode::UnknownField {
+        return;
+    }
+    let name = problem.field.rsplit('.').next().unwrap_or_default();
+    let tables = settings.iter().filter_map(|setting| {
+        let (table, key) = setting.key.rsplit_once('.').unwrap_or(("", &setting.key));
+        (key == name).then_some(table)
+    });
+    problem.fix = match tables.min_by_key(|table| table.len()) {
+        None => return,
+        Some("") => "move it to the top of the file, above the first [table]".into(),
+        Some(table) => format!("move it to the table [{table}]"),
+    };
+    problem.message = "this setting is misplaced".into();
+    problem.nearest = None;
 }
 
 fn place(text: &str, offset: usize) -> At {
@@ -374,6 +395,11 @@ impl<'a> Section<'a> {
         built
     }
 
+    /// Accepts a key without reading it, because its meaning depends on a value that was refused.
+    pub fn skip(&mut self, key: &'static str) {
+        self.asked.push(key);
+    }
+
     /// Refuses a value that was read: it does not go with another one.
     pub fn refuse(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
         let found = self.table.and_then(|table| table.get(key));
@@ -565,6 +591,15 @@ mod tests {
              yard.toml:6:11  lease.retries = 11  [Y1005]\n    the value is out of range\n    \
              fix: write a number from 0 to 10"
         );
+    }
+
+    #[test]
+    fn a_setting_in_the_wrong_table_is_reported_as_misplaced() {
+        let error =
+            settings("listen = '127.0.0.1:1'\nretries = 1\n[lease]\npeers = []").unwrap_err();
+        let fixes: Vec<&str> = error.problems().iter().map(|problem| &*problem.fix).collect();
+        let top = "move it to the top of the file, above the first [table]";
+        assert_eq!(fixes, ["move it to the table [lease]", top]);
     }
 
     #[test]

@@ -40,12 +40,16 @@ pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure
 /// Checks a configuration against the provider contract.
 pub(crate) async fn test(args: &ProviderTestArgs) -> Result<u8, Failure> {
     let config = read(&args.config)?;
+    if let Some(pool) = &args.pool {
+        conformance::check_pool(&config, pool).map_err(|problem| Failure::usage(problem, ""))?;
+    }
     let options = conformance::Options {
         pool: args.pool.clone(),
         shape: args.shape.clone(),
         zone: args.zone.clone(),
         image: args.vm_image.clone(),
         spot: args.spot,
+        checks_boot: !args.no_boot_check,
         timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
     let failed = |message: &str| Failure::new(1, message, "");

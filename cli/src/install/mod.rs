@@ -6,10 +6,12 @@
 //! | `unit` | the units of systemd |
 //! | `account` | the account of a coordinator, and what is handed to it |
 //! | `service`, `provider` | what all services have in common, and the provider service |
+//! | `metadata` | the firewall rule that protects the cloud identity of a provider's host |
 //! | `systemd` | the service manager |
 //! | `remove` | the way back |
 
 pub(crate) mod account;
+mod metadata;
 mod plan;
 mod portal;
 mod provider;

@@ -1,7 +1,7 @@
 //! What an installation does to a machine, as a list of steps: shown, or carried out.
 //!
 //! **Invariants.** A step that was carried out before changes nothing. A file that people edit is
-//! written once and then left alone. A file is whole or not there.
+//! written once, and later only gains a setting that it lacks. A file is whole or not there.
 
 use super::account;
 use std::fmt::Write as _;
@@ -53,6 +53,15 @@ pub(super) enum Step {
         text: String,
         /// Whether one that is there stays as it is.
         keeps: bool,
+    },
+    /// A setting that is added to an existing file, which keeps its owner and mode.
+    Setting {
+        /// The file.
+        path: PathBuf,
+        /// The setting, as it is shown.
+        line: String,
+        /// The whole new text of the file.
+        text: String,
     },
     /// A private file in a directory of an account. Its text is never shown.
     Secret {
@@ -117,6 +126,9 @@ impl Plan {
                 Step::Secret { path, owner, .. } => {
                     writeln!(text, "file {}, readable only by {owner}", path.display())
                 }
+                Step::Setting { path, line, .. } => {
+                    writeln!(text, "file {}: already exists, and gets {line}", path.display())
+                }
                 Step::Link { path, to } => {
                     writeln!(text, "link {} to {}", path.display(), to.display())
                 }
@@ -154,6 +166,9 @@ impl Plan {
             }
             Step::Secret { path, text, owner } => {
                 (secret(&self.at(path), text, owner)?, path.display().to_string())
+            }
+            Step::Setting { path, line, text } => {
+                (rewrite(&self.at(path), text)?, format!("{}: {line}", path.display()))
             }
             Step::Link { path, to } => (link(&self.at(path), to)?, path.display().to_string()),
         };
@@ -220,6 +235,16 @@ fn file(path: &Path, text: &str, keeps: bool) -> Result<StepOutcome, Failure> {
     }
     let written = files::write_durably(path, text.as_bytes(), files::PUBLIC);
     written.map_err(|error| Failure::local(&error, ""))?;
+    Ok(StepOutcome::Changed)
+}
+
+fn rewrite(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
+    let path = &fs::canonicalize(path).map_err(|error| failed("inspect", path, &error))?;
+    let old = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?;
+    let written = files::write_durably(path, text.as_bytes(), old.mode() & 0o777);
+    written.map_err(|error| Failure::local(&error, ""))?;
+    let owned = std::os::unix::fs::chown(path, Some(old.uid()), Some(old.gid()));
+    owned.map_err(|error| failed("keep the owner of", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 

@@ -10,50 +10,36 @@ use yard_portal::config::{Config, DIRECTORY};
 use yard_runtime::config::template;
 
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
-    let (install, servers) = (&args.service.install, &args.service.server);
+    let install = &args.service.install;
     let (settings, here) = settings_in(&install.root, install.config.as_ref(), SETTINGS);
     let url = args.url.as_ref().map(ToString::to_string);
-    let (text, directory) = if here.exists() {
+    let (template, coordinators, directory) = if here.exists() {
         let config = read(&here)?;
-        if url.is_some_and(|url| url != config.url.to_string())
-            || !servers.is_empty() && *servers != config.coordinators
-        {
-            let message = format!("--url or --server conflicts with {}", settings.display());
-            return Err(Failure::usage(message, "omit these flags, or change that file"));
+        if url.is_some_and(|url| url != config.url.to_string()) {
+            let message = format!("--url conflicts with {}", settings.display());
+            return Err(Failure::usage(message, "omit --url, or change that file"));
         }
-        (
-            std::fs::read_to_string(&here).map_err(|error| Failure::local(&error, ""))?,
-            config.directory,
-        )
+        (None, config.coordinators, config.directory)
     } else {
-        let url = url.filter(|it| it.starts_with("https:"));
-        let url = url.ok_or_else(|| {
-            Failure::usage(
-                "a new configuration needs an HTTPS address",
-                "pass --url https://HOST:8443",
-            )
+        let url = url.filter(|url| url.starts_with("https:")).ok_or_else(|| {
+            let fix = "pass --url https://HOST:8443";
+            Failure::usage("a new configuration needs an HTTPS address", fix)
         })?;
         let head = "Portal configuration. Each setting is shown with its default. To change one, \
                     uncomment it and run: systemctl restart yard-portal";
-        (
-            service::with_coordinators(
-                &template(head, &Config::settings(), &[("url", &url)]),
-                servers,
-            )?,
-            DIRECTORY.into(),
-        )
+        let text = template(head, &Config::settings(), &[("url", &url)]);
+        (Some(text), Vec::new(), DIRECTORY.into())
     };
-    service::install(
-        &args.service,
-        Service {
-            daemon: Daemon::Portal,
-            settings,
-            text,
-            is_configured: true,
-            runs_machines: false,
-            directory,
-        },
-    )
+    let service = Service {
+        daemon: Daemon::Portal,
+        settings,
+        template,
+        coordinators,
+        is_configured: true,
+        runs_machines: false,
+        directory,
+    };
+    service::install(&args.service, service, Vec::new())
 }
 
 pub(crate) fn uninstall_portal(args: &UninstallArgs) -> Result<u8, Failure> {

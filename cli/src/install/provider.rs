@@ -1,46 +1,55 @@
 //! `yard provider install`, `yard provider uninstall`.
 
 use super::service::{self, Service};
-use super::{Daemon, check_root, remove, settings_in};
+use super::{Daemon, check_root, metadata, remove, settings_in};
 use crate::daemon::provider::{SETTINGS, read};
 use std::path::{Path, PathBuf};
 use yard_cli::args::{ProviderInstallArgs, UninstallArgs};
 use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
 use yard_provider::config::{Config, DIRECTORY, drivers};
 use yard_runtime::config::template;
 
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
-    let (install, servers) = (&args.service.install, &args.service.server);
+    let install = &args.service.install;
     let (settings, here) = settings_in(&install.root, install.config.as_ref(), SETTINGS);
-    let (text, config) = if here.exists() {
+    let (template, config) = if here.exists() {
         let config = read(&here)?;
-        let conflict = match &args.driver {
-            Some(driver) if driver != config.driver => Some("--driver"),
-            _ if !servers.is_empty() && *servers != config.coordinators => Some("--server"),
-            _ => None,
-        };
-        if let Some(flag) = conflict {
-            let message = format!("{flag} conflicts with {}", settings.display());
-            return Err(Failure::usage(message, format!("omit {flag}, or change that file")));
+        if args.driver.as_ref().is_some_and(|driver| driver != config.driver) {
+            let message = format!("--driver conflicts with {}", settings.display());
+            return Err(Failure::usage(message, "omit --driver, or change that file"));
         }
-        let text = std::fs::read_to_string(&here).map_err(|error| Failure::local(&error, ""))?;
-        (text, Some(config))
+        (None, Some(config))
     } else {
         let text = new_configuration(args)?;
         // The template lacks the values of a driver's required settings.
         let config = Config::parse(&text, SETTINGS).ok();
-        (text, config)
+        (Some(text), config)
     };
+    let host = config.as_ref().and_then(|config| config.settings.metadata_host());
+    let is_restricted = args.restrict_metadata || metadata::is_installed(&install.root);
+    let mut restriction = Vec::new();
+    if is_restricted {
+        let user = service::user(&args.service, Daemon::Provider)?;
+        restriction = metadata::steps(install, host, &user)?;
+    } else if host.is_some() {
+        say(metadata::WARNING);
+    }
     let service = Service {
         daemon: Daemon::Provider,
         settings,
-        text,
+        template,
+        coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
         is_configured: config.is_some(),
         runs_machines: config.as_ref().is_some_and(|config| config.settings.runs_machines_here()),
         directory: config.map_or(DIRECTORY.into(), |config| config.directory),
     };
-    service::install(&args.service, service)
+    let code = service::install(&args.service, service, restriction)?;
+    if is_restricted {
+        metadata::activate(install)?;
+    }
+    Ok(code)
 }
 
 fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
@@ -54,8 +63,7 @@ fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
     };
     let head = "Provider configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-provider";
-    let text = template(head, &Config::settings(driver), &[("driver", driver)]);
-    service::with_coordinators(&text, &args.service.server)
+    Ok(template(head, &Config::settings(driver), &[("driver", driver)]))
 }
 
 /// Removes the provider service from this machine.
@@ -73,6 +81,9 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
             directory.join("vms").display()
         );
         return Err(Failure::new(exit::REFUSED, message, hint));
+    }
+    if metadata::is_installed(Path::new("/")) {
+        say(metadata::KEPT);
     }
     let note = "unless another instance runs, its pools can no longer create or delete VMs";
     remove::uninstall_service(args, Daemon::Provider, &settings, &directory, note)
@@ -105,7 +116,11 @@ mod tests {
         let install = InstallArgs { config: None, root: root.into(), dry_run: false, start: false };
         let server = vec!["head:7100".into()];
         let service = ServiceInstallArgs { install, user: None, server, token_file: None };
-        install_provider(&ProviderInstallArgs { driver: driver.map(String::from), service })?;
+        install_provider(&ProviderInstallArgs {
+            driver: driver.map(String::from),
+            restrict_metadata: false,
+            service,
+        })?;
         Ok(fs::read_to_string(root.join("etc/systemd/system/yard-provider.service")).unwrap())
     }
 

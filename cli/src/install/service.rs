@@ -4,6 +4,7 @@ use super::plan::Step;
 use super::unit::{self, UnitPaths};
 use super::{Daemon, PROGRAM, account, link};
 use std::path::{Path, PathBuf};
+use toml::de::DeTable;
 use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 use yard_cli::failure::Failure;
 use yard_cli::output::say;
@@ -21,8 +22,10 @@ pub(super) struct Service {
     pub(super) daemon: Daemon,
     /// The path of its configuration file on the target machine.
     pub(super) settings: PathBuf,
-    /// The text of that file.
-    pub(super) text: String,
+    /// The text of that file, if it does not exist yet.
+    pub(super) template: Option<String>,
+    /// The coordinators that the file lists.
+    pub(super) coordinators: Vec<String>,
     /// Whether the file is complete, so that the service can start.
     pub(super) is_configured: bool,
     pub(super) directory: PathBuf,
@@ -30,33 +33,42 @@ pub(super) struct Service {
     pub(super) runs_machines: bool,
 }
 
-/// Sets `coordinators` in the template of a configuration file.
-pub(super) fn with_coordinators(template: &str, servers: &[String]) -> Result<String, Failure> {
-    for server in servers {
-        tls::endpoint(server).map_err(|error| Failure::usage(chain(&error), ""))?;
-    }
-    let line = format!("\ncoordinators = {}\n", toml::Value::from(servers.to_vec()));
-    Ok(match servers.is_empty() {
-        true => template.into(),
-        false => template.replacen("\n#coordinators = []\n", &line, 1),
-    })
-}
-
-/// Installs a service.
-pub(super) fn install(args: &ServiceInstallArgs, service: Service) -> Result<u8, Failure> {
-    let Service { daemon, settings, text, is_configured, directory, runs_machines } = service;
+/// The Unix account of a service: the one that is asked for, or else the installed one.
+pub(super) fn user(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
     let installed = super::settings_in(&args.install.root, None, &unit_path(daemon)).1;
     let previous = std::fs::read_to_string(installed).unwrap_or_default();
     let previous = previous.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(previous).unwrap_or(daemon.unit()).to_string();
     account::check_name(&user)?;
+    Ok(user)
+}
+
+/// Installs a service. `more` are further steps, which may need its account.
+pub(super) fn install(
+    args: &ServiceInstallArgs,
+    service: Service,
+    more: Vec<Step>,
+) -> Result<u8, Failure> {
+    let configuration = configuration_step(args, &service)?;
+    let Service { daemon, settings, is_configured, directory, runs_machines, .. } = service;
+    let user = user(args, daemon)?;
+    let needs_server = args.server.is_empty() && service.coordinators.is_empty();
+    if needs_server && args.token_file.is_some() && !has_identity(&directory) {
+        let message =
+            format!("{} lists no coordinators, so the service cannot start", settings.display());
+        let fix = "pass --server HOST:PORT";
+        if args.install.start {
+            return Err(Failure::usage(message, fix));
+        }
+        say(&format!("warning: {message}; {fix}"));
+    }
     let program = Path::new(PROGRAM);
     let paths = UnitPaths { program, settings: &settings, directory: &directory, keys: None };
     let unit = unit::service(paths, daemon.unit(), &user, runs_machines);
     let mut steps = vec![
         Step::Account { name: user.clone(), home: directory.clone() },
         Step::Program(program.into()),
-        Step::File { path: settings.clone(), text, keeps: true },
+        configuration,
         Step::Directory { path: directory.parent().unwrap_or(&directory).into(), mode: 0o755 },
         Step::Directory { path: directory.clone(), mode: 0o700 },
         Step::Owner { path: directory.clone(), name: user.clone() },
@@ -68,12 +80,68 @@ pub(super) fn install(args: &ServiceInstallArgs, service: Service) -> Result<u8,
         steps.push(Step::Secret { path: token, text, owner: user });
     }
     steps.extend([Step::File { path: daemon.unit_file(), text: unit, keeps: false }, link(daemon)]);
+    steps.extend(more);
     if is_configured {
         return super::install(&args.install, daemon, paths, steps, can_log_in);
     }
     super::carry_out(&args.install, paths, steps)?;
     say(&format!("next: complete {}, and run this command again", settings.display()));
     Ok(0)
+}
+
+/// Creates the configuration file, adds `--server` to one without coordinators, or keeps it.
+fn configuration_step(args: &ServiceInstallArgs, service: &Service) -> Result<Step, Failure> {
+    let servers = &args.server;
+    let path = service.settings.clone();
+    for server in servers {
+        tls::endpoint(server).map_err(|error| Failure::usage(chain(&error), ""))?;
+    }
+    if let Some(template) = &service.template {
+        return Ok(Step::File { path, text: with_coordinators(template, servers), keeps: true });
+    }
+    let here = super::settings_in(&args.install.root, Some(&path), "").1;
+    let bytes = std::fs::read(here).map_err(|error| Failure::local(&error, ""))?;
+    let text = yard_common::decode::text(&bytes)
+        .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
+    if servers.iter().all(|server| service.coordinators.contains(server)) {
+        return Ok(Step::File { path, text: text.into(), keeps: true });
+    }
+    if !service.coordinators.is_empty() {
+        let listed = service.coordinators.join(",");
+        let message = format!("--server conflicts with {}, which lists {listed}", path.display());
+        return Err(Failure::usage(
+            message,
+            "omit --server, or change `coordinators` in that file",
+        ));
+    }
+    Ok(Step::Setting {
+        path,
+        line: coordinators_line(servers),
+        text: with_coordinators(&text, servers),
+    })
+}
+
+fn coordinators_line(servers: &[String]) -> String {
+    format!("coordinators = {}", toml::Value::from(servers.to_vec()))
+}
+
+/// Sets `coordinators` in a configuration that lists none, and keeps the rest of its text.
+fn with_coordinators(text: &str, servers: &[String]) -> String {
+    if servers.is_empty() {
+        return text.into();
+    }
+    let span_in =
+        |text: &str| Some(DeTable::parse(text).ok()?.get_ref().get("coordinators")?.span());
+    let uncommented = text.replacen("\n#coordinators = []", "\ncoordinators = []", 1);
+    for candidate in [text, &uncommented] {
+        if let Some(span) = span_in(candidate) {
+            let list = toml::Value::from(servers.to_vec());
+            return format!("{}{list}{}", &candidate[..span.start], &candidate[span.end..]);
+        }
+    }
+    // At the end of the file, the line would belong to the last table.
+    let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
+    format!("{}{line_end}{text}", coordinators_line(servers))
 }
 
 fn unit_path(daemon: Daemon) -> String {
@@ -94,4 +162,22 @@ fn read_token(args: &InstallArgs, file: &Path) -> Result<Zeroizing<String>, Fail
     let token = Token::parse_for(TokenKind::Login, text.trim());
     token.map_err(|error| Failure::usage(chain(&error), hint))?;
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coordinators_are_set_outside_all_tables() {
+        for (before, after) in [
+            ("a = 1\r\n[t]\r\n", "LINE\r\na = 1\r\n[t]\r\n"),
+            ("a = 1\n#coordinators = []\n[t]", "a = 1\nLINE\n[t]"),
+            ("a = 1\ncoordinators = [\n] # none\n", "a = 1\nLINE # none\n"),
+            ("[t]\n#coordinators = []\n", "LINE\n[t]\n#coordinators = []\n"),
+        ] {
+            let expected = after.replace("LINE", "coordinators = [\"h:1\"]");
+            assert_eq!(with_coordinators(before, &["h:1".into()]), expected);
+        }
+    }
 }

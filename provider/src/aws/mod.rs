@@ -56,6 +56,17 @@ impl DriverSettings for Settings {
         Some("ec2")
     }
 
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(self.vms.names())
+    }
+
+    fn metadata_host(&self) -> Option<&str> {
+        match &self.credentials {
+            Credentials::InstanceRole(endpoint) => Some(endpoint.host()),
+            Credentials::Keys { .. } => None,
+        }
+    }
+
     fn polling(&self) -> reconcile::Settings {
         self.polling
     }

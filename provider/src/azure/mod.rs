@@ -66,6 +66,17 @@ impl DriverSettings for Settings {
         Some("azure")
     }
 
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(self.vms.names())
+    }
+
+    fn metadata_host(&self) -> Option<&str> {
+        match &self.credentials {
+            settings::Credentials::ManagedIdentity { metadata, .. } => Some(metadata.host()),
+            settings::Credentials::ServicePrincipal { .. } => None,
+        }
+    }
+
     fn polling(&self) -> reconcile::Settings {
         self.polling
     }

@@ -18,14 +18,14 @@ pub(super) struct Settings {
     pub(super) subscription: String,
     pub(super) resource_group: String,
     pub(super) location: String,
-    credentials: Credentials,
+    pub(super) credentials: Credentials,
     pub(super) boot_log_domains: Vec<String>,
     pub(super) polling: reconcile::Settings,
     pub(super) vms: PerPool<VmSettings>,
 }
 
 #[derive(Clone, Debug)]
-enum Credentials {
+pub(super) enum Credentials {
     ManagedIdentity { metadata: Endpoint<true>, client_id: Option<String> },
     ServicePrincipal { authority: Endpoint, tenant: String, client_id: String, secret: PathBuf },
 }

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use yard_autoscaler::reconcile;
 use yard_common::Bytes;
+use yard_common::spec::nearest;
 use yard_core::provision::{Capacity, ProviderError};
 use yard_runtime::config::Section;
 
@@ -49,6 +50,10 @@ impl<const METADATA: bool> Endpoint<METADATA> {
             url.query_pairs_mut().extend_pairs(query);
         }
         url
+    }
+
+    pub(crate) fn host(&self) -> &str {
+        self.0.host_str().unwrap_or_default().trim_matches(['[', ']'])
     }
 
     pub(crate) fn contains(&self, url: &Url) -> bool {
@@ -206,6 +211,10 @@ impl<T: Clone + Default> PerPool<T> {
         self.pools.get(pool).unwrap_or(&self.default)
     }
 
+    pub(crate) fn names(&self) -> Vec<&str> {
+        self.pools.keys().map(String::as_str).collect()
+    }
+
     /// Reports the tables that match none of the provider's pools.
     pub(crate) fn check(&self, pools: &[String], report: &mut Report) {
         for name in self.pools.keys().filter(|name| !pools.contains(name)) {
@@ -238,16 +247,13 @@ pub(crate) fn credentials<T>(
         // A template lists the settings of the first kind.
         return kinds[0].1(section).and(None);
     };
-    let found = kinds.iter().find(|(known, _)| *known == name);
-    if found.is_none() {
-        section.refuse(
-            "credentials",
-            &name,
-            "unknown kind of credentials",
-            &format!("write {what}"),
-        );
+    let meant = nearest(&name, kinds.iter().map(|(known, _)| *known));
+    if meant != Some(&name) {
+        let fix = format!("write {}", meant.map_or(what, |meant| format!("\"{meant}\"")));
+        section.refuse("credentials", &name, "unknown kind of credentials", &fix);
     }
-    found?.1(section)
+    // The settings of a misspelled kind are read too, or they would be reported as unknown.
+    kinds.iter().find(|(known, _)| Some(*known) == meant)?.1(section)
 }
 
 pub(crate) fn metadata_endpoint(section: &mut Section<'_>) -> Option<Endpoint<true>> {

@@ -70,6 +70,9 @@ impl DriverSettings for Command {
         let path = &self.program.path;
         let why = match rustix::fs::access(path, Access::EXEC_OK) {
             Ok(()) if path.is_file() => {
+                if let Some(problem) = program::script_problem(path) {
+                    return Err(invalid(format!("cannot run {}: {problem}", path.display())));
+                }
                 let mut driver = self.clone();
                 driver.program.directory.clone_from(&context.directory);
                 return Ok(Arc::new(driver));
@@ -83,6 +86,10 @@ impl DriverSettings for Command {
 
     fn runs_machines_here(&self) -> bool {
         false
+    }
+
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        None
     }
 
     fn polling(&self) -> reconcile::Settings {

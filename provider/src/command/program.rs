@@ -3,8 +3,9 @@
 use crate::error::{invalid, transient};
 use crate::text;
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::io;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -20,6 +21,8 @@ const STDERR_BYTES_MAX: usize = 16 * 1024;
 const QUOTE_BYTES_MAX: usize = 400;
 /// How long the pipes are read after the program has exited. Its children may keep them open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How much of a script's first line the kernel reads.
+const FIRST_LINE_BYTES_MAX: u64 = 256;
 
 /// A program with its arguments and working directory.
 #[derive(Clone, Debug)]
@@ -57,7 +60,8 @@ impl Program {
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = Running(command.spawn().map_err(|error| {
-            let message = format!("cannot run {shown}: {error}");
+            let why = script_problem(&self.path).unwrap_or_else(|| error.to_string());
+            let message = format!("cannot run {shown}: {why}");
             match error.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid(message),
                 _ => transient(message),
@@ -120,6 +124,27 @@ impl Output {
     fn stderr_text(&self) -> String {
         text::redact(&String::from_utf8_lossy(&self.stderr))
     }
+}
+
+/// Why the kernel cannot start a script, and the fix. Its own error would say that the script does
+/// not exist, or has an unknown format.
+pub(super) fn script_problem(path: &Path) -> Option<String> {
+    let mut start = Vec::new();
+    File::open(path).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start).ok()?;
+    if [b"\xef\xbb\xbf".as_slice(), b"\xff\xfe"].iter().any(|mark| start.starts_with(mark)) {
+        return Some("the file begins with a byte order mark; save it as UTF-8 without one".into());
+    }
+    let start = String::from_utf8_lossy(&start);
+    let line = start.strip_prefix("#!")?.split('\n').next()?;
+    if line.ends_with('\r') {
+        let fix = format!("sed -i 's/\\r$//' {}", path.display());
+        return Some(format!("the script has Windows (CRLF) line ends; convert them: {fix}"));
+    }
+    let interpreter = Path::new(line.split_whitespace().next()?);
+    (interpreter.is_absolute() && !interpreter.exists()).then(|| {
+        let name = interpreter.display();
+        format!("its interpreter {name} does not exist; install it, or correct the #! line")
+    })
 }
 
 async fn read_all(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {

@@ -68,3 +68,22 @@ async fn a_child_that_keeps_the_pipes_open_does_not_block_the_call() {
     let limit = std::time::Duration::from_secs(30);
     assert_eq!(tokio::time::timeout(limit, driver.reboot(&key())).await.unwrap(), Ok(()));
 }
+
+#[test]
+fn a_script_that_the_kernel_cannot_start_is_explained() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let problem = |text: &str| {
+        std::fs::write(file.path(), text).unwrap();
+        program::script_problem(file.path())
+    };
+    for (text, expected) in [
+        ("#!/bin/sh\r\ntrue\r\n", "CRLF"),
+        ("#!/usr/bin/env python3\r\n", "CRLF"),
+        ("\u{feff}#!/bin/sh\n", "byte order mark"),
+        ("#! /no/such/python -u\n", "interpreter /no/such/python does not exist"),
+    ] {
+        assert!(problem(text).is_some_and(|problem| problem.contains(expected)), "{text:?}");
+    }
+    assert_eq!(problem("#!/bin/sh\necho '\r'\r\n"), None);
+    assert_eq!(problem("\x7fELF"), None);
+}

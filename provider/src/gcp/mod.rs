@@ -47,6 +47,17 @@ impl DriverSettings for Settings {
         Some("gcp")
     }
 
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(self.vms.names())
+    }
+
+    fn metadata_host(&self) -> Option<&str> {
+        match &self.credentials {
+            credentials::Credentials::Attached(endpoint) => Some(endpoint.host()),
+            credentials::Credentials::KeyFile(_) => None,
+        }
+    }
+
     fn polling(&self) -> reconcile::Settings {
         self.polling
     }

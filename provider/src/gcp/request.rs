@@ -68,6 +68,9 @@ pub(super) fn body(
     if let Some(patch) = &settings.patch {
         patch.apply(&mut body, PROTECTED)?;
     }
+    // Google's guest agent puts the accounts that it creates into groups such as `docker`.
+    set_default_metadata(&mut body, "block-project-ssh-keys", !settings.project_ssh_keys);
+    set_default_metadata(&mut body, "enable-oslogin", settings.os_login);
     for disk in objects(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);
     }
@@ -77,4 +80,13 @@ pub(super) fn body(
         set_default(&mut body, "/scheduling", "onHostMaintenance", "TERMINATE");
     }
     Ok(body)
+}
+
+/// Sets a flag in the instance's metadata, unless the operator's patch has set it.
+fn set_default_metadata(body: &mut Value, key: &str, value: bool) {
+    if let Some(Value::Array(items)) = body.pointer_mut("/metadata/items")
+        && items.iter().all(|item| item["key"] != key)
+    {
+        items.push(json!({"key": key, "value": if value { "TRUE" } else { "FALSE" }}));
+    }
 }

@@ -24,6 +24,8 @@ pub(super) struct VmSettings {
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
     pub(super) gvnic: bool,
+    pub(super) project_ssh_keys: bool,
+    pub(super) os_login: bool,
     pub(super) patch: Option<Patch>,
 }
 
@@ -103,6 +105,10 @@ impl VmSettings {
         update(section, "placement_policy", &mut self.placement_policy, "a name or a path");
         section.about("Whether older machine series use gVNIC too, which is faster than VirtIO");
         self.gvnic = section.flag("gvnic", self.gvnic);
+        section.about("Whether the project's SSH keys get accounts on the VMs, with root access");
+        self.project_ssh_keys = section.flag("project_ssh_keys", self.project_ssh_keys);
+        section.about("Whether the VMs use OS Login, which an organization policy can require");
+        self.os_login = section.flag("os_login", self.os_login);
         section.about("Changes to the request that creates a VM");
         update(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }

@@ -311,6 +311,9 @@ pub struct ProviderInstallArgs {
     /// Driver of a new configuration file: azure, aws, gcp, qemu, command or local
     #[arg(long, value_name = "NAME")]
     pub driver: Option<String>,
+    /// Let only root and the provider reach this VM's metadata service, and so its cloud identity
+    #[arg(long)]
+    pub restrict_metadata: bool,
     #[command(flatten)]
     pub service: ServiceInstallArgs,
 }
@@ -318,7 +321,7 @@ pub struct ProviderInstallArgs {
 /// The installation of any service.
 #[derive(Debug, Args)]
 pub struct ServiceInstallArgs {
-    /// Coordinator addresses for a new configuration file, separated by commas
+    /// Coordinator addresses for a configuration file that has none, separated by commas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub server: Vec<String>,
     /// File with a token from `yard service add` or `yard service token`, for the next start
@@ -397,9 +400,12 @@ pub struct ProviderTestArgs {
     /// Use a spot VM
     #[arg(long)]
     pub spot: bool,
-    /// Pool whose settings in the configuration apply
-    #[arg(long, default_value = "yard-test")]
-    pub pool: String,
+    /// Pool whose table in the configuration applies [default: the driver's own settings]
+    #[arg(long)]
+    pub pool: Option<String>,
+    /// Do not wait for the VM to boot, for a driver without cloud-init or a console
+    #[arg(long)]
+    pub no_boot_check: bool,
     /// Time limit of each step
     #[arg(long, value_name = "DURATION", default_value = "10m")]
     pub timeout: yard_common::spec::time::DurationMs,

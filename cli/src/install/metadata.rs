@@ -1,0 +1,119 @@
+//! `yard provider install --restrict-metadata`: a firewall rule that lets only root and the
+//! provider reach the metadata service, which gives the VM's cloud identity to any process.
+//!
+//! The rule has a unit of its own, because the identity exists even while the provider is stopped.
+
+use super::plan::Step;
+use super::{UNITS, WANTED, systemd};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use yard_cli::args::InstallArgs;
+use yard_cli::failure::{Failure, exit};
+use yard_cli::output::say;
+
+pub(super) const WARNING: &str = "warning: every account on this host can use the provider's cloud \
+    identity to create and delete VMs; to prevent that, add --restrict-metadata";
+pub(super) const KEPT: &str = "yard-metadata.service is kept, because this VM still has its cloud \
+    identity; to remove it, see \"Protect the provider's identity\" in the manual";
+
+const UNIT: &str = "yard-metadata.service";
+const RULES: &str = "/etc/yard/metadata.nft";
+const NFT: &str = "/usr/sbin/nft";
+/// The address in all three clouds, and the IPv6 addresses on AWS and Google Cloud.
+const ADDRESSES: [&str; 3] = ["169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
+
+/// Whether an earlier installation has added the rule.
+pub(super) fn is_installed(root: &Path) -> bool {
+    root.join(UNITS.trim_start_matches('/')).join(UNIT).exists()
+}
+
+/// The steps that install the rule. `host` is that of the configured metadata endpoint.
+pub(super) fn steps(
+    args: &InstallArgs,
+    host: Option<&str>,
+    user: &str,
+) -> Result<Vec<Step>, Failure> {
+    if is_live(args) && !Path::new(NFT).exists() {
+        let message = format!("cannot restrict the metadata service: {NFT} does not exist");
+        return Err(Failure::new(exit::REFUSED, message, "install the package nftables"));
+    }
+    let unit = Path::new(UNITS).join(UNIT);
+    Ok(vec![
+        Step::File { path: RULES.into(), text: rules(host, user), keeps: false },
+        Step::File { path: unit.clone(), text: unit_text(), keeps: false },
+        Step::Link { path: Path::new(UNITS).join(WANTED).join(UNIT), to: unit },
+    ])
+}
+
+/// Loads the rule, if the installation is for this machine.
+pub(super) fn activate(args: &InstallArgs) -> Result<(), Failure> {
+    if is_live(args) {
+        systemd::ask(&["reload-or-restart", UNIT])?;
+        say("only root and the provider can now reach the metadata service");
+    }
+    Ok(())
+}
+
+fn is_live(args: &InstallArgs) -> bool {
+    args.root == Path::new("/") && !args.dry_run
+}
+
+fn rules(host: Option<&str>, user: &str) -> String {
+    // A host name stands for one of the usual addresses, and loopback for a mock or a proxy.
+    let addresses = ADDRESSES.into_iter().chain(host).filter_map(|text| text.parse().ok());
+    let addresses: BTreeSet<IpAddr> =
+        addresses.filter(|address: &IpAddr| !address.is_loopback()).collect();
+    let refusal = |address: &IpAddr| {
+        let family = if address.is_ipv4() { "ip" } else { "ip6" };
+        format!("        {family} daddr {address} tcp dport != 53 reject with tcp reset\n")
+    };
+    let refusals: String = addresses.iter().map(refusal).collect();
+    format!(
+        "\
+# Written by yard, and overwritten by the next install.
+table inet yard_metadata
+delete table inet yard_metadata
+table inet yard_metadata {{
+    # Google Cloud serves DNS and NTP at the same address.
+    chain refuse {{
+{refusals}    }}
+    chain output {{
+        type filter hook output priority 0;
+        meta skuid != {{ 0, \"{user}\" }} jump refuse
+    }}
+    # Containers with their own network.
+    chain forward {{
+        type filter hook forward priority 0;
+        jump refuse
+    }}
+}}
+"
+    )
+}
+
+fn unit_text() -> String {
+    format!(
+        "\
+# Written by yard, and overwritten by the next install.
+[Unit]
+Description=Trainyard: only root and the provider may reach the cloud's metadata service
+DefaultDependencies=no
+Wants=network-pre.target
+Before=network-pre.target
+# nftables.service removes all rules when it starts or reloads.
+After=local-fs.target nftables.service
+PartOf=nftables.service
+ReloadPropagatedFrom=nftables.service
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart={NFT} -f {RULES}
+ExecReload={NFT} -f {RULES}
+
+[Install]
+WantedBy=multi-user.target
+"
+    )
+}
