@@ -157,6 +157,7 @@ need_uv() {
 need_browser() {
   command -v chromium >/dev/null || need_packages "the portal's tests" chromium
   command -v npm >/dev/null || need_packages "the portal's tests" npm
+  command -v openssl >/dev/null || need_packages "the portal's tests" openssl
   [ -d target/browser/node_modules/axe-core ] && return
   need_uv
   target/uv/bin/uv venv --quiet --allow-existing --python /usr/bin/python3 target/browser

@@ -291,8 +291,10 @@ calls! {
         change session_token = create_session_token(CreateSessionTokenRequest) -> SessionToken;
         /// Signs in a user of the identity provider. Only the portal may call it.
         change sign_in = sign_in(SignInRequest) -> SessionToken;
-        /// Allows or forbids single sign-on for a user.
+        /// Unlinks a user from the identity provider, or sets where their roles come from.
         change set_sso = set_sso(SetSsoRequest) -> Changed;
+        /// Links a user to an account of the identity provider.
+        change link_sso = link_sso(LinkSsoRequest) -> LinkSsoResponse;
         /// A token with which a user logs in.
         change login_token =
             create_login_token(CreateLoginTokenRequest) -> CreateLoginTokenResponse;

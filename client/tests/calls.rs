@@ -125,6 +125,7 @@ impl UserService for Fake {
         create_session_token(CreateSessionTokenRequest) -> SessionToken;
         sign_in(SignInRequest) -> SessionToken;
         set_sso(SetSsoRequest) -> Changed;
+        link_sso(LinkSsoRequest) -> LinkSsoResponse;
         list(ListUsersRequest) -> ListUsersResponse;
         get(GetUserRequest) -> GetUserResponse;
         set(SetUserRequest) -> Changed;

@@ -4,7 +4,7 @@ use crate::command::Grant;
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
-use yard_common::id::{JobId, LogIndex, PrincipalId};
+use yard_common::id::{JobId, LogIndex, PrincipalId, TokenId};
 use yard_common::spec::policy::{Notify, NotifyOn};
 
 /// A command of the portal service, or about it.
@@ -13,7 +13,7 @@ pub enum PortalCommand {
     /// Finds, links or creates the user whom the identity provider has authenticated.
     #[n(0)]
     SignIn(#[n(0)] SignIn),
-    /// Lets a user sign in through the identity provider; none: unlinks the user.
+    /// Sets where the roles of a user with single sign-on come from; none: unlinks the user.
     #[n(1)]
     SetSso(#[n(0)] PrincipalId, #[n(1)] Option<RoleSource>),
     /// Replaces the webhooks that jobs can name.
@@ -22,6 +22,9 @@ pub enum PortalCommand {
     /// Removes a notification from the outbox, with the reason if it was not delivered.
     #[n(3)]
     Acknowledge(#[n(0)] NotificationId, #[n(1)] Option<String>),
+    /// Links a user to an issuer and subject, in place of any earlier link.
+    #[n(4)]
+    LinkSubject(#[n(0)] PrincipalId, #[n(1)] String, #[n(2)] RoleSource),
 }
 
 /// A user as the identity provider describes them.
@@ -30,7 +33,7 @@ pub struct SignIn {
     /// The issuer and the subject. Unlike a name, it never passes to another person.
     #[n(0)]
     pub subject: String,
-    /// The user name. It matters only at the first sign-in.
+    /// The name of a new user. From feature level 18, it never selects an existing one.
     #[n(1)]
     pub name: String,
     /// The Unix account, for a user who has none.
@@ -39,12 +42,41 @@ pub struct SignIn {
     /// The roles of the user's groups.
     #[n(3)]
     pub grants: Vec<Grant>,
+    /// Links the subject to the user for whom an admin created this token.
+    #[n(4)]
+    pub link: Option<LinkToken>,
+}
+
+/// The token of a single-use link from `yard user sso`.
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+pub struct LinkToken {
+    /// Its public part.
+    #[n(0)]
+    pub id: TokenId,
+    /// SHA-256 of the secret that was presented.
+    #[n(1)]
+    pub secret_sha256: [u8; 32],
+}
+
+impl std::fmt::Debug for LinkToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "LinkToken({})", self.id)
+    }
+}
+
+/// Splits [`SignIn::subject`] into the issuer and the subject. The issuer loses any final slash,
+/// which some providers send and people omit.
+#[must_use]
+pub fn split_subject(text: &str) -> (&str, &str) {
+    let (issuer, subject) = text.split_once(' ').unwrap_or(("", text));
+    (issuer.trim_end_matches('/'), subject)
 }
 
 /// A user's link to the identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Sso {
-    /// None: the first sign-in under the user's name sets it.
+    /// The issuer and the subject. None: a version before 0.11.0 left the user to be claimed by
+    /// name, and the user cannot sign in until an admin links them.
     #[n(0)]
     pub subject: Option<Box<str>>,
     /// Where the user's roles come from.

@@ -2,11 +2,11 @@
 
 use crate::error::{Result, WebError};
 use crate::oidc::Oidc;
-use crate::sessions::{Session, Sessions, lock, sha256};
+use crate::sessions::{Secret, Session, Sessions, lock, sha256};
 use crate::site::{self, Site};
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
@@ -23,13 +23,14 @@ pub(crate) const VERSION_HEADER: &str = "yard-version";
 pub(crate) struct App {
     pub(crate) site: Site,
     pub(crate) mode: Mode,
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) explain_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 pub(crate) enum Mode {
-    /// `yard ui`: anyone who has the token acts as its user.
-    Local { token: String, session: Arc<Session> },
+    /// `yard ui`: anyone who has the token acts as its user. Its cookie is sent to `home`, and
+    /// accepted only there.
+    Local { token: String, session: Arc<Session>, home: Site },
     /// `yard portal`.
     Shared(Box<Shared>),
 }
@@ -43,14 +44,28 @@ pub(crate) struct Shared {
 
 impl App {
     pub(crate) fn new(site: Site, mode: Mode) -> Arc<App> {
-        Arc::new(App { site, mode, sessions: Sessions::default(), explain_turn: Arc::default() })
+        Arc::new(App { site, mode, sessions: Arc::default(), explain_turn: Arc::default() })
+    }
+
+    /// Where signed-in browsers are served. Its path may be a secret.
+    pub(crate) fn home(&self) -> &Site {
+        match &self.mode {
+            Mode::Local { home, .. } => home,
+            Mode::Shared(_) => &self.site,
+        }
+    }
+
+    /// The session cookie of a request, if this site accepts one.
+    pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<Secret<'a>> {
+        let is_home = self.site.base() == self.home().base();
+        self.site.cookie(headers, SESSION_COOKIE).filter(|_| is_home).map(Secret::Cookie)
     }
 
     /// The session of a bearer token. The coordinators have not accepted it yet.
     pub(crate) fn session_of(&self, secret: &str) -> Result<Arc<Session>> {
         let invalid = |fix| WebError::unauthenticated("the token is not valid", fix);
         match &self.mode {
-            Mode::Local { token, session } if sha256(token) == sha256(secret) => {
+            Mode::Local { token, session, .. } if sha256(token) == sha256(secret) => {
                 Ok(Arc::clone(session))
             }
             Mode::Local { .. } => Err(invalid("use the one that `yard ui` printed")),
@@ -126,12 +141,13 @@ impl FromRequestParts<Arc<App>> for Viewer {
     type Rejection = WebError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
-        let bearer = site::bearer(&parts.headers);
-        let secret = bearer.or(app.site.cookie(&parts.headers, SESSION_COOKIE)).unwrap_or_default();
-        let (session, is_new) = match (app.sessions.get(secret), bearer) {
+        let signed_out = || WebError::unauthenticated("you are not signed in", "");
+        let bearer = site::bearer(&parts.headers).map(Secret::Bearer);
+        let secret = bearer.or(app.session_cookie(&parts.headers)).ok_or_else(signed_out)?;
+        let (session, is_new) = match (app.sessions.get(secret), secret) {
             (Some(session), _) => (session, false),
-            (None, Some(token)) => (app.session_of(token)?, true),
-            (None, None) => return Err(WebError::unauthenticated("you are not signed in", "")),
+            (None, Secret::Bearer(token)) => (app.session_of(token)?, true),
+            (None, Secret::Cookie(_)) => return Err(signed_out()),
         };
         let user = authenticate(&session).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {

@@ -1,11 +1,14 @@
 //! The configuration file of `yard portal`.
 
+use crate::server::{ADDRESS_CONNECTIONS_MAX, Limits, PROXY_CONNECTIONS_MAX};
 use crate::site::{PublicUrl, secure_url};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use yard_common::limits::{MEMBERS_MAX, SESSION_LIFE_MS, WEBHOOKS_MAX};
 use yard_common::spec::time::DurationMs;
+use yard_proto::internal::ConfiguredWorkspace;
 use yard_proto::v1::{Grant, Role};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::files;
@@ -29,6 +32,7 @@ pub struct Config {
     pub token_file: Option<PathBuf>,
     pub(crate) listen: SocketAddr,
     pub(crate) hosts: Vec<String>,
+    pub(crate) limits: Limits,
     pub(crate) tls: bool,
     pub(crate) certificate: Option<[PathBuf; 2]>,
     pub(crate) session_ms: u64,
@@ -45,6 +49,7 @@ pub(crate) struct OidcConfig {
     pub(crate) name_claim: String,
     pub(crate) groups_claim: String,
     pub(crate) unix_claim: Option<String>,
+    pub(crate) require_verified_email: bool,
     pub(crate) login_ms: u64,
     pub(crate) groups: Vec<Group>,
 }
@@ -81,6 +86,23 @@ impl Config {
         config::settings(Config::build)
     }
 
+    /// The workspaces that groups and webhooks name, each with one setting that does.
+    pub(crate) fn workspaces(&self) -> Vec<ConfiguredWorkspace> {
+        let mut settings = BTreeMap::new();
+        for webhook in &self.webhooks {
+            for name in &webhook.workspaces {
+                settings.insert(name.clone(), format!("webhooks.{}.workspaces", webhook.name));
+            }
+        }
+        for group in self.oidc.iter().flat_map(|oidc| &oidc.groups) {
+            for grant in group.grants.iter().filter(|grant| !grant.workspace.is_empty()) {
+                settings
+                    .insert(grant.workspace.clone(), format!("oidc.groups.{}.roles", group.name));
+            }
+        }
+        settings.into_iter().map(|(name, setting)| ConfiguredWorkspace { name, setting }).collect()
+    }
+
     pub(crate) fn build(root: &mut Section<'_>) -> Option<Config> {
         let url: Option<PublicUrl> =
             root.about("The address that users open").required("url", "a URL");
@@ -107,16 +129,11 @@ impl Config {
                 "write https://, or set tls = false",
             );
         }
-        root.about("Certificate chain in PEM format; by default a self-signed certificate");
-        let chain: Option<PathBuf> = root.optional("cert_file", "a path");
-        let key: Option<PathBuf> =
-            root.about("Private key of cert_file").optional("key_file", "a path");
-        if chain.is_some() != key.is_some() {
-            root.refuse("key_file", "", "cert_file and key_file belong together", "set both");
-        }
+        let certificate = certificate(root);
         let hosts = root
             .about("Host names to accept in addition to that of url")
             .list("hosts", LIST_MAX, "names");
+        let limits = limits(root, tls);
         let session_ms =
             lifetime(root.about("How long a browser stays signed in"), "session_life", "12h");
         let directory = root
@@ -136,7 +153,6 @@ impl Config {
         let token_file = root.optional("token_file", "a path");
         let oidc = root.section("oidc", oidc);
         let webhooks = root.named("webhooks", WEBHOOKS_MAX, webhook);
-        let certificate = chain.zip(key).map(Into::into);
         Some(Config {
             url: url?,
             directory,
@@ -144,6 +160,7 @@ impl Config {
             token_file,
             listen,
             hosts,
+            limits,
             tls,
             certificate,
             session_ms,
@@ -151,6 +168,28 @@ impl Config {
             webhooks,
         })
     }
+}
+
+fn certificate(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
+    root.about("Certificate chain in PEM format; by default a self-signed certificate");
+    let chain: Option<PathBuf> = root.optional("cert_file", "a path");
+    let key: Option<PathBuf> =
+        root.about("Private key of cert_file").optional("key_file", "a path");
+    if chain.is_some() != key.is_some() {
+        root.refuse("key_file", "", "cert_file and key_file belong together", "set both");
+    }
+    chain.zip(key).map(Into::into)
+}
+
+fn limits(root: &mut Section<'_>, tls: bool) -> Limits {
+    root.about("Most connections from one IPv4 address or IPv6 /64");
+    let range = 1..=PROXY_CONNECTIONS_MAX as u64;
+    let per_address = root.number("connections_per_address", ADDRESS_CONNECTIONS_MAX as u64, range);
+    root.about("Reverse proxies, which get a higher limit; with tls = false, by default this host");
+    let default = if tls { Vec::new() } else { Limits::behind_local_proxy().proxies };
+    let proxies: Vec<IpAddr> = root.list_or("proxies", default, LIST_MAX, "IP addresses");
+    let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
+    Limits { per_address: per_address as usize, proxies }
 }
 
 fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
@@ -174,6 +213,8 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
     );
     section.about("Claim with the Unix account; users must not be able to edit it");
     let unix_claim = section.optional("unix_claim", "a claim");
+    section.about("false: accept the claim email from a provider that sends no email_verified");
+    let require_verified_email = section.flag("require_verified_email", true);
     let login_ms = lifetime(section.about("How long `yard login` lasts"), "login_life", "7d");
     let groups = section.named("groups", LIST_MAX, |name, group| {
         let roles = group.list::<GroupRole>("roles", LIST_MAX, "\"WORKSPACE:ROLE\"");
@@ -194,6 +235,7 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
         name_claim,
         groups_claim,
         unix_claim,
+        require_verified_email,
         login_ms,
         groups,
     })

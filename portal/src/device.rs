@@ -33,6 +33,9 @@ pub struct Approval {
     pub token: String,
     /// Where to redeem it.
     pub coordinators: Vec<String>,
+    /// The parts of the sign-in that had no effect.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! All addresses, and the checks and headers of every request.
 
-use crate::app::{App, Mode, SESSION_COOKIE, VERSION_HEADER};
+use crate::app::{App, Mode, VERSION_HEADER};
 use crate::error::{Result, WebError};
 use crate::html::layout;
 use crate::{api, assets, pages, sign_in, site};
@@ -89,8 +89,7 @@ async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Resu
         ));
     }
     let changes_sign_in = address.starts_with("login") || address.starts_with("logout");
-    let uses_cookie =
-        site::bearer(headers).is_none() && app.site.cookie(headers, SESSION_COOKIE).is_some();
+    let uses_cookie = site::bearer(headers).is_none() && app.session_cookie(headers).is_some();
     if !request.method().is_safe()
         && (changes_sign_in || uses_cookie)
         && !app.site.is_same_origin(headers, host)
@@ -99,7 +98,7 @@ async fn run(app: &App, address: &str, mut request: Request, next: Next) -> Resu
         return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
     }
     if let (Mode::Local { .. }, Some(token)) = (&app.mode, address.strip_prefix("?token=")) {
-        return sign_in::with_token(app, token, "").await;
+        return sign_in::with_token(app, token, "", Vec::new()).await;
     }
     *request.uri_mut() =
         format!("/{address}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;

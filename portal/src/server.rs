@@ -1,55 +1,169 @@
-//! Accepts connections, with limits on their number and on the time until their first request.
+//! Accepts connections, with limits on their number, in all and per address, and on idle time.
 
+use crate::sessions::lock;
 use crate::tls::Tls;
 use axum::Router;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::middleware::map_request;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use futures_util::StreamExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const CONNECTIONS_MAX: usize = 4_096;
+/// The default number of connections from one address. Further ones are closed.
+pub(crate) const ADDRESS_CONNECTIONS_MAX: usize = 256;
+/// The same for a reverse proxy, which carries the requests of many clients.
+pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
+const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
 const STREAMS_MAX: u32 = 64;
-/// The time limit of a handshake, and of the header of a request.
+/// The time limit of a handshake, of the header of a request, and of an idle connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// How often refused connections are logged.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How many connections each client may have.
+#[derive(Clone, Debug)]
+pub(crate) struct Limits {
+    pub(crate) per_address: usize,
+    pub(crate) proxies: Vec<IpAddr>,
+}
+
+impl Limits {
+    /// For a listener on loopback, where all clients have the address of a tunnel or a proxy.
+    pub(crate) fn behind_local_proxy() -> Limits {
+        let proxies = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        Limits { per_address: ADDRESS_CONNECTIONS_MAX, proxies }
+    }
+
+    /// The client that an address belongs to, and its limit. One host can use a whole IPv6 /64.
+    fn of(&self, address: IpAddr) -> (IpAddr, usize) {
+        match address.to_canonical() {
+            proxy if self.proxies.contains(&proxy) => (proxy, PROXY_CONNECTIONS_MAX),
+            IpAddr::V6(address) => {
+                (Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(), self.per_address)
+            }
+            address => (address, self.per_address),
+        }
+    }
+}
 
 pub(crate) async fn serve(
     listener: TcpListener,
     mut tls: Option<Tls>,
+    limits: Limits,
     router: Router,
 ) -> Infallible {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let counts = Counts::default();
+    let mut warned = None::<Instant>;
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await;
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 sleep(Duration::from_millis(250)).await;
                 continue;
             }
         };
+        let (client, limit) = limits.of(peer.ip());
+        let Some(slot) = Slot::take(&counts, client, limit) else {
+            if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                warned = Some(Instant::now());
+                let fix = "list a reverse proxy in `proxies`, or raise connections_per_address";
+                tracing::warn!(address = %peer.ip(), limit, fix, "too many connections");
+            }
+            continue;
+        };
         // A connection without the option is only slower.
         let _ = stream.set_nodelay(true);
-        let (acceptor, router) = (tls.as_mut().map(Tls::acceptor), router.clone());
+        let acceptor = tls.as_mut().map(Tls::acceptor);
+        let router = router.clone();
         tokio::spawn(async move {
-            let _permit = permit;
-            let Some(acceptor) = acceptor else { return answer(stream, router).await };
+            let _held = (permit, slot);
+            let Some(acceptor) = acceptor else { return answer(stream, router, TIMEOUT).await };
             if let Ok(Ok(stream)) = timeout(TIMEOUT, acceptor.accept(stream)).await {
-                answer(stream, router).await;
+                answer(stream, router, TIMEOUT).await;
             }
         });
     }
 }
 
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, router: Router) {
+/// The number of open connections of each client that has any.
+type Counts = Arc<Mutex<HashMap<IpAddr, usize>>>;
+
+/// One of a client's connections, until it is dropped.
+struct Slot {
+    counts: Counts,
+    client: IpAddr,
+}
+
+impl Slot {
+    fn take(counts: &Counts, client: IpAddr, limit: usize) -> Option<Slot> {
+        let mut all = lock(counts);
+        let count = all.entry(client).or_default();
+        (*count < limit).then(|| {
+            *count += 1;
+            Slot { counts: Arc::clone(counts), client }
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut all = lock(&self.counts);
+        if let Some(others) = all.remove(&self.client).map(|count| count - 1).filter(|n| *n > 0) {
+            all.insert(self.client, others);
+        }
+    }
+}
+
+/// Counts a request of a connection as in progress, until it is dropped.
+struct InProgress(watch::Sender<usize>);
+
+impl InProgress {
+    fn begin(requests: &watch::Sender<usize>) -> InProgress {
+        requests.send_modify(|count| *count += 1);
+        InProgress(requests.clone())
+    }
+
+    /// Keeps a streamed response in progress, such as a followed log that is quiet for hours.
+    /// Only signed-in users get those, so others cannot hold a connection by not reading.
+    fn until_sent(self, response: Response) -> Response {
+        if response.body().size_hint().exact().is_some() {
+            return response;
+        }
+        response.map(|body| {
+            Body::from_stream(body.into_data_stream().inspect(move |_| {
+                let _held = &self;
+            }))
+        })
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+async fn answer(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    router: Router,
+    idle_max: Duration,
+) {
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
     builder
@@ -57,15 +171,87 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, ro
         .timer(TokioTimer::new())
         .keep_alive_interval(TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX);
-    // Those timers start only once the client has chosen a protocol.
-    let used = Arc::new(Notify::new());
-    let signal = Arc::clone(&used);
-    let router = router.layer(map_request(move |request: Request| {
-        signal.notify_one();
-        std::future::ready(request)
+    let (requests, mut watched) = watch::channel(0);
+    let router = router.layer(from_fn(move |request: Request, next: Next| {
+        let progress = InProgress::begin(&requests);
+        async move { progress.until_sent(next.run(request).await) }
     }));
+    let service = TowerToHyperService::new(router);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
-        _ = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)) => {}
-        Err(_) = timeout(TIMEOUT, used.notified()) => {}
+        _ = &mut connection => return,
+        () = idle(&mut watched, idle_max) => {}
+    }
+    // A slow client may still be reading, or may just have sent a request.
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        _ = connection => {}
+        () = idle(&mut watched, idle_max) => {}
+    }
+}
+
+/// Waits until no request has been in progress for this long.
+async fn idle(requests: &mut watch::Receiver<usize>, duration: Duration) {
+    while requests.wait_for(|count| *count == 0).await.is_ok() {
+        if timeout(duration, requests.changed()).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::routing::get;
+    use futures_util::stream;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    const IDLE_MAX: Duration = Duration::from_millis(200);
+
+    /// All that a client receives after an HTTP/2 `GET /`, until the server closes the connection.
+    async fn received(router: Router) -> String {
+        let (mut client, server) = tokio::io::duplex(1 << 16);
+        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        let headers = [0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x86, 0x84, 1, 1, b'a'];
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
+        client.write_all(&[preface, &settings, &headers].concat()).await.unwrap();
+        tokio::spawn(answer(server, router, IDLE_MAX));
+        let mut bytes = Vec::new();
+        timeout(TIMEOUT / 2, client.read_to_end(&mut bytes)).await.unwrap().unwrap();
+        String::from_utf8_lossy(&bytes).into()
+    }
+
+    #[tokio::test]
+    async fn an_idle_connection_is_closed_but_a_quiet_stream_is_not() {
+        assert!(received(Router::new().route("/", get("healthy"))).await.contains("healthy"));
+        let late = async || {
+            sleep(3 * IDLE_MAX).await;
+            Ok::<_, Infallible>("late line")
+        };
+        let follow = move || std::future::ready(Body::from_stream(stream::once(late())));
+        assert!(received(Router::new().route("/", get(follow))).await.contains("late line"));
+    }
+
+    #[test]
+    fn each_client_has_its_own_limit_and_a_proxy_a_higher_one() {
+        let limits = Limits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
+        let counts = Counts::default();
+        let take = |address: &str| {
+            let (client, limit) = limits.of(address.parse().unwrap());
+            Slot::take(&counts, client, limit)
+        };
+        for [first, second, third] in [
+            ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.1"],
+            ["2001:db8::1", "2001:db8::2", "2001:db8::3"],
+        ] {
+            let held = [take(first).unwrap(), take(second).unwrap()];
+            assert!(take(third).is_none() && take("192.0.2.2").is_some());
+            drop(held);
+            assert!(take(third).is_some());
+        }
+        let proxied: Vec<Slot> = std::iter::from_fn(|| take("::ffff:192.0.2.9")).collect();
+        assert_eq!(proxied.len(), PROXY_CONNECTIONS_MAX);
+        drop(proxied);
+        assert!(lock(&counts).is_empty());
     }
 }

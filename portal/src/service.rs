@@ -20,7 +20,11 @@ use yard_service::{Options, Service};
 /// # Errors
 /// If a configured file or the port cannot be used, or the cluster refuses the service.
 pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
-    let Config { url, listen, hosts, directory, coordinators, token_file, session_ms, .. } = config;
+    let workspaces = config.workspaces();
+    let issuer = config.oidc.as_ref().map(|oidc| oidc.issuer.clone()).unwrap_or_default();
+    let Config {
+        url, listen, hosts, limits, directory, coordinators, token_file, session_ms, ..
+    } = config;
     let options = Options { directory, coordinators, token_file };
     let service = Service::open(options.clone())?;
     let tls = config.tls.then(|| match config.certificate {
@@ -38,7 +42,8 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     tracing::info!(%url, %listen, "portal listening");
 
     let host = rustix::system::uname().nodename().to_string_lossy().into();
-    let hello = PortalHello { host, version: version.into(), url: url.to_string() };
+    let hello =
+        PortalHello { host, version: version.into(), url: url.to_string(), issuer, workspaces };
     let message = "the portal has not joined its cluster yet";
     let starting = move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
     let shared =
@@ -47,7 +52,7 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let (active, work) = watch::channel(None);
     tokio::select! {
         result = service.run(hello.encode_to_vec().into(), &active) => result,
-        never = server::serve(listener, tls, routes::router(app)) => match never {},
+        never = server::serve(listener, tls, limits, routes::router(app)) => match never {},
         never = notifier.run(work) => match never {},
     }
 }

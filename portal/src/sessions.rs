@@ -34,6 +34,23 @@ impl Session {
     }
 }
 
+/// The secret of a request. A cookie is never accepted as a bearer token, nor the reverse: only a
+/// request with a cookie has its origin checked.
+#[derive(Clone, Copy)]
+pub(crate) enum Secret<'a> {
+    Cookie(&'a str),
+    Bearer(&'a str),
+}
+
+impl Secret<'_> {
+    fn hash(self) -> Hash {
+        match self {
+            Secret::Cookie(text) => sha256(format!("cookie.{text}")),
+            Secret::Bearer(text) => sha256(format!("bearer.{text}")),
+        }
+    }
+}
+
 /// Sessions by the hash of their secret, so that the time of a lookup reveals nothing.
 #[derive(Default)]
 pub(crate) struct Sessions(Mutex<HashMap<Hash, Entry>>);
@@ -44,15 +61,15 @@ struct Entry {
 }
 
 impl Sessions {
-    pub(crate) fn get(&self, secret: &str) -> Option<Arc<Session>> {
+    pub(crate) fn get(&self, secret: Secret<'_>) -> Option<Arc<Session>> {
         let mut all = lock(&self.0);
-        let entry = all.get_mut(&sha256(secret))?;
+        let entry = all.get_mut(&secret.hash())?;
         entry.used = Instant::now();
         Some(Arc::clone(&entry.session))
     }
 
     /// Adds a session. At a limit, it replaces the least recently used one.
-    pub(crate) fn insert(&self, secret: &str, session: Arc<Session>) {
+    pub(crate) fn insert(&self, secret: Secret<'_>, session: Arc<Session>) {
         let (mut all, now_wall_ms) = (lock(&self.0), yard_sdk::now_wall_ms());
         all.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
         let is_own = |entry: &Entry| entry.session.user == session.user;
@@ -63,11 +80,11 @@ impl Sessions {
         {
             all.remove(&oldest);
         }
-        all.insert(sha256(secret), Entry { session, used: Instant::now() });
+        all.insert(secret.hash(), Entry { session, used: Instant::now() });
     }
 
-    pub(crate) fn remove(&self, secret: &str) {
-        lock(&self.0).remove(&sha256(secret));
+    pub(crate) fn remove(&self, secret: Secret<'_>) {
+        lock(&self.0).remove(&secret.hash());
     }
 }
 

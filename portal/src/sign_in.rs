@@ -6,8 +6,8 @@ use crate::device::{Approval, Poll};
 use crate::error::{Result, WebError};
 use crate::html::{self, layout};
 use crate::input::{self, Query, with_query};
-use crate::oidc::{Flow, Grant, Oidc, refused};
-use crate::sessions::{new_secret, sha256};
+use crate::oidc::{Flow, Grant, Oidc, UNVERIFIED, refused};
+use crate::sessions::{Secret, lock, new_secret, sha256};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::header::SET_COOKIE;
@@ -19,10 +19,11 @@ use data_encoding::BASE64URL_NOPAD;
 use maud::html;
 use serde::Deserialize;
 use std::sync::Arc;
-use yard_client::{Client, ClientError};
+use yard_client::{Client, ClientError, INVALID_ARGUMENT};
 use yard_common::limits::SESSION_LIFE_MS;
 use yard_present::output::Tone;
 use yard_proto::v1;
+use yard_runtime::identity::{Token, TokenError, TokenKind};
 
 const FLOW_COOKIE: &str = "sign-in";
 const FLOW_LIFE_MS: u64 = 900_000;
@@ -78,10 +79,38 @@ async fn show(State(app): State<Arc<App>>, Query(fields): Query<Fields>) -> Resp
 
 async fn submit(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
     let Fields { token, next, .. } = input::form(&body)?;
-    with_token(&app, token.trim().rsplit(['#', '=']).next().unwrap_or_default(), &next).await
+    let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
+    match Token::parse_for(TokenKind::Sso, token) {
+        Ok(_) => confirm_link(&app, token).await,
+        Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
+            Err(WebError::unauthenticated(error.to_string(), ""))
+        }
+        Err(_) => with_token(&app, token, &next, Vec::new()).await,
+    }
 }
 
-pub(crate) async fn with_token(app: &App, token: &str, next: &str) -> Result<Response> {
+/// Starts a sign-in that redeems a link from `yard user sso`. It takes a second click, because the
+/// content security policy lets no form lead to the identity provider.
+async fn confirm_link(app: &App, token: &str) -> Result<Response> {
+    let (cookie, url) = begin_flow(app, "", token).await?;
+    let body = html! {
+        p {
+            "The account with which you sign in next is linked to the Trainyard user for whom this "
+            "link was created. Continue only if your administrator sent it to you."
+        }
+        a.button.primary href=(url) { "Sign in with single sign-on" }
+    };
+    let page = layout::bare_page(&app.site, "Link your account", body);
+    Ok(([(SET_COOKIE, cookie)], page).into_response())
+}
+
+/// Signs a browser in. Its first page shows the warnings.
+pub(crate) async fn with_token(
+    app: &App,
+    token: &str,
+    next: &str,
+    warnings: Vec<String>,
+) -> Result<Response> {
     let (session, life_ms) = match &app.mode {
         Mode::Local { .. } => (app.session_of(token)?, *SESSION_LIFE_MS.end()),
         Mode::Shared(shared) => {
@@ -99,26 +128,32 @@ pub(crate) async fn with_token(app: &App, token: &str, next: &str) -> Result<Res
             (session, shared.session_ms)
         }
     };
+    lock(&session.flash).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
-    app.sessions.insert(&secret, session);
-    Ok((
-        [(SET_COOKIE, app.site.set_cookie(SESSION_COOKIE, &secret, life_ms))],
-        app.site.redirect(next),
-    )
-        .into_response())
+    app.sessions.insert(Secret::Cookie(&secret), session);
+    let cookie = app.home().set_cookie(SESSION_COOKIE, &secret, life_ms);
+    Ok(([(SET_COOKIE, cookie)], app.home().redirect(next)).into_response())
 }
 
 async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
-    app.sessions.remove(app.site.cookie(&headers, SESSION_COOKIE).unwrap_or_default());
+    if let Some(secret) = app.session_cookie(&headers) {
+        app.sessions.remove(secret);
+    }
     ([(SET_COOKIE, app.site.set_cookie(SESSION_COOKIE, "", 0))], app.site.redirect("login"))
         .into_response()
 }
 
 async fn start(State(app): State<Arc<App>>, Query(fields): Query<Fields>) -> Result<Response> {
-    let seed = format!("{}.{}", new_secret(), BASE64URL_NOPAD.encode(fields.next.as_bytes()));
-    let url = sso(&app)?.1.authorization_url(&Flow::new(&seed)).await?;
-    Ok(([(SET_COOKIE, app.site.set_cookie(FLOW_COOKIE, &seed, FLOW_LIFE_MS))], Redirect::to(&url))
-        .into_response())
+    let (cookie, url) = begin_flow(&app, &fields.next, "").await?;
+    Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
+}
+
+/// The cookie of a new sign-in, and the provider's page for it. The cookie holds a random value,
+/// the page to open afterwards, and the token of any link.
+async fn begin_flow(app: &App, next: &str, link_token: &str) -> Result<(String, String)> {
+    let seed = format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next.as_bytes()));
+    let url = sso(app)?.1.authorization_url(&Flow::new(&seed)).await?;
+    Ok((app.site.set_cookie(FLOW_COOKIE, &seed, FLOW_LIFE_MS), url))
 }
 
 async fn callback(
@@ -138,10 +173,13 @@ async fn callback(
         return Grant::Refused { error, error_description: fields.error_description }.issued();
     }
     let user = oidc.redeem_code(&Flow::new(seed), &fields.code).await?;
-    let token = approve(shared, user, shared.session_ms).await?.token;
-    let next =
-        seed.split_once('.').and_then(|(_, next)| BASE64URL_NOPAD.decode(next.as_bytes()).ok());
-    with_token(&app, &token, &String::from_utf8_lossy(&next.unwrap_or_default())).await
+    let mut parts = seed.splitn(3, '.').skip(1);
+    let next = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
+    let link_token =
+        parts.next().filter(|text| !text.is_empty()).map(|text| v1::Secret { text: text.into() });
+    let user = v1::SignInRequest { link_token, ..user };
+    let Approval { token, warnings, .. } = approve(shared, user, shared.session_ms).await?;
+    with_token(&app, &token, &String::from_utf8_lossy(&next.unwrap_or_default()), warnings).await
 }
 
 async fn start_device(State(app): State<Arc<App>>) -> Result<Response> {
@@ -164,15 +202,29 @@ async fn poll_device(State(app): State<Arc<App>>, code: String) -> Result<Respon
 /// Has the cluster find or create the user, and issue their token.
 async fn approve(shared: &Shared, user: v1::SignInRequest, life_ms: u64) -> Result<Approval> {
     let service = (shared.service)()?;
-    let name = user.user.clone();
-    let answer = Client::connect(&service)?.sign_in(v1::SignInRequest { life_ms, ..user }).await;
-    let settings = "the name comes from oidc.name_claim, and the roles from oidc.groups";
-    let token = answer
-        .map_err(|error| refused(format!("{name:?}: {error} ({settings})")))?
-        .token
-        .unwrap_or_default()
-        .text;
-    Ok(Approval { token, coordinators: service.addresses })
+    let request = v1::SignInRequest { life_ms, ..user };
+    let answer = Client::connect(&service)?.sign_in(request.clone()).await;
+    let answer = answer.map_err(|error| refused(explain(&request, &error)))?;
+    for problem in &answer.warnings {
+        tracing::warn!(subject = request.subject, problem, "part of a sign-in had no effect");
+    }
+    let token = answer.token.unwrap_or_default().text;
+    Ok(Approval { token, coordinators: service.addresses, warnings: answer.warnings })
+}
+
+/// Why the cluster refused a sign-in, with the subject that an admin needs to link the account.
+fn explain(request: &v1::SignInRequest, error: &ClientError) -> String {
+    let account = yard_present::view::sso::account(&request.subject);
+    let is_invalid =
+        matches!(error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
+    if request.link_token.is_some() {
+        format!("cannot use the link from `yard user sso`: {error} (you are {account})")
+    } else if request.user.is_empty() && is_invalid {
+        format!("{UNVERIFIED} (you are {account})")
+    } else {
+        let settings = "the name comes from oidc.name_claim, and the roles from oidc.groups";
+        format!("{:?}: {error} (you are {account}; {settings})", request.user)
+    }
 }
 
 fn sso(app: &App) -> Result<(&Shared, &Oidc)> {

@@ -83,7 +83,7 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Site {
     pub(crate) url: PublicUrl,
     /// Further names that the `Host` header may have.
@@ -94,6 +94,13 @@ impl Site {
     /// The path prefix, with a slash at both ends.
     pub(crate) fn base(&self) -> &str {
         self.url.0.path()
+    }
+
+    /// The same site under a further path segment.
+    pub(crate) fn below(&self, segment: &str) -> Site {
+        let mut site = self.clone();
+        site.url.0.set_path(&format!("{}{segment}/", self.base()));
+        site
     }
 
     /// Refuses the names that DNS rebinding would use. An SSH tunnel can have any port.

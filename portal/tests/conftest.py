@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import requests
 from playwright.sync_api import expect, sync_playwright
 from support import HERE, TARGET, YARD, Api, add_user, running, submit, until, yard
 
@@ -102,6 +103,12 @@ def ui():
 
 
 @pytest.fixture(scope="session")
+def ui_home(ui: Api) -> str:
+    """The secret address below which `yard ui` serves a browser that is signed in."""
+    return requests.get(f"{ui.url}?token={ui.token}", timeout=60).url
+
+
+@pytest.fixture(scope="session")
 def browser():
     with sync_playwright() as playwright:
         only_loopback = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
@@ -111,10 +118,10 @@ def browser():
 
 
 @pytest.fixture
-def guest(browser, ui):
+def guest(browser, ui_home):
     """A tab that is not signed in."""
     size = {"width": 1360, "height": 860}
-    with browser.new_context(base_url=ui.url, viewport=size, ignore_https_errors=True) as context:
+    with browser.new_context(base_url=ui_home, viewport=size, ignore_https_errors=True) as context:
         yield context.new_page()
 
 
@@ -126,7 +133,7 @@ def page(guest, ui):
         "console", lambda it: it.type in ("error", "warning") and errors.append(it.text)
     )
     guest.context.on("weberror", lambda it: errors.append(it.error.stack))
-    guest.goto(f"?token={ui.token}")
+    guest.goto(f"{ui.url}?token={ui.token}")
     yield guest
     assert errors == []
 

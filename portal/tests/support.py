@@ -103,7 +103,7 @@ class Api:
 
 
 @contextmanager
-def shared_portal(settings="", port=None, url=None):
+def shared_portal(settings="", port=None, url=None, log=None):
     """Runs an instance of the service until it is killed. Yields its URL and its certificate."""
     port = port or free_port()
     url, directory = url or f"https://127.0.0.1:{port}/", Path.home() / f"portal-{port}"
@@ -113,7 +113,15 @@ def shared_portal(settings="", port=None, url=None):
     )
     yard(f"service token web --token-file {token}")
     with running(
-        YARD, "portal", "--config", config, "--server", coordinator(), "--token-file", token
+        YARD,
+        "portal",
+        "--config",
+        config,
+        "--server",
+        coordinator(),
+        "--token-file",
+        token,
+        stderr=log,
     ):
         until(lambda: url in yard("service ls -o json"))
         yield url, str(directory / "127.0.0.1.crt")

@@ -54,7 +54,7 @@ def test_one_task_is_not_presented_as_the_whole_array(ui):
     assert "Task 3" in page and "download?task=3" in page
 
 
-def test_foreign_requests_are_refused(ui):
+def test_foreign_requests_are_refused(ui, ui_home):
     Api(ui.url, "wrong")("jobs", status=401)
     job, browser = submit("protected", "true", hold=True), requests.Session()
     assert browser.get(ui.url).status_code == 401
@@ -64,12 +64,46 @@ def test_foreign_requests_are_refused(ui):
     )
     for headers in {}, {"Origin": "http://127.0.0.1:1"}, {"Sec-Fetch-Site": "same-site"}:
         for path in f"jobs/{job}/cancel", f"api/v1/jobs/{job}/cancel", "logout":
-            assert browser.post(ui.url + path, headers=headers).status_code == 403
+            assert browser.post(ui_home + path, headers=headers).status_code == 403
     assert shown(f"show {job}")["state"] == "Queued"
     for host, status in ("rebound.example", 421), ("localhost:9999", 200):
         headers = {"Host": host, "Authorization": f"Bearer {ui.token}"}
         assert browser.get(ui.url, headers=headers).status_code == status
     yard(f"cancel {job}")
+
+
+def test_the_cookie_of_yard_ui_is_useless_elsewhere(ui: Api) -> None:
+    browser = requests.Session()
+    home = browser.get(f"{ui.url}?token={ui.token}").url
+    [cookie] = browser.cookies
+    other_port = browser.prepare_request(requests.Request("GET", "http://127.0.0.1:1/lab"))
+    assert "Cookie" not in other_port.headers
+    for base in ui.url, home:
+        Api(base, cookie.value)("user", status=401)
+    Api(ui.url, ui.token)("user")
+    assert requests.get(home, cookies={cookie.name: ui.token}, timeout=60).status_code == 401
+
+    # Without the path, the cookie is not accepted, and no response reveals the path.
+    headers = {"Cookie": f"{cookie.name}={cookie.value}", "Sec-Fetch-Site": "same-origin"}
+    for method, path, status in [
+        ("GET", "", 401),
+        ("GET", "?token=wrong", 401),
+        ("GET", "ui-0123/jobs", 401),
+        ("GET", "home/jobs", 404),
+        ("GET", "api/v1/openapi.json", 200),
+        ("POST", "login", 401),
+        ("POST", "logout", 303),
+    ]:
+        response = requests.request(
+            method, ui.url + path, headers=headers, allow_redirects=False, timeout=60
+        )
+        assert response.status_code == status, path
+        assert cookie.path not in f"{response.headers}{response.text}", path
+    assert browser.get(home).headers["referrer-policy"] == "same-origin"
+    bookmark = browser.post(
+        f"{ui.url}login", {"token": ui.token, "next": "nodes"}, headers=headers | {"Cookie": None}
+    )
+    assert (bookmark.url, bookmark.status_code) == (f"{home}nodes", 200)
 
 
 @pytest.mark.slow

@@ -3,8 +3,10 @@
 import base64
 import json
 import queue
+import socket
 import threading
 import time
+from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -119,6 +121,27 @@ def test_notifications_are_signed_retried_limited_and_survive_the_portal(receive
         submit("short", "true", "ann", notify=notify, array="0-5%1")
         events = [json.loads(received.get(timeout=60)[2])["text"].split()[-1] for _ in range(2)]
         assert events == ["started", "succeeded"]
+
+
+def test_one_address_cannot_take_all_connections() -> None:
+    port = free_port()
+
+    def connect(source: str) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", port), 60, (source, 0))
+
+    def is_served(client: socket.socket) -> bool:
+        with suppress(ConnectionError):
+            client.sendall(b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n")
+            return client.recv(100).startswith(b"HTTP/1.1 200")
+        return False
+
+    with shared_portal("tls = false", port, f"http://127.0.0.1:{port}/"):
+        # 127.0.0.1 is the reverse proxy.
+        for source, served in ("127.0.0.2", 256), ("127.0.0.1", 257):
+            with ExitStack() as clients:
+                answers = [is_served(clients.enter_context(connect(source))) for _ in range(257)]
+                assert sum(answers) == served
+                assert is_served(clients.enter_context(connect("127.0.0.3")))
 
 
 def test_the_installer_writes_a_unit_and_a_valid_configuration(tmp_path):

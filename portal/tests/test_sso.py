@@ -91,7 +91,15 @@ def test_groups_decide_what_a_user_sees_across_a_key_rotation(sso, guest):
 def test_an_existing_user_must_be_linked(sso, guest):
     with provider(sso):
         visit(guest, sso.url, "ann", "yard user sso ann")
-        yard("user sso ann")
+        link = yard("user sso ann")
+        visit(guest, sso.url, "ann", "yard user sso ann")
+        guest.context.clear_cookies()
+        guest.goto(link)
+        guest.get_by_role("button", name="Sign in").click()
+        expect(guest.locator("h1")).to_have_text("Link your account")
+        guest.get_by_role("link", name="Sign in with single sign-on").click()
+        authenticate(guest, "ann")
+        expect(guest.locator("main")).to_contain_text("Overview")
         visit(guest, sso.url, "ann", "Overview")
     assert shown("user show ann")["grants"] == [{"workspace": "vision", "role": "User"}]
 

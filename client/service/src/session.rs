@@ -96,6 +96,9 @@ impl Session<'_> {
                     learned.map_err(End::Fatal)?;
                     *welcomed = true;
                     tracing::info!(service = welcome.service, address, "connected to the leader");
+                    for problem in welcome.warnings {
+                        tracing::warn!(problem, "a setting has no effect");
+                    }
                 }
                 Some(What::Members(members)) if *welcomed => {
                     self.roster.borrow_mut().learn(known, Some(members)).map_err(End::Fatal)?;

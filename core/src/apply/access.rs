@@ -173,6 +173,7 @@ impl State {
             token.by == Actor::User(id)
                 || token.scope == Scope::Login(id)
                 || token.scope.is_session_of(id)
+                || token.scope.is_sso_link_of(id)
         });
     }
 
@@ -266,6 +267,9 @@ impl State {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
         }
         room(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
+        if let Scope::Sso { user, .. } = scope {
+            self.drop_sso_tokens(context, user);
+        }
         let ends_ms = context.now_ms.saturating_add(life_ms);
         let token = Token { secret_sha256: *secret_sha256, scope, ends_ms, by: context.actor };
         self.tokens.insert(id, token);
@@ -284,10 +288,15 @@ impl State {
             Scope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
             Scope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
             Scope::Member => (true, Object::Cluster),
-            Scope::Login(user) | Scope::Session { user, .. } if self.user(user)?.disabled => {
+            Scope::Login(user) | Scope::Session { user, .. } | Scope::Sso { user, .. }
+                if self.user(user)?.disabled =>
+            {
                 return Err(Rejection::Revoked(Object::User(user)));
             }
-            Scope::Login(user) => (true, Object::User(user)),
+            Scope::Sso { user, .. } if self.services.contains(&user) => {
+                return Err(Rejection::WrongState(Object::Service(user), detail::not_a_user()));
+            }
+            Scope::Login(user) | Scope::Sso { user, .. } => (true, Object::User(user)),
             Scope::Session { user, .. } => {
                 let unused = self.tokens.iter().filter(|(_, it)| it.scope.is_session_of(user));
                 room(detail::too_many_sessions, unused.count(), limits::USER_SESSION_TOKENS_MAX)?;
@@ -337,7 +346,9 @@ impl State {
         match self.redeem_token(context, id, secret_sha256, is_login)? {
             Scope::Login(user) => Ok(Reply::Login(user)),
             Scope::Session { user, life_ms } => Ok(Reply::Session { user, life_ms }),
-            Scope::Join(_) | Scope::Member | Scope::Renew(_) => Err(Rejection::BadToken),
+            Scope::Join(_) | Scope::Member | Scope::Renew(_) | Scope::Sso { .. } => {
+                Err(Rejection::BadToken)
+            }
         }
     }
 

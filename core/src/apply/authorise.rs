@@ -69,8 +69,8 @@ impl State {
             Need::Service(kind) => matches!(actor, Actor::User(id)
                 if self.services.get(&id).is_some_and(|service| service.kind == kind)),
             Need::Session(user) => {
-                let sso = self.principals.get(user).and_then(|user| user.sso.as_ref());
-                let is_linked = sso.is_some_and(|sso| sso.subject.is_some());
+                let is_linked =
+                    self.principals.get(user).and_then(|user| user.sso_subject()).is_some();
                 actor == Actor::User(user) && !self.services.contains(&user)
                     || is_linked && self.meets(actor, Need::Service(ServiceKind::Portal))
             }

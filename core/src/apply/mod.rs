@@ -31,6 +31,7 @@ mod rollback;
 mod search;
 mod sharing;
 mod spares;
+mod sso;
 mod stall;
 mod stop;
 mod submit;

@@ -96,7 +96,11 @@ impl State {
             Some(id) => self.machines[id].pool,
             None => match self.redeem_token(context, token, secret_sha256, joins)? {
                 Scope::Join(pool) => pool,
-                Scope::Login(_) | Scope::Session { .. } | Scope::Member | Scope::Renew(_) => {
+                Scope::Login(_)
+                | Scope::Session { .. }
+                | Scope::Sso { .. }
+                | Scope::Member
+                | Scope::Renew(_) => {
                     return Err(Rejection::BadToken);
                 }
             },

@@ -1,19 +1,13 @@
-//! Single sign-on, and the outbox of notifications.
-//!
-//! **Invariant.** The portal can act only as users that it created or that an admin has linked, and
-//! cannot grant the admin role of the cluster.
+//! The portal's commands, and the outbox of notifications.
 
 use super::Context;
 use super::validation::{at_most_bytes, between, legal_name};
-use crate::command::{Grant, Object, Rejection, Reply, Role};
-use crate::detail;
+use crate::command::{Rejection, Reply};
 use crate::event::Event;
-use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, SUBJECT_BYTES_MAX, WEBHOOKS_MAX};
-use crate::portal::{
-    Notification, NotificationId, PortalCommand, RoleSource, SignIn, Sso, Trigger, Webhook,
-};
+use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, WEBHOOKS_MAX};
+use crate::portal::{Notification, NotificationId, PortalCommand, Trigger, Webhook};
 use crate::provision::{Service, ServiceKind};
-use crate::state::{Principal, State};
+use crate::state::State;
 use crate::table::Ordered;
 use yard_common::ExitCause;
 use yard_common::id::{JobId, PrincipalId};
@@ -33,11 +27,9 @@ impl State {
     ) -> Result<Reply, Rejection> {
         match command {
             PortalCommand::SignIn(sign_in) => self.sign_in(context, sign_in),
-            PortalCommand::SetSso(id, roles) => {
-                let old = self.user(*id)?;
-                let subject = old.sso.as_ref().and_then(|sso| sso.subject.clone());
-                let sso = roles.map(|roles| Sso { subject, roles });
-                self.replace_user(context, *id, Principal { sso, ..old.clone() })
+            PortalCommand::SetSso(id, roles) => self.set_sso(context, *id, *roles),
+            PortalCommand::LinkSubject(id, subject, roles) => {
+                self.link_subject(context, *id, subject, *roles)
             }
             PortalCommand::SetWebhooks(webhooks) => self.set_webhooks(webhooks),
             PortalCommand::Acknowledge(id, failure) => {
@@ -51,53 +43,6 @@ impl State {
                 }
                 Ok(Reply::Done)
             }
-        }
-    }
-
-    fn sign_in(&mut self, context: &mut Context, sign_in: &SignIn) -> Result<Reply, Rejection> {
-        let SignIn { subject, name, unix, grants } = sign_in;
-        between("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
-        if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
-            return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
-        }
-        let link = |roles| Some(Sso { subject: Some(subject.as_str().into()), roles });
-        let has_subject = |sso: &Sso| sso.subject.as_deref() == Some(subject);
-        let linked =
-            self.principals.iter().find(|(_, user)| user.sso.as_ref().is_some_and(has_subject));
-        let Some(id) = linked.map(|(id, _)| id).or_else(|| self.principals.find(name)) else {
-            if grants.is_empty() {
-                return Err(Rejection::NotAllowed(detail::needs_mapped_group()));
-            }
-            self.add_user(context, self.feature_level, name, unix.as_deref(), grants)?;
-            let id = self.principals.find(name).expect("the user was just added");
-            self.principals[id].sso = link(RoleSource::Groups);
-            return Ok(Reply::Login(id));
-        };
-        let user = self.principals[id].clone();
-        let Some(sso) = user.sso.filter(|sso| sso.subject.is_none() || has_subject(sso)) else {
-            return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));
-        };
-        if user.disabled {
-            return Err(Rejection::Revoked(Object::User(id)));
-        }
-        if sso.roles == RoleSource::Groups {
-            self.set_user(context, id, user.unix.as_deref().or(unix.as_deref()), grants)?;
-        }
-        self.principals[id].sso = link(sso.roles);
-        Ok(Reply::Login(id))
-    }
-
-    /// Refuses roles that the user's next sign-in would overwrite.
-    pub(super) fn check_role_source(
-        &self,
-        id: PrincipalId,
-        grants: &[Grant],
-    ) -> Result<(), Rejection> {
-        let user = self.user(id)?;
-        let is_mapped = user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
-        match is_mapped && self.legal_grants(grants)? != user.grants {
-            true => Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name))),
-            false => Ok(()),
         }
     }
 

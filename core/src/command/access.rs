@@ -1,5 +1,6 @@
 //! Commands about users, roles, tokens and secrets.
 
+use crate::portal::RoleSource;
 use minicbor::{Decode, Encode};
 use yard_common::id::{FeatureLevel, NodeId, PoolId, PrincipalId, TokenId, WorkspaceId};
 
@@ -214,6 +215,16 @@ pub enum Scope {
         #[n(1)]
         life_ms: u64,
     },
+    /// One account of the identity provider is linked to this user.
+    #[n(5)]
+    Sso {
+        /// The user.
+        #[n(0)]
+        user: PrincipalId,
+        /// Where the user's roles then come from.
+        #[n(1)]
+        roles: RoleSource,
+    },
 }
 
 /// A role in a workspace, or in the whole cluster.
@@ -248,5 +259,9 @@ pub enum Role {
 impl Scope {
     pub(crate) fn is_session_of(self, id: PrincipalId) -> bool {
         matches!(self, Scope::Session { user, .. } if user == id)
+    }
+
+    pub(crate) fn is_sso_link_of(self, id: PrincipalId) -> bool {
+        matches!(self, Scope::Sso { user, .. } if user == id)
     }
 }

@@ -111,6 +111,10 @@ pub fn rule(command: &Command) -> Rule {
         Command::Node(command) => of_node(command),
         Command::Job(command) => of_job(command),
         Command::Portal(PortalCommand::SetSso(..)) => ADMIN.since(feature::PORTAL),
+        Command::Portal(PortalCommand::LinkSubject(..)) => ADMIN.since(feature::BUDGETS),
+        Command::Portal(PortalCommand::SignIn(sign_in)) if sign_in.link.is_some() => {
+            Rule::of(Need::Service(ServiceKind::Portal)).since(feature::BUDGETS)
+        }
         Command::Portal(_) => Rule::of(Need::Service(ServiceKind::Portal)).since(feature::PORTAL),
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
             ADMIN.new_work().since(feature::PORTAL)
@@ -173,6 +177,9 @@ fn of_access(command: &Access) -> Rule {
         Access::AddToken { scope: Scope::Session { user, .. }, .. } => {
             Rule::of(Need::Session(*user)).since(feature::PORTAL)
         }
+        Access::AddToken { scope: Scope::Sso { .. }, .. } => {
+            ADMIN.new_work().since(feature::BUDGETS)
+        }
         Access::AddToken { scope, .. } => Rule::of(Need::of_token(*scope)).new_work(),
         Access::DropToken(token) => Rule::of(Need::Token(*token)),
         // Whoever shall make room on a disk may have to log in first, or to join.
@@ -191,7 +198,9 @@ impl Need {
     pub(crate) fn of_token(scope: Scope) -> Need {
         match scope {
             Scope::Join(_) | Scope::Renew(_) => Need::Cluster(Role::Operator),
-            Scope::Login(_) | Scope::Session { .. } | Scope::Member => Need::Cluster(Role::Admin),
+            Scope::Login(_) | Scope::Session { .. } | Scope::Sso { .. } | Scope::Member => {
+                Need::Cluster(Role::Admin)
+            }
         }
     }
 }

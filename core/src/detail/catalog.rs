@@ -536,8 +536,11 @@ catalog! {
     sso_not_linked(name)
         key "sso_not_linked {name}"
         message "not linked to this account of the identity provider; if it is the same person, \
-                 an admin runs `yard user sso {name} --off`, and then the same without --off (with \
-                 --groups, if groups set their roles)";
+                 an admin runs `yard user sso {name}`, and sends them the link that it prints";
+    sso_subject_taken(name)
+        key "sso_subject_taken {name}"
+        message "already linked to this account of the identity provider; to link the account to \
+                 another user, an admin first runs `yard user sso {name} --off`";
     sso_roles(name)
         key "sso_roles {name}"
         message "given roles by the identity provider's groups; to set them here, first run \

@@ -66,7 +66,7 @@ pub struct Instance {
     /// The version of its program.
     #[n(1)]
     pub version: Box<str>,
-    /// Its driver, such as `qemu`.
+    /// Its driver, such as `qemu`. For a portal, the issuer of its identity provider, if any.
     #[n(2)]
     pub driver: Box<str>,
     /// Identifies the set of machines that it can see: a cloud account, or a host's directory.

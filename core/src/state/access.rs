@@ -31,6 +31,12 @@ pub struct Principal {
 }
 
 impl Principal {
+    /// The issuer and the subject to which the user is linked.
+    #[must_use]
+    pub fn sso_subject(&self) -> Option<&str> {
+        self.sso.as_ref()?.subject.as_deref()
+    }
+
     /// Whether a certificate that was issued at this time counts.
     #[must_use]
     pub fn counts(&self, issued_wall_ms: u64) -> bool {

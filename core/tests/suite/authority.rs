@@ -79,7 +79,7 @@ fn who(command: &Command) -> &'static str {
         Command::Provision(command) => who_of_provision(command),
         Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => "L",
         Command::Sharing(_) => "AO",
-        Command::Portal(PortalCommand::SetSso(..)) => "A",
+        Command::Portal(PortalCommand::SetSso(..) | PortalCommand::LinkSubject(..)) => "A",
         // The cast has no portal; see `portal.rs`.
         Command::Portal(_) => "",
         Command::Cluster(command) => match command {
@@ -101,7 +101,9 @@ fn who(command: &Command) -> &'static str {
             | Access::DropToken(_)
             | Access::Revoke { .. } => "A",
             Access::AddToken { scope: Scope::Join(_) | Scope::Renew(_), .. } => "AO",
-            Access::AddToken { scope: Scope::Login(_) | Scope::Member, .. } => "A",
+            Access::AddToken {
+                scope: Scope::Login(_) | Scope::Member | Scope::Sso { .. }, ..
+            } => "A",
             Access::AddToken { scope: Scope::Session { .. }, .. } => "",
             Access::RedeemLogin { .. } | Access::JoinMember { .. } => "B",
             Access::PutSecret { .. } | Access::DropSecret { .. } => "Aa",

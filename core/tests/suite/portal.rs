@@ -1,15 +1,16 @@
 //! Single sign-on, session tokens and the outbox of notifications.
 
-use crate::support::{Lab, single};
+use crate::support::{Lab, raise_to, single};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
 use yard_common::spec::JobSpec;
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::{
-    Access, Actor, Command, Grant, JobCommand, Object, Reply, Role, Scope, requires,
+    Access, Actor, Cluster, Command, Grant, JobCommand, Object, Rejection, Reply, Role, Scope,
+    requires,
 };
 use yard_core::feature;
 use yard_core::portal::{
-    PortalCommand, RoleSource, SignIn, Subscription, Trigger, Webhook, subscriptions,
+    LinkToken, PortalCommand, RoleSource, SignIn, Subscription, Trigger, Webhook, subscriptions,
 };
 use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
@@ -37,6 +38,7 @@ fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
         name: name.into(),
         unix: None,
         grants: grants(role),
+        link: None,
     }))
 }
 
@@ -55,6 +57,29 @@ fn redeem(token: u128) -> Command {
         token: TokenId::from_u128(token),
         secret_sha256: [1; 32],
     })
+}
+
+fn link_subject(user: PrincipalId, subject: &str) -> Command {
+    Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
+}
+
+fn invite(token: u128, user: PrincipalId) -> Command {
+    Command::Access(Access::AddToken {
+        token: TokenId::from_u128(token),
+        secret_sha256: [1; 32],
+        scope: Scope::Sso { user, roles: RoleSource::Local },
+        life_ms: 60_000,
+    })
+}
+
+fn sign_in_with_link(subject: &str, token: u128, secret: u8) -> Command {
+    Command::Portal(PortalCommand::SignIn(SignIn {
+        subject: subject.into(),
+        name: "any".into(),
+        unix: None,
+        grants: Vec::new(),
+        link: Some(LinkToken { id: TokenId::from_u128(token), secret_sha256: [secret; 32] }),
+    }))
 }
 
 /// Fills every field that the portal adds to the state.
@@ -105,11 +130,11 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
     let Actor::User(bo) = lab.add_user("bo", grants(Some(Role::Operator))) else { panic!() };
     let link = |roles| Command::Portal(PortalCommand::SetSso(bo, roles));
     for command in
-        [sign_in("1", "bo", Some(Role::User)), session(1, bo), link(Some(RoleSource::Local))]
+        [sign_in("1", "bo", Some(Role::User)), session(1, bo), link_subject(bo, "1"), invite(1, bo)]
     {
         lab.refused(portal, command);
     }
-    lab.ok(lab.user(), link(Some(RoleSource::Local)));
+    lab.ok(lab.user(), link_subject(bo, "1"));
     for other in [Actor::User(lab.add_provider("cloud")), lab.user()] {
         assert_eq!(lab.refused(other, sign_in("1", "bo", None)).code(), ErrorCode::NotAllowed);
     }
@@ -119,6 +144,73 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
     lab.ok(lab.user(), link(None));
     lab.refused(portal, session(2, bo));
     assert_eq!(lab.refused(lab.user(), add_portal("second")).code(), ErrorCode::AlreadyExists);
+}
+
+#[test]
+fn a_name_claims_a_user_only_in_the_log_of_an_earlier_feature_level() {
+    let mut lab = Lab::at_level(feature::TASK_DEADLINES);
+    let Reply::Made(Object::Service(id)) = lab.ok(lab.user(), add_portal("web")) else { panic!() };
+    let portal = Actor::User(id);
+    let [early, late] = ["early", "late"].map(|name| {
+        let Actor::User(user) = lab.add_user(name, grants(Some(Role::Admin))) else { panic!() };
+        lab.ok(lab.user(), Command::Portal(PortalCommand::SetSso(user, Some(RoleSource::Local))));
+        user
+    });
+    let claim = sign_in("i 1", "early", None);
+    let Command::Portal(PortalCommand::SignIn(proposed)) = &claim else { panic!() };
+    assert!(lab.state.check_sign_in_name(proposed).is_err());
+    assert_eq!(lab.ok(portal, claim.clone()), Reply::Login(early));
+    assert_eq!(lab.state.check_sign_in_name(proposed), Ok(()));
+    let new = [link_subject(late, "i 2"), invite(1, late), sign_in_with_link("i 2", 1, 1)];
+    assert_eq!(new.each_ref().map(requires), [feature::BUDGETS; 3]);
+
+    let raise = Cluster::RaiseFeatureLevel(raise_to(feature::BUDGETS.0));
+    lab.ok(Actor::Leader, Command::Cluster(raise));
+    assert_eq!(lab.refused(portal, sign_in("i 2", "late", None)).code(), ErrorCode::WrongState);
+    assert_eq!(lab.ok(portal, sign_in("i 1", "late", None)), Reply::Login(early));
+}
+
+#[test]
+fn a_subject_belongs_to_one_issuer_and_one_user() {
+    let (mut lab, portal) = with_portal();
+    let Actor::User(bo) = lab.add_user("bo", Vec::new()) else { panic!() };
+    lab.ok(lab.user(), link_subject(bo, "https://a 1"));
+    lab.refused(portal, sign_in("https://b 1", "bo", None));
+    assert_eq!(lab.ok(portal, sign_in("https://a/ 1", "other", None)), Reply::Login(bo));
+    lab.refused(lab.user(), link_subject(lab.admin, "https://a 1"));
+    lab.ok(lab.user(), invite(1, lab.admin));
+    lab.refused(portal, sign_in_with_link("https://a 1", 1, 1));
+    lab.ok(lab.user(), link_subject(bo, "https://b 1"));
+    lab.refused(portal, sign_in("https://a 1", "bo", None));
+}
+
+#[test]
+fn a_link_works_once_until_it_expires_or_is_withdrawn() {
+    let (mut lab, portal) = with_portal();
+    let actor @ Actor::User(bo) = lab.add_user("bo", Vec::new()) else { panic!() };
+    let withdrawals = [
+        Command::Portal(PortalCommand::SetSso(bo, None)),
+        Command::Access(Access::RevokeUser(bo)),
+        link_subject(bo, "i 0"),
+        invite(2, bo),
+    ];
+    for withdrawal in withdrawals {
+        lab.ok(lab.user(), invite(1, bo));
+        lab.ok(lab.user(), withdrawal);
+        assert_eq!(lab.refused(portal, sign_in_with_link("i 1", 1, 1)), Rejection::BadToken);
+    }
+    lab.wait(60_000);
+    assert_eq!(lab.refused(portal, sign_in_with_link("i 1", 2, 1)), Rejection::BadToken);
+
+    lab.refused(actor, invite(3, bo));
+    lab.ok(lab.user(), invite(3, bo));
+    lab.ok(actor, session(4, bo));
+    lab.refused(Actor::Bearer, redeem(3));
+    lab.refused(portal, sign_in_with_link("i 1", 4, 1));
+    lab.refused(portal, sign_in_with_link("i 1", 3, 2));
+    assert_eq!(lab.ok(portal, sign_in_with_link("i 1", 3, 1)), Reply::Login(bo));
+    lab.refused(portal, sign_in_with_link("i 2", 3, 1));
+    assert_eq!(lab.ok(portal, sign_in("i 1", "other", None)), Reply::Login(bo));
 }
 
 #[test]

@@ -3,6 +3,8 @@
 mod claims;
 mod id_token;
 
+pub(crate) use claims::UNVERIFIED;
+
 use crate::config::{OidcConfig, read_secret};
 use crate::device::Prompt;
 use crate::error::{Result, WebError};
@@ -89,6 +91,10 @@ impl Oidc {
         http: reqwest::Client,
     ) -> std::result::Result<Oidc, String> {
         let secret = config.client_secret_file.as_deref().map(read_secret).transpose()?;
+        for (setting, claim) in claims::editable(&config) {
+            let risk = "users who can edit this claim choose their own Unix account or roles";
+            tracing::warn!(setting, claim, risk, "check that the provider protects this claim");
+        }
         let (redirect_uri, requests) =
             (format!("{url}auth/callback"), Semaphore::new(REQUESTS_MAX));
         Ok(Oidc { config, secret, redirect_uri, http, endpoints: OnceCell::new(), requests })

@@ -23,6 +23,9 @@ pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
             Some(RoleSource::Local) => v1::Sso::Local,
         }
         .into(),
+        sso_subject: user.sso_subject().unwrap_or_default().into(),
+        sso_needs_link: user.sso.is_some() && user.sso_subject().is_none()
+            || state.has_other_issuer(user),
         held: Some(state.holdings.get(HoldingKey::Owner(id)).to_proto()),
         limit: state.holdings.limit(LimitScope::Owner(id)).map(ToProto::to_proto),
     }

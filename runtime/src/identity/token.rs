@@ -30,11 +30,13 @@ pub enum TokenKind {
     Member,
     /// A node whose certificate ran out gets a new one.
     Renew,
+    /// A user links their account at the identity provider.
+    Sso,
 }
 
 impl TokenKind {
-    const ALL: [TokenKind; 4] =
-        [TokenKind::Join, TokenKind::Login, TokenKind::Member, TokenKind::Renew];
+    const ALL: [TokenKind; 5] =
+        [TokenKind::Join, TokenKind::Login, TokenKind::Member, TokenKind::Renew, TokenKind::Sso];
 
     fn word(self) -> &'static str {
         match self {
@@ -42,6 +44,7 @@ impl TokenKind {
             TokenKind::Login => "login",
             TokenKind::Member => "member",
             TokenKind::Renew => "renew",
+            TokenKind::Sso => "sso",
         }
     }
 }
@@ -161,8 +164,8 @@ impl Token {
 pub enum TokenError {
     /// It does not begin as tokens do.
     #[error(
-        "this is not a token; tokens begin with yard-join-, yard-login-, yard-member- or \
-         yard-renew-"
+        "this is not a token; tokens begin with yard-join-, yard-login-, yard-member-, \
+         yard-renew- or yard-sso-"
     )]
     NotAToken,
     /// It has fewer or more than three parts.
@@ -188,6 +191,7 @@ fn use_of(kind: TokenKind) -> &'static str {
         TokenKind::Login => "logging in a user",
         TokenKind::Member => "adding a coordinator",
         TokenKind::Renew => "renewing a node's expired certificate",
+        TokenKind::Sso => "setting up single sign-on in a browser",
     }
 }
 

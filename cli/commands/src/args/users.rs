@@ -1,6 +1,7 @@
 //! Commands about users, their roles and their credentials.
 
 use super::LimitArgs;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use yard_common::spec::time::DurationMs;
@@ -41,17 +42,8 @@ pub enum UserCommand {
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
     },
-    /// Link an existing user to the account of the same name at the portal's identity provider
-    Sso {
-        /// User name
-        user: String,
-        /// Replace the user's roles by those of their groups at each sign-in
-        #[arg(long)]
-        groups: bool,
-        /// Remove the link
-        #[arg(long, conflicts_with = "groups")]
-        off: bool,
-    },
+    /// Print a single-use link with which an existing user sets up single sign-on
+    Sso(SsoArgs),
     /// Print a single-use token for `yard login`
     Invite {
         /// User name
@@ -77,6 +69,27 @@ pub struct UserArgs {
     /// Workspace in which the role applies; repeatable [default: all workspaces]
     #[arg(long, value_delimiter = ',', value_parser = workspace_name)]
     pub workspace: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct SsoArgs {
+    /// User name
+    pub user: String,
+    /// Link the user now to the account with this `sub` claim, which is not its user name
+    #[arg(long, value_name = "SUB", value_parser = NonEmptyStringValueParser::new())]
+    pub subject: Option<String>,
+    /// Issuer of --subject [default: that of the running portal]
+    #[arg(long, value_name = "URL", requires = "subject")]
+    pub issuer: Option<String>,
+    /// Lifetime of the link; at most 1h
+    #[arg(long, value_name = "DURATION", default_value = "1h", conflicts_with = "subject")]
+    pub life: DurationMs,
+    /// Replace the user's roles by those of their groups at each sign-in
+    #[arg(long)]
+    pub groups: bool,
+    /// Unlink the user, and withdraw any unused link
+    #[arg(long, conflicts_with_all = ["groups", "subject", "life"])]
+    pub off: bool,
 }
 
 /// Rejects the empty name, which would mean all workspaces to the API.

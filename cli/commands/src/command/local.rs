@@ -31,8 +31,9 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         None => context_name(host),
     };
     check_name(&name)?;
-    let given = |token| Approval { token, coordinators: vec![args.address.clone()] };
-    let Approval { token, coordinators } = match args.token.as_deref() {
+    let given =
+        |token| Approval { token, coordinators: vec![args.address.clone()], warnings: Vec::new() };
+    let Approval { token, coordinators, .. } = match args.token.as_deref() {
         Some("-") => given(all_of_standard_input()?),
         Some(token) => given(token.into()),
         None => super::portal::authorize(&args.address).await?,
@@ -208,6 +209,7 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
         let left = ends.saturating_sub(now_wall_ms());
         let own = identity.peer().principal.number();
         findings.extend(of_administrators(&users, own, left));
+        findings.extend(view::sso::findings(&users));
     }
     Ok(())
 }

@@ -50,6 +50,7 @@ mod secrets;
 mod services;
 mod setup;
 mod ssh;
+mod sso;
 mod stop_pools;
 mod submit;
 mod tensorboard;

@@ -94,22 +94,9 @@ pub(super) async fn authorize(address: &str) -> Result<Approval, Failure> {
         let page = prompt.verification_uri_complete.as_ref().unwrap_or(&prompt.verification_uri);
         say(&format!("open {page}\nand confirm the code {}; waiting", prompt.user_code));
     };
-    Ok(device::authorize(&url, show).await?)
-}
-
-pub(super) async fn set_sso(session: &Session, user: &str, sso: v1::Sso) -> Result<(), Failure> {
-    session
-        .client
-        .set_sso(v1::SetSsoRequest { user: user.into(), sso: sso.into(), ..Default::default() })
-        .await?;
-    say(&match sso {
-        v1::Sso::Groups => format!("{user} can use single sign-on, which replaces their roles"),
-        v1::Sso::Local => {
-            format!("{user} can use single sign-on, and their groups do not change their roles")
-        }
-        v1::Sso::Unspecified => {
-            format!("{user} is unlinked; to end current sign-ins: yard user revoke {user}")
-        }
-    });
-    Ok(())
+    let approval = device::authorize(&url, show).await?;
+    for warning in &approval.warnings {
+        say(&format!("warning: {}", text::harmless(warning)));
+    }
+    Ok(approval)
 }

@@ -35,11 +35,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             ));
             owned_jobs::note_unaffected(session, user).await;
         }
-        UserCommand::Sso { user, groups, off } => {
-            let linked = if *groups { v1::Sso::Groups } else { v1::Sso::Local };
-            super::portal::set_sso(session, user, if *off { v1::Sso::Unspecified } else { linked })
-                .await?;
-        }
+        UserCommand::Sso(args) => super::sso::run(session, args).await?,
         UserCommand::Invite { user, life } => {
             let request = v1::CreateLoginTokenRequest {
                 user: user.clone(),
@@ -80,7 +76,7 @@ async fn ls(session: &Session) -> Result<(), Failure> {
     session.list(&view::admin::users(&all(&session.client).await?))
 }
 
-async fn get(session: &Session, name: &str) -> Result<v1::User, Failure> {
+pub(super) async fn get(session: &Session, name: &str) -> Result<v1::User, Failure> {
     let answer = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
     let answer = answer.map_err(|error| match Failure::from(error) {
         failure if failure.exit == exit::NOT_FOUND => {
@@ -99,7 +95,8 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
     let quotas = view::quota::details(user.limit.as_ref(), user.held.as_ref());
-    show_one(session, view::admin::users(std::slice::from_ref(&user)), &quotas)
+    let details = view::sso::details(&user) + &quotas;
+    show_one(session, view::admin::users(std::slice::from_ref(&user)), &details)
 }
 
 async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {

@@ -305,6 +305,8 @@ pub fn users(users: &[v1::User]) -> Listing {
                 "grants": values,
                 "disabled": user.disabled,
                 "sso": sso,
+                "sso_subject": user.sso_subject,
+                "sso_needs_link": user.sso_needs_link,
                 "jobs": held.jobs,
                 "job_bytes": held.job_bytes,
                 "tasks": held.tasks,

@@ -41,6 +41,7 @@ pub mod scheduling;
 pub mod search;
 pub mod service;
 pub mod setup;
+pub mod sso;
 pub mod start;
 pub mod state;
 pub mod submission;

@@ -37,7 +37,7 @@ pub fn describe(
         Command::Holder(command) => holder(state, command),
         Command::Node(command) => node(state, command)?,
         Command::Cluster(command) => cluster(command)?,
-        Command::Portal(command) => portal(state, command)?,
+        Command::Portal(command) => portal(state, command, reply.as_ref().ok())?,
         Command::Provision(command) => provision(state, command)?,
         Command::Sharing(command) => sharing(state, command)?,
         Command::Plan(_) | Command::Report(_) => return None,
@@ -119,22 +119,37 @@ fn roles(state: &State, grants: &[Grant], unix: Option<&str>) -> String {
     format!("roles: {}{login}", grants.iter().map(role).collect::<Vec<String>>().join(", "))
 }
 
-fn portal(state: &State, command: &PortalCommand) -> Option<AuditRecord> {
+fn portal(state: &State, command: &PortalCommand, reply: Option<&Reply>) -> Option<AuditRecord> {
     match command {
         PortalCommand::SignIn(user) => {
             let detail =
                 format!("{}; {}", user.subject, roles(state, &user.grants, user.unix.as_deref()));
-            Some(record("sign-in", &format!("user {}", user.name), &detail))
+            // The name from the identity provider may be that of another user.
+            let name = match reply {
+                Some(Reply::Login(id)) if state.principals.get(*id).is_some() => {
+                    &*state.principals[*id].name
+                }
+                _ => &user.name,
+            };
+            let link = user.link.as_ref().map(|link| format!("; linked by token {}", link.id));
+            Some(record("sign-in", &format!("user {name}"), &(detail + &link.unwrap_or_default())))
+        }
+        PortalCommand::LinkSubject(user, subject, roles) => {
+            let detail = format!("{}, linked to {subject}", sso(Some(*roles)));
+            Some(record("set", &state.name_of(Object::User(*user)), &detail))
         }
         PortalCommand::SetSso(user, roles) => {
-            let detail = match roles {
-                None => "no single sign-on",
-                Some(RoleSource::Groups) => "single sign-on with the roles of groups",
-                Some(RoleSource::Local) => "single sign-on with local roles",
-            };
-            Some(record("set", &state.name_of(Object::User(*user)), detail))
+            Some(record("set", &state.name_of(Object::User(*user)), sso(*roles)))
         }
         PortalCommand::SetWebhooks(_) | PortalCommand::Acknowledge(..) => None,
+    }
+}
+
+fn sso(roles: Option<RoleSource>) -> &'static str {
+    match roles {
+        None => "no single sign-on",
+        Some(RoleSource::Groups) => "single sign-on with the roles of groups",
+        Some(RoleSource::Local) => "single sign-on with local roles",
     }
 }
 
@@ -154,7 +169,9 @@ fn access(state: &State, command: &Access) -> AuditRecord {
         Access::AddToken { token, scope, .. } => {
             let object = match *scope {
                 Scope::Join(pool) => Object::Pool(pool),
-                Scope::Login(user) | Scope::Session { user, .. } => Object::User(user),
+                Scope::Login(user) | Scope::Session { user, .. } | Scope::Sso { user, .. } => {
+                    Object::User(user)
+                }
                 Scope::Member => Object::Cluster,
                 Scope::Renew(node) => Object::Node(node),
             };

@@ -199,6 +199,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/Disable", Cluster(Admin)),
     ("/yard.v1.UserService/DropToken", Cluster(Operator)),
     ("/yard.v1.UserService/Get", User),
+    ("/yard.v1.UserService/LinkSso", Cluster(Admin)),
     ("/yard.v1.UserService/List", Cluster(Operator)),
     ("/yard.v1.UserService/Login", Token),
     ("/yard.v1.UserService/RenewCertificate", UserOrService),

@@ -14,22 +14,39 @@ use yard_core::portal::{NotificationId, PortalCommand, Webhook};
 use yard_core::provision::{Instance, ProviderHello};
 use yard_core::state::State;
 use yard_proto::internal::portal_report::What;
-use yard_proto::internal::{Notification, NotificationKey, PortalHello, PortalReport, PortalWork};
+use yard_proto::internal::{
+    ConfiguredWorkspace, Notification, NotificationKey, PortalHello, PortalReport, PortalWork,
+};
 
 /// A notification that has been pending for this long gets a warning.
 const OVERDUE_MS: u64 = 10_000;
 
-pub(super) fn instance(hello: &[u8]) -> Result<Instance, Close> {
-    let PortalHello { host, version, url } = PortalHello::decode(hello).map_err(unreadable)?;
+/// The instance that sent a hello, and the warnings about its configuration.
+pub(super) fn instance(state: &State, hello: &[u8]) -> Result<(Instance, Vec<String>), Close> {
+    let PortalHello { host, version, url, issuer, workspaces } =
+        PortalHello::decode(hello).map_err(unreadable)?;
     let instance = Instance {
         host: host.into(),
         version: version.into(),
-        driver: "".into(),
+        driver: issuer.into(),
         account: url.into(),
     };
     let hello = ProviderHello { instance };
     hello.check().map_err(Close::Refuse)?;
-    Ok(hello.instance)
+    let warnings = workspaces.iter().filter_map(|workspace| missing_workspace(state, workspace));
+    Ok((hello.instance, warnings.collect()))
+}
+
+fn missing_workspace(state: &State, workspace: &ConfiguredWorkspace) -> Option<String> {
+    let ConfiguredWorkspace { name, setting } = workspace;
+    state.workspaces.find(name).is_none().then(|| {
+        let known = state.workspaces.iter().map(|(_, workspace)| &*workspace.name);
+        let fix = match yard_common::spec::nearest(name, known) {
+            Some(nearest) => format!("did you mean {nearest}?"),
+            None => format!("correct the name, or run `yard workspace create {name}`"),
+        };
+        format!("{setting} names the workspace {name}, which does not exist; {fix}")
+    })
 }
 
 /// The oldest notification of each webhook, so that an unreachable one delays no other.

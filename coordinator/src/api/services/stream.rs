@@ -121,9 +121,9 @@ impl Session {
         api.confirm_leadership().await?;
         let (_, state) = api.raft.state();
         let kind = state.services.get(&service).ok_or_else(revoked)?.kind;
-        let instance = match kind {
-            ServiceKind::Provider => provider::instance(&hello.payload)?,
-            ServiceKind::Portal => portal::instance(&hello.payload)?,
+        let (instance, warnings) = match kind {
+            ServiceKind::Provider => (provider::instance(&hello.payload)?, Vec::new()),
+            ServiceKind::Portal => portal::instance(&state, &hello.payload)?,
         };
         provider::check_account(&state, service, &instance)?;
         let Attachment { serial, activated, closed, queries } =
@@ -134,6 +134,7 @@ impl Session {
             service: state.principals[service].name.to_string(),
             incarnation: api.incarnation.0,
             members: Some(members),
+            warnings,
         })];
         if let Some(other) = api.instances.first(service).filter(|other| other.serial != serial) {
             first.push(Reply::Standby(InstanceStandby { active_host: other.instance.host.into() }));

@@ -63,6 +63,12 @@ impl Refusal {
         &self.0.message
     }
 
+    /// Appends remarks to the message.
+    pub(crate) fn with_notes(mut self, notes: &[String]) -> Refusal {
+        self.0.message.extend(notes.iter().flat_map(|note| ["; ", note]));
+        self
+    }
+
     /// An argument that makes no sense.
     pub(crate) fn invalid(field: &str, problem: &str) -> Refusal {
         let message = format!("{field}: {problem}");

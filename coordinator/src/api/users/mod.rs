@@ -1,6 +1,7 @@
 //! The calls about users.
 
 mod sessions;
+mod sso;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -32,7 +33,8 @@ serve!(UserService [] {
     revoke: v1::RevokeRequest => v1::Changed = revoke;
     create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken = own_session;
     sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
-    set_sso: v1::SetSsoRequest => v1::Changed = link_user;
+    set_sso: v1::SetSsoRequest => v1::Changed = set_user_sso;
+    link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;
 });
 
 fn unix(login: String) -> Option<String> {

@@ -128,7 +128,7 @@ fn check_references(state: &State, findings: &mut Findings) {
     for (id, token) in state.tokens.iter() {
         let exists = match token.scope {
             Scope::Join(pool) => state.pools.get(pool).is_some(),
-            Scope::Login(user) | Scope::Session { user, .. } => {
+            Scope::Login(user) | Scope::Session { user, .. } | Scope::Sso { user, .. } => {
                 state.principals.get(user).is_some()
             }
             Scope::Renew(node) => state.nodes.get(node).is_some(),

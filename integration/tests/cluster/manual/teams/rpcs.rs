@@ -59,7 +59,8 @@ const DENIED: &[(&str, &str)] = &[
     ("ServiceService", "Add CreateToken List Remove"),
     (
         "UserService",
-        "Add CreateCredential CreateLoginToken Disable DropToken List Revoke Set SetSso SignIn",
+        "Add CreateCredential CreateLoginToken Disable DropToken LinkSso List Revoke Set SetSso \
+         SignIn",
     ),
     ("VolumeService", "Create Remove Set"),
 ];

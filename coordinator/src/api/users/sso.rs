@@ -1,0 +1,193 @@
+//! Single sign-on: the portal's sign-ins, and the links that admins make.
+
+use super::sessions::portal_url;
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
+use bytes::Bytes;
+use tonic::Code;
+use yard_common::ErrorCode;
+use yard_common::id::RequestId;
+use yard_core::command::{Command, Reply, Scope};
+use yard_core::feature;
+use yard_core::portal::{LinkToken, PortalCommand, RoleSource, SignIn};
+use yard_core::state::State;
+use yard_proto::{convert, v1};
+use yard_runtime::identity::{Token, TokenKind};
+
+/// Accounts that a claim cannot choose: those of Trainyard's daemons, of the system, and the
+/// administrator accounts of cloud images. An admin can still assign them, except for root.
+const RESERVED_ACCOUNTS: &str = "root yard yard-portal yard-provider adm backup bin daemon \
+    nobody operator sshd sync sys syslog www-data admin azureuser centos cloud-user debian \
+    ec2-user rocky ubuntu";
+
+impl Api {
+    pub(super) async fn sign_in_user(
+        &self,
+        who: &ApiCaller,
+        request: v1::SignInRequest,
+    ) -> Result<v1::SessionToken, Refusal> {
+        let state = self.view(who, None).await?.state;
+        let (sign_in, warnings) = screen(&state, &request)?;
+        let command = Command::Portal(PortalCommand::SignIn(sign_in));
+        let written = self.change(who, &request.request_id, command).await;
+        let Reply::Login(user) = written.map_err(|refusal| refusal.with_notes(&warnings))?.reply
+        else {
+            return Err(Refusal::plain(Code::Internal, "the reply to the sign-in has no user id"));
+        };
+        let request_id = second_id(&request.request_id)?;
+        let token = self.session_token(who, &request_id, user, request.life_ms).await?;
+        Ok(v1::SessionToken { warnings, ..token })
+    }
+
+    pub(super) async fn set_user_sso(
+        &self,
+        who: &ApiCaller,
+        request: v1::SetSsoRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let user = self.user_to_admit(who, &request.user).await?;
+        let roles = role_source(request.sso());
+        if roles.is_some() && self.raft.state().1.principals[user].sso_subject().is_none() {
+            let name = &request.user;
+            let message = format!(
+                "cannot link {name} by name, which users of the identity provider may be able to \
+                 choose; run `yard user sso {name}` with yard 0.11.0 or later, or call LinkSso"
+            );
+            return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
+        }
+        let command = Command::Portal(PortalCommand::SetSso(user, roles));
+        self.changed(who, &request.request_id, command).await
+    }
+
+    pub(super) async fn link_user(
+        &self,
+        who: &ApiCaller,
+        request: v1::LinkSsoRequest,
+    ) -> Result<v1::LinkSsoResponse, Refusal> {
+        let id = self.user_to_admit(who, &request.user).await?;
+        let roles = role_source(request.sso())
+            .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
+        let (_, state) = self.raft.state();
+        let response = v1::LinkSsoResponse {
+            portal_url: portal_url(&state),
+            portal_issuer: state.sso_issuer().unwrap_or_default().into(),
+            ..Default::default()
+        };
+        if !request.subject.is_empty() || !request.issuer.is_empty() {
+            let sso_subject = full_subject(&state, &request)?;
+            let link = PortalCommand::LinkSubject(id, sso_subject.clone(), roles);
+            self.change(who, &request.request_id, Command::Portal(link)).await?;
+            return Ok(v1::LinkSsoResponse { sso_subject, ..response });
+        }
+        let user = &state.principals[id];
+        // Below the level, an older coordinator would let the name claim a user without a subject.
+        let may_set = state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
+        if user.sso.is_some() && may_set {
+            let set = Command::Portal(PortalCommand::SetSso(id, Some(roles)));
+            self.change(who, &second_id(&request.request_id)?, set).await?;
+        }
+        if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
+            return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
+        }
+        let what = (TokenKind::Sso, Scope::Sso { user: id, roles });
+        let minted = self.mint(who, &request.request_id, what, request.life_ms).await?;
+        let expires_wall_ms = minted.expires_wall_ms;
+        Ok(v1::LinkSsoResponse { token: Some(minted.text), expires_wall_ms, ..response })
+    }
+}
+
+/// The id of a request's second command, which a retry repeats.
+fn second_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
+    let first = convert::request_id(request_id)?;
+    Ok(convert::request_id_bytes(RequestId::from_u128(!first.to_u128())))
+}
+
+fn role_source(sso: v1::Sso) -> Option<RoleSource> {
+    match sso {
+        v1::Sso::Unspecified => None,
+        v1::Sso::Groups => Some(RoleSource::Groups),
+        v1::Sso::Local => Some(RoleSource::Local),
+    }
+}
+
+/// The issuer and the subject of a request, in the form in which the portal sends them.
+fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
+    let subject = request.subject.trim();
+    if subject.is_empty() || subject.contains(char::is_control) {
+        let problem = format!("{:?} is not valid; give the account's `sub` claim", request.subject);
+        return Err(Refusal::invalid("subject", &problem));
+    }
+    let given = Some(request.issuer.trim()).filter(|issuer| !issuer.is_empty());
+    let issuer = given.or(state.sso_issuer()).ok_or_else(|| {
+        let problem = "no connected portal reports one; start a portal of version 0.11.0 or later \
+                       with [oidc], or pass --issuer URL";
+        Refusal::invalid("issuer", problem)
+    })?;
+    let is_url = issuer.starts_with("https://") || issuer.starts_with("http://");
+    if !is_url || issuer.contains(char::is_whitespace) {
+        let problem = format!("{issuer:?} is not a URL; copy oidc.issuer from portal.toml");
+        return Err(Refusal::invalid("issuer", &problem));
+    }
+    Ok(format!("{issuer} {subject}"))
+}
+
+/// The sign-in to propose, and a warning for each part of the request that it omits.
+fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<String>), Refusal> {
+    // One mistyped workspace in the portal's configuration must not cost a user their other roles.
+    let (known, unknown): (Vec<v1::Grant>, Vec<v1::Grant>) =
+        request.grants.iter().cloned().partition(|grant| {
+            grant.workspace.is_empty() || state.workspaces.find(&grant.workspace).is_some()
+        });
+    let ignored = |grant: &v1::Grant| {
+        let name = &grant.workspace;
+        format!("oidc.groups gives you a role in workspace {name:?}, which does not exist")
+    };
+    let mut warnings: Vec<String> = unknown.iter().map(ignored).collect();
+    let mut sign_in = SignIn {
+        subject: request.subject.clone(),
+        name: request.user.clone(),
+        unix: super::unix(request.unix_login.clone()),
+        grants: yard_convert::grants(state, &known)?,
+        link: request.link_token.as_ref().map(link_token).transpose()?,
+    };
+    if state.feature_level < feature::BUDGETS {
+        let checked = state.check_sign_in_name(&sign_in);
+        checked.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
+    }
+    let Some(problem) = sign_in.unix.as_deref().and_then(|login| unavailable(state, login)) else {
+        return Ok((sign_in, warnings));
+    };
+    sign_in.unix = None;
+    let user = state.user_of_subject(&sign_in.subject).map(|id| &state.principals[id]);
+    match user {
+        None if sign_in.link.is_none() && state.principals.find(&sign_in.name).is_none() => {
+            let fix = "an admin can create your user with `yard user add`, and link it with `yard \
+                       user sso`";
+            return Err(Refusal::invalid("oidc.unix_claim", &format!("{problem}; {fix}")));
+        }
+        Some(user) if user.unix.is_none() => {
+            let name = &user.name;
+            warnings.push(format!("{problem}; an admin runs `yard user set {name} --unix LOGIN`"));
+        }
+        // The claim would have no effect, the next sign-in warns, or apply refuses the name.
+        Some(_) | None => {}
+    }
+    Ok((sign_in, warnings))
+}
+
+/// Why a claim cannot choose this Unix account. Directory services ignore case.
+fn unavailable(state: &State, login: &str) -> Option<String> {
+    let is_same = |other: &str| other.eq_ignore_ascii_case(login);
+    if RESERVED_ACCOUNTS.split(' ').any(is_same) {
+        return Some(format!("the Unix account {login} is reserved"));
+    }
+    let is_taken =
+        state.principals.iter().any(|(_, user)| user.unix.as_deref().is_some_and(is_same));
+    is_taken.then(|| format!("the Unix account {login} belongs to another user"))
+}
+
+fn link_token(text: &v1::Secret) -> Result<LinkToken, Refusal> {
+    let token = Token::parse_for(TokenKind::Sso, &text.text)
+        .map_err(|error| Refusal::invalid("link_token", &error.to_string()))?;
+    Ok(LinkToken { id: token.id, secret_sha256: token.secret.sha256() })
+}
