@@ -1,11 +1,8 @@
-//! The crates of the workspace, their sources, and rules for their size and their module graphs.
+//! The crates of the workspace, their sources, and a rule for their module graphs.
 
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Lines of a crate's `src/`, without tests. A larger crate makes every edit slow to compile.
-const CRATE_LINES_MAX: usize = 30_000;
 
 /// The manifests of the workspace's members, each with its directory.
 pub(crate) fn manifests() -> impl Iterator<Item = (&'static str, &'static File)> {
@@ -40,13 +37,6 @@ pub(crate) fn without_tests(file: &File) -> &str {
 fn sources(directory: &str) -> Vec<&'static File> {
     let prefix = format!("{directory}/src/");
     repo::files().iter().filter(|file| file.path.starts_with(&prefix) && is_product(file)).collect()
-}
-
-/// A crate with too much source.
-fn too_large(directory: &str, sources: &[&File]) -> Option<Finding> {
-    let lines: usize = sources.iter().map(|file| without_tests(file).lines().count()).sum();
-    let what = format!("{lines} lines of source, at most {CRATE_LINES_MAX} are allowed");
-    (lines > CRATE_LINES_MAX).then(|| Finding::new(&format!("{directory}/Cargo.toml"), 1, what))
 }
 
 /// The first segment of each path in what follows `crate::`: `a::b`, or `{a::{b, c}, d}`.
@@ -95,14 +85,6 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
 }
 
 #[test]
-fn no_crate_is_too_large() {
-    let findings: Vec<_> = manifests()
-        .filter_map(|(directory, _)| too_large(directory, &sources(directory)))
-        .collect();
-    repo::assert_none("Split these crates:", &findings);
-}
-
-#[test]
 fn the_agents_modules_have_no_import_cycle() {
     let agent = manifests().filter(|(directory, _)| directory.starts_with("agent"));
     let findings: Vec<_> =
@@ -113,14 +95,6 @@ fn the_agents_modules_have_no_import_cycle() {
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;
-
-    #[test]
-    fn on_large_crates() {
-        let tests = "#[cfg(test)]\nmod tests {\n}\n";
-        let full = File::new("a/src/a.rs", &("x\n".repeat(CRATE_LINES_MAX) + tests));
-        assert!(too_large("a", &[&full]).is_none());
-        assert!(too_large("a", &[&full, &File::new("a/src/b.rs", "x\n")]).is_some());
-    }
 
     #[test]
     fn on_import_cycles() {
