@@ -33,8 +33,8 @@ serve!(HolderService [] {
     create_reservation: v1::CreateReservationRequest => v1::Changed = reserve;
     remove_reservation: v1::RemoveReservationRequest => v1::Changed = unreserve;
     remove_queue: v1::RemoveQueueRequest => v1::Changed = drop_queue;
-    list_pools: v1::ListPoolsRequest => v1::ListPoolsResponse = pools;
-    get_pool: v1::GetPoolRequest => v1::GetPoolResponse = pool;
+    list_pools: v1::ListPoolsRequest => v1::ListPoolsResponse = list_pools;
+    get_pool: v1::GetPoolRequest => v1::GetPoolResponse = get_pool;
     create_pool: v1::CreatePoolRequest => v1::Changed = add_pool;
     set_pool: v1::SetPoolRequest => v1::Changed = change_pool;
     configure_pool: v1::ConfigurePoolRequest => v1::Changed = provision_pool;
@@ -135,12 +135,11 @@ impl Api {
         self.changed(who, &request.request_id, command).await
     }
 
-    async fn pools(
+    pub(crate) fn pool_page(
         &self,
-        who: &ApiCaller,
-        request: v1::ListPoolsRequest,
+        view: &View,
+        request: &v1::ListPoolsRequest,
     ) -> Result<v1::ListPoolsResponse, Refusal> {
-        let view = self.view(who, request.page.as_ref()).await?;
         let after = page::after_number::<u32>(request.page.as_ref())?;
         let pools = view.state.pools.iter();
         let behind = pools.filter(|(id, _)| after.is_none_or(|after| id.0 > after));
@@ -155,16 +154,15 @@ impl Api {
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
     }
 
-    async fn pool(
+    pub(crate) async fn pool_details(
         &self,
-        who: &ApiCaller,
-        request: v1::GetPoolRequest,
+        view: &View,
+        request: &v1::GetPoolRequest,
     ) -> Result<v1::GetPoolResponse, Refusal> {
-        let view = self.view(who, None).await?;
         let id = yard_convert::pool_id(&view.state, &request.pool)?;
         // Nothing in it is a secret, and somebody may have put one there all the same.
         let whole = view.has_everywhere(Role::Operator);
-        let managed = self.managed_pool(&view, id).await;
+        let managed = self.managed_pool(view, id).await;
         let counts = yard_convert::setup_counts(&view.state);
         let pool = view.state.pools.get(id).map(|pool| {
             let setup = yard_convert::pool_setup(pool, count_of(&counts, id), whole);

@@ -8,6 +8,7 @@ use super::refusal::Refusal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use yard_common::id::{LogIndex, PrincipalId};
+use yard_core::state::Pool;
 use yard_proto::internal::forward_read_request::Read;
 use yard_proto::internal::{ForwardReadRequest, ForwardReadResponse};
 use yard_proto::v1;
@@ -40,6 +41,24 @@ impl Api {
         Ok(self.read_on_leader(view, Read::Explain(request)).await?.explain.unwrap_or_default())
     }
 
+    pub(crate) async fn get_pool(
+        &self,
+        who: &ApiCaller,
+        request: v1::GetPoolRequest,
+    ) -> Result<v1::GetPoolResponse, Refusal> {
+        let view = self.view(who, None).await?;
+        Ok(self.read_pools(view, Read::Pool(request)).await?.pool.unwrap_or_default())
+    }
+
+    pub(crate) async fn list_pools(
+        &self,
+        who: &ApiCaller,
+        request: v1::ListPoolsRequest,
+    ) -> Result<v1::ListPoolsResponse, Refusal> {
+        let view = self.view(who, request.page.as_ref()).await?;
+        Ok(self.read_pools(view, Read::Pools(request)).await?.pools.unwrap_or_default())
+    }
+
     /// Answers for a follower.
     pub(crate) async fn answer_forwarded_read(
         &self,
@@ -51,6 +70,16 @@ impl Api {
             return Err(self.not_leading());
         }
         self.read_here(self.view_of(state, PrincipalId(request.user_id)), read).await
+    }
+
+    /// Only the status of a pool's images comes from the agents.
+    async fn read_pools(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
+        let has_images = |pool: &Pool| pool.set.image.is_some() || pool.set.preload.is_some();
+        if view.state.pools.iter().any(|(_, pool)| has_images(pool)) {
+            self.read_on_leader(view, read).await
+        } else {
+            self.read_here(view, read).await
+        }
     }
 
     async fn read_on_leader(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
@@ -102,6 +131,8 @@ impl Api {
         match read {
             Read::Node(request) => response.node = Some(self.node_details(&view, &request)?),
             Read::Nodes(request) => response.nodes = Some(self.node_page(&view, &request)?),
+            Read::Pool(request) => response.pool = Some(self.pool_details(&view, &request).await?),
+            Read::Pools(request) => response.pools = Some(self.pool_page(&view, &request)?),
             Read::Explain(request) => {
                 response.explain = Some(self.explain_task(view, request).await?);
             }
