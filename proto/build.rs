@@ -7,7 +7,7 @@ use std::path::PathBuf;
 /// Where the files lie.
 const ROOT: &str = "proto";
 /// What everybody may see, and what reflection tells of.
-const PUBLIC: [&str; 20] = [
+const PUBLIC: [&str; 21] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
@@ -26,6 +26,7 @@ const PUBLIC: [&str; 20] = [
     "yard/v1/scheduling.proto",
     "yard/v1/secrets.proto",
     "yard/v1/services.proto",
+    "yard/v1/spending.proto",
     "yard/v1/users.proto",
     "yard/v1/volumes.proto",
 ];

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use tonic::{Request, Streaming};
 use yard_proto::convert;
 use yard_proto::v1::{self, cluster_service_client, holder_service_client, job_service_client};
-use yard_proto::v1::{history_service_client, metric_service_client};
+use yard_proto::v1::{history_service_client, metric_service_client, spending_service_client};
 use yard_proto::v1::{image_service_client, interactive_service_client, node_service_client};
 use yard_proto::v1::{machine_service_client, service_service_client, volume_service_client};
 use yard_proto::v1::{sample_service_client, secret_service_client, user_service_client};
@@ -108,6 +108,8 @@ calls! {
         read nodes = list(ListNodesRequest) -> ListNodesResponse;
         /// One node.
         read node = get(GetNodeRequest) -> GetNodeResponse;
+        /// Passes on what a cloud has announced for a node.
+        change set_notice = set_notice(SetNoticeRequest) -> Changed;
         /// Places nothing new on a node.
         change drain = drain(DrainRequest) -> Changed;
         /// Ends a drain or a cordon.
@@ -120,6 +122,17 @@ calls! {
         change remove_node = remove(RemoveNodeRequest) -> Changed;
         /// A token with which a machine joins.
         change join_token = create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
+    }
+}
+
+calls! {
+    spending_service_client::SpendingServiceClient {
+        /// The time and cost of the machines of managed pools.
+        read costs = get_costs(GetCostsRequest) -> GetCostsResponse;
+        /// All budgets, with their spending.
+        read budgets = list_budgets(ListBudgetsRequest) -> ListBudgetsResponse;
+        /// Sets or removes a budget.
+        change set_budget = set_budget(SetBudgetRequest) -> Changed;
     }
 }
 

@@ -125,6 +125,12 @@ codes! {
     IncompleteBackup = 3012, "Backup incomplete";
     /// Fewer than a majority of the voting coordinators are reachable.
     NoQuorum = 3013, "No quorum";
+    /// A managed pool pays for VMs that do no work.
+    PoolFailing = 3014, "Pool spends without running jobs";
+    /// The VMs of a shape have fewer GPUs than described.
+    MissingGpus = 3015, "VM image lacks GPUs";
+    /// A budget is nearly or entirely spent, or cannot be enforced or reported.
+    Budget = 3016, "Budget warning or limit reached";
 }
 
 impl fmt::Display for ErrorCode {

@@ -4,6 +4,7 @@
 //! notice it.
 
 use crate::command::{Actor, Object, Rejection, Reply};
+use crate::provision::BudgetChange;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{
@@ -160,6 +161,9 @@ pub enum Event {
         #[n(2)]
         nodes: Vec<NodeId>,
     },
+    /// A budget has reached another level.
+    #[n(13)]
+    Budget(#[n(0)] BudgetChange),
 }
 
 /// Who asked what and how it ended; written for every command that is not refused as stale.

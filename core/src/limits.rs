@@ -277,6 +277,38 @@ pub const BREAKER_FAILURES: u32 = 3;
 pub const BREAKER_MS: u64 = 5 * 60_000;
 /// How long it stays open at most, in milliseconds: an hour.
 pub const BREAKER_MS_MAX: u64 = 3_600_000;
+/// Pauses of a pool, or of one gang's orders, with no machine doing work in between. The last one
+/// lasts until an operator resets the pool.
+pub const BREAKER_PAUSES_MAX: u32 = 6;
+/// How long a new machine runs jobs until it counts as having done work, in milliseconds. A machine
+/// that is lost sooner after it became ready is an early loss.
+pub const PROBATION_MS: u64 = 10 * 60_000;
+/// Early losses in a row until a pool's circuit breaker opens, however many offerings it has.
+pub const EARLY_LOSSES_MAX: u32 = 8;
+/// How long offerings are avoided after an early loss, in milliseconds: 15 minutes.
+pub const AVOIDED_MS: u64 = 15 * 60_000;
+/// Boot timeouts for which the healthy machines of a gang wait for replacements; then they are
+/// released.
+pub const GANG_BOOT_TIMEOUTS_MAX: u64 = 4;
+/// Gangs with failed orders on record for one pool; the oldest is dropped first.
+pub const FAILED_GANGS_MAX: usize = 64;
+/// How long a pool that orders nothing remembers its setbacks, in milliseconds: an hour.
+pub const WASTE_MEMORY_MS: u64 = 3_600_000;
+/// How long the deletion of a VM may take until an alarm is raised, in milliseconds: 20 minutes.
+pub const DELETION_MS_MAX: u64 = 20 * 60_000;
+/// The interval between reviews of spending, in milliseconds.
+pub const SPENDING_REVIEW_MS: u64 = 60_000;
+/// The same in a cluster with budgets.
+pub const BUDGET_REVIEW_MS: u64 = 10_000;
+/// The longest outage of all coordinators that is charged, in milliseconds: 90 days. It limits the
+/// effect of a leader with a wrong clock.
+pub const OUTAGE_MS_MAX: u64 = 90 * 24 * 3_600_000;
+/// Days for which costs keep their date; older ones are merged into one row per pool and workspace.
+pub const COST_DAYS_MAX: u32 = 400;
+/// Rows of costs; beyond them, the oldest lose their date early.
+pub const COST_ROWS_MAX: usize = 50_000;
+/// Budget alerts that await delivery; the oldest is dropped first.
+pub const BUDGET_ALERTS_MAX: usize = 256;
 /// How long one machine with fewer GPUs than expected defines its shape, in milliseconds: 24 hours.
 pub const UNCONFIRMED_SHAPE_MS: u64 = 24 * 3_600_000;
 /// How long a drained machine waits to leave the arbiter set before it is deleted anyway, in

@@ -133,6 +133,9 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("resize_ignored", "a pool stays above a lowered maximum", "max_respected"),
     mutant("unsaved_deleted", "a node that could not save results is deleted", "results_kept"),
     mutant("unlisted_is_gone", "a VM that a list lacks counts as deleted", "dead_is_off"),
+    mutant("waste_ignored", "VMs that do no work are replaced without an alarm", "waste_bounded"),
+    mutant("pool_never_stops", "the circuit breaker half-opens for ever", "waste_bounded"),
+    mutant("budget_ignored", "an exhausted budget stops no order", "budget_respected"),
     // Scheduling policies.
     mutant("always_promoted", "aging promotes all jobs of a user", "priority_respected"),
     mutant("anything_preemptible", "any job is a victim", "preemption_allowed"),

@@ -176,6 +176,10 @@ words! {
     machine_state(MachineState, "MACHINE_STATE_");
     /// Why a machine is rebooted or removed.
     machine_reason(MachineReason, "MACHINE_REASON_");
+    /// Why a pool's circuit breaker has opened.
+    breaker_cause(BreakerCause, "BREAKER_CAUSE_");
+    /// How much of a budget is spent.
+    budget_level(BudgetLevel, "BUDGET_LEVEL_");
     /// How machines are bought.
     capacity(Capacity, "CAPACITY_");
     /// Which pools a queue uses first.

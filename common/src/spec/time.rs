@@ -377,6 +377,16 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
+/// The days of the calendar month that contains a day. Days are counted from 1970-01-01.
+#[must_use]
+pub fn month_of_day(day: u32) -> std::ops::Range<u32> {
+    let (year, month, _) = civil_from_days(day.into());
+    let first = days_from_civil(year, month, 1);
+    let next = days_from_civil(year + month / 12, month % 12 + 1, 1);
+    let as_day = |days: i64| u32::try_from(days).unwrap_or(u32::MAX);
+    as_day(first)..as_day(next)
+}
+
 /// Milliseconds since 1970 of an RFC 3339 text; none: it is none.
 #[must_use]
 pub fn read_rfc3339(text: &str) -> Option<u64> {

@@ -21,6 +21,7 @@ pub(crate) mod samples;
 mod secrets;
 mod services;
 mod shared;
+mod spending;
 mod users;
 mod volumes;
 
@@ -48,6 +49,7 @@ use yard_proto::v1::node_service_server::NodeServiceServer;
 use yard_proto::v1::sample_service_server::SampleServiceServer;
 use yard_proto::v1::secret_service_server::SecretServiceServer;
 use yard_proto::v1::service_service_server::ServiceServiceServer;
+use yard_proto::v1::spending_service_server::SpendingServiceServer;
 use yard_proto::v1::user_service_server::UserServiceServer;
 use yard_proto::v1::volume_service_server::VolumeServiceServer;
 
@@ -81,6 +83,7 @@ pub(crate) fn routes(member: &Arc<Member>) -> Routes {
         .add_service(public!(InteractiveServiceServer))
         .add_service(public!(NodeServiceServer))
         .add_service(public!(MachineServiceServer))
+        .add_service(public!(SpendingServiceServer))
         .add_service(public!(SampleServiceServer))
         .add_service(public!(MetricServiceServer))
         .add_service(public!(HistoryServiceServer))

@@ -197,7 +197,8 @@ impl News {
                 | Event::Checkpoint { .. }
                 | Event::Silence { .. }
                 | Event::ShareLost { .. }
-                | Event::Spares { .. } => {}
+                | Event::Spares { .. }
+                | Event::Budget(_) => {}
             }
         }
     }

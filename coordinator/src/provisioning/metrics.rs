@@ -9,7 +9,7 @@ use std::time::Duration;
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
 use yard_core::command::Object;
-use yard_core::provision::{ErrorKind, MachinePhase, Observation};
+use yard_core::provision::{BudgetPeriod, ErrorKind, MachinePhase, Observation};
 use yard_core::state::State;
 use yard_proto::v1;
 
@@ -101,8 +101,9 @@ impl Metrics {
             }
             let labels = vec![name];
             failures.get_or_create(&labels).set(pool.failures.into());
-            paused.get_or_create(&labels).set((pool.paused_until_ms > state.now_ms()).into());
+            paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
         }
+        register_budgets(state, registry);
         for (id, service) in state.services.iter() {
             let labels = vec![("service", state.principals[*id].name.to_string())];
             active.get_or_create(&labels).set(service.active.is_some().into());
@@ -114,6 +115,24 @@ impl Metrics {
         registry.register("service_active", "Whether the service has an active instance", active);
         registry.register("unknown_machines", "Tagged VMs that have no record", unknown);
     }
+}
+
+/// Adds the limit and the spending of each budget, in millionths.
+fn register_budgets(state: &State, registry: &mut Registry) {
+    let [limits, spending]: [Gauges; 2] = Default::default();
+    let gauge = |micros: u64| i64::try_from(micros).unwrap_or(i64::MAX);
+    for (key, spent) in state.spent_by_budget(&state.spending.costs, state.clock.wall_ms) {
+        let Some(budget) = state.spending.budgets.get(&key) else { continue };
+        let period = match key.period {
+            BudgetPeriod::Day => "day",
+            BudgetPeriod::Month => "month",
+        };
+        let labels = vec![("scope", state.name_of(key.scope.object())), ("period", period.into())];
+        limits.get_or_create(&labels).set(gauge(budget.settings.limit_micros));
+        spending.get_or_create(&labels).set(gauge(spent.cost_micros));
+    }
+    registry.register("budget_limit_micros", "The limit of a budget", limits);
+    registry.register("budget_spent_micros", "What was spent in a budget's period", spending);
 }
 
 /// The names of the pools that a service provides machines for.

@@ -10,3 +10,4 @@ pub(crate) mod metrics;
 pub(crate) mod order;
 pub(crate) mod program;
 pub(crate) mod provider;
+pub(crate) mod spending_alarms;

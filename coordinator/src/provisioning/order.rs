@@ -55,6 +55,7 @@ pub(crate) async fn complete(
         pool: request.pool,
         offering: request.offering.clone(),
         gang: request.gang,
+        workspace: request.workspace,
         bootstrap,
         machines: (0..request.count).map(machine).collect(),
         after,

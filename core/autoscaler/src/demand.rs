@@ -27,10 +27,17 @@ pub struct Demand {
 /// Computes the demand of the waiting jobs.
 pub fn demand(state: &State, now_ms: u64) -> Demand {
     let found = forecast(state, now_ms);
-    let request =
-        |NewMachines { pool, offering, count, gang }| Request { pool, offering, count, gang };
+    let request = |NewMachines { pool, offering, count, gang, workspace }| Request {
+        pool,
+        offering,
+        count,
+        gang,
+        workspace,
+    };
     let pauses = state.managed_pools.iter().flat_map(|(_, pool)| {
-        pool.backoffs.iter().map(|backoff| backoff.until_ms).chain([pool.paused_until_ms])
+        let backoffs = pool.backoffs.iter().map(|backoff| backoff.until_ms);
+        let gangs = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
+        backoffs.chain(gangs).chain([pool.paused_until_ms])
     });
     // Until then, the forecast counts on a rebooted machine.
     let reboots = state.managed_pools.iter().flat_map(|(id, pool)| {

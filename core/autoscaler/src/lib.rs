@@ -16,7 +16,7 @@ pub mod reconcile;
 pub use decide::decide;
 pub use demand::{Demand, demand};
 
-use yard_common::id::{JobId, PoolId};
+use yard_common::id::{JobId, PoolId, WorkspaceId};
 use yard_core::provision::{Offering, ProvisionCommand};
 
 /// Machines to order. The leader adds their names and tokens.
@@ -30,6 +30,8 @@ pub struct Request {
     pub count: u32,
     /// The job whose gang needs all of them; none: each is useful alone.
     pub gang: Option<JobId>,
+    /// The workspace that pays for their boot; none: they are for the pool's minimum.
+    pub workspace: Option<WorkspaceId>,
 }
 
 /// What the leader has to propose.

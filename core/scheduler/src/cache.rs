@@ -5,6 +5,7 @@ use crate::job_classes::JobClasses;
 use crate::preemption::VictimIndex;
 use crate::timeline::{Timelines, expected_end_ms};
 use crate::topology::Topology;
+use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::state::State;
 
@@ -20,6 +21,8 @@ pub struct Cache {
     pub(crate) topology: Topology,
     /// Empty unless a queue preempts.
     pub(crate) victims: VictimIndex,
+    /// Nodes that the cloud may reclaim soon, and that still accept jobs.
+    pub(crate) at_risk: BTreeSet<NodeId>,
     /// Nodes whose standing changes as time goes by, without a change of their record.
     time_dependent_nodes: Vec<NodeId>,
 }
@@ -47,6 +50,11 @@ impl Cache {
             self.timelines.update(view, id, after);
             self.topology.update(view, id, before, after);
             let node = view.nodes.get(id);
+            if node.is_some_and(|node| node.is_at_risk() && node.drain_ms().is_none()) {
+                self.at_risk.insert(id);
+            } else {
+                self.at_risk.remove(&id);
+            }
             if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
                 self.time_dependent_nodes.push(id);
             }

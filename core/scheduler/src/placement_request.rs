@@ -249,7 +249,7 @@ impl<'a> PlacementRequest<'a> {
         without.into_iter().chain(present.into_iter().map(|model| Some(model.into()))).collect()
     }
 
-    /// The pools that limits leave, for the smallest size of the gang.
+    /// The pools that quotas and budgets leave, for the smallest size of the gang.
     pub(crate) fn options(
         &self,
         view: &State,
@@ -259,6 +259,9 @@ impl<'a> PlacementRequest<'a> {
         let mut found = PoolOptions { options: Vec::new(), over_quota: None };
         let mut allowed = Vec::new();
         for pool in self.pools(view) {
+            if view.exhausted_budget(pool, Some(self.payers.workspace)).is_some() {
+                continue;
+            }
             let groups = self.shape.groups.iter();
             let demands: Vec<_> =
                 groups.map(|group| Demand::of(self.shape, group, &view.pools[pool])).collect();

@@ -147,6 +147,7 @@ impl Round<'_> {
         let preferred = shortage.surviving.clone();
         let mut request =
             PlacementRequest { shape: &shape, preferred, reserved: Some(reserved), ..usual };
+        request.avoided.extend(&self.cache.at_risk);
         request.avoided.retain(|node| shortage.surviving.iter().all(|(left, _)| left != node));
         let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
         let at_home = |option: &PoolOption<'_>| {

@@ -16,6 +16,7 @@ use yard_common::id::{JobId, NodeId, PoolId, QueueId, ShapeId, TaskId, Workspace
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_core::command::{MoreNodes, Placement, Plan};
 use yard_core::fit::Demand;
+use yard_core::provision::BudgetScope;
 use yard_core::sharing::{Backfill, PolicyDecisions};
 use yard_core::state::{Excess, Holding, HoldingKey, Holdings, State};
 
@@ -60,7 +61,7 @@ struct EligibilityKey {
     shape: ShapeId,
     variant: u64,
     queue: QueueId,
-    /// The workspace, if it has a reservation.
+    /// The workspace, if it has a reservation or a budget.
     workspace: Option<WorkspaceId>,
     preemptible: Option<bool>,
     /// The nodes that lack a path which the jobs need.
@@ -240,7 +241,10 @@ impl<'a> Round<'a> {
         let ClassKey { shape, variant, lane, preemptible, .. } = *class;
         let mut reservations = self.view.sharing.reservations.iter();
         let has_reserved = reservations.any(|(_, one)| one.window.workspace == lane.workspace);
-        let workspace = has_reserved.then_some(lane.workspace);
+        let mut budgets = self.view.spending.budgets.iter();
+        let has_budget =
+            budgets.any(|(key, _)| key.scope == BudgetScope::Workspace(lane.workspace));
+        let workspace = (has_reserved || has_budget).then_some(lane.workspace);
         EligibilityKey { shape, variant, queue: lane.queue, workspace, preemptible, lacking }
     }
 

@@ -52,6 +52,7 @@ impl<'a> Round<'a> {
         let shape = self.next_shape(id);
         let mut request =
             PlacementRequest::of(view, job, &shape, self.now_ms).avoiding(view, self.now_ms, job);
+        request.avoided.extend(&self.cache.at_risk);
         let mut options = self.options(&request);
         if request.bad_node.is_some()
             && !options.options.iter().any(|at| self.could_start(&request, at))
@@ -62,7 +63,7 @@ impl<'a> Round<'a> {
         let mut left = self.backlog(id).startable();
         while left > 0 {
             let Some(gang) = self.choose(&request, &mut options) else {
-                // A node where the job has failed is better than none.
+                // A node where the job has failed, or that is at risk, is better than none.
                 if std::mem::take(&mut request.avoided).is_empty() {
                     return TurnEnd::Stopped(self.wait(turn, &request, &options));
                 }

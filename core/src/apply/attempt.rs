@@ -147,6 +147,9 @@ impl State {
             cause,
             allocation,
         });
+        if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
+            self.note_work(context, allocation);
+        }
         let elsewhere = self.weigh_end(context, id, run, allocation, cause);
         let (mut from, level) = (run.first, self.feature_level);
         let held = self.allocations.get(allocation);

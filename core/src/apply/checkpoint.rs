@@ -89,6 +89,9 @@ impl State {
         let previous = node.and(all.get(&task)).and_then(|last| last.fallback_for(&uri, step));
         all.insert(task, Checkpoint { uri, step, attempt, at, node, previous });
         context.events.push(Event::Checkpoint { job, task, attempt, step });
+        if let Some(id) = self.jobs[job].tasks.get(task).and_then(|one| one.phase.allocation()) {
+            self.note_work(context, id);
+        }
     }
 
     /// Tasks have ended for good. Nothing resumes from their checkpoints, and a large array must

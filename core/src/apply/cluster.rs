@@ -41,6 +41,7 @@ impl State {
             // The fence was moved before the command got here.
             Cluster::LeaderStarted => {
                 self.deactivate_services(context);
+                self.charge_outage(context);
                 Ok(Reply::Done)
             }
             // What is due fires after every command.
@@ -196,6 +197,9 @@ impl State {
         }
         if have < feature::USER_QUOTAS && feature::USER_QUOTAS <= *level {
             self.begin_user_quotas();
+        }
+        if have < feature::BUDGETS && feature::BUDGETS <= *level {
+            self.begin_metering(context);
         }
         let pools: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pools {

@@ -19,6 +19,7 @@ use crate::limits::{
     DEFINITION_BYTES_MAX, DEFINITIONS_MAX, DURATION_MS_MAX, FENCE_MS_MAX, FENCE_MS_MIN,
     HOLDERS_MAX, PRIORITY_ABS_MAX, REASON_BYTES_MAX,
 };
+use crate::provision::BudgetScope;
 use crate::state::{Mount, Pool, Queue, SecretName, State, Workspace};
 use yard_common::egress::NETWORKS_MAX;
 use yard_common::id::{MountId, PoolId, QueueId, WorkspaceId};
@@ -79,6 +80,7 @@ impl State {
         self.check_unreserved(object)?;
         self.workspaces.remove(id, &name);
         self.close_accounts(id);
+        self.remove_budgets(BudgetScope::Workspace(id));
         self.holdings.set_limit(LimitScope::Workspace(id), None);
         let has_role = self
             .principals
@@ -294,6 +296,7 @@ impl State {
         }
         self.pools.remove(id, &name);
         self.managed_pools.remove(&id);
+        self.remove_budgets(BudgetScope::Pool(id));
         self.drop_tokens(context, |token| token.scope == Scope::Join(id));
         context.changed(object);
         Ok(Reply::Done)

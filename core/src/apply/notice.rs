@@ -4,6 +4,7 @@ use super::Context;
 use super::validation::at_most_bytes;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
+use crate::feature;
 use crate::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
 use crate::mutant;
 use crate::notice::{KEPT_MS, NoticeKind, NoticePlan};
@@ -43,11 +44,16 @@ impl State {
         // Some providers name no time, and an agent that begins anew counts from then on.
         let is_again = |old: &&Notice| old.kind == NoticeKind::Gone && *old.name == *plan.name;
         let again = before.as_deref().filter(is_again).filter(|_| plan.in_ms <= UNDATED_MS);
+        // The replacement of a machine at risk is likely to be at risk too, so the machine stays.
+        let stays_open = plan.kind == NoticeKind::AtRisk
+            && self.nodes[id].machine.is_some()
+            && self.feature_level >= feature::BUDGETS;
+        let drains_in_ms = plan.drains_in_ms().filter(|_| !stays_open);
         let notice = Notice {
             kind: plan.kind,
             name: plan.name.as_str().into(),
             at_ms: again.map_or(told_ms, |old| old.at_ms.min(told_ms)),
-            drain_ms: plan.drains_in_ms().map(|in_ms| context.in_ms(in_ms)),
+            drain_ms: drains_in_ms.map(|in_ms| context.in_ms(in_ms)),
             kept_ms: told_ms.saturating_add(KEPT_MS),
         };
         for at_ms in notice.times_ms() {

@@ -37,6 +37,7 @@ impl State {
                 Timer::Machine(machine) => self.announce_draining(context, machine),
                 Timer::Shapes(pool) => self.forget_measurements(context, pool, false),
                 Timer::Sharing => self.review_reservations(context),
+                Timer::Spending => self.review_spending(context),
                 Timer::Missing => self.end_missing(context),
                 Timer::Checkpoint(allocation) => self.pass_checkpoint_wait(context, allocation),
             }
@@ -75,6 +76,7 @@ impl State {
             | Timer::Machine(_)
             | Timer::Shapes(_)
             | Timer::Sharing
+            | Timer::Spending
             | Timer::Missing => None,
         });
         for (at_ms, id) in waiting.collect::<Vec<_>>() {

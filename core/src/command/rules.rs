@@ -13,7 +13,7 @@ use crate::agent::Report;
 use crate::feature;
 use crate::job::JobPlan;
 use crate::portal::PortalCommand;
-use crate::provision::{ProvisionCommand, ServiceKind};
+use crate::provision::{ProvisionCommand, Reason, ServiceKind};
 use crate::sharing::SharingCommand;
 use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
@@ -119,6 +119,9 @@ pub fn rule(command: &Command) -> Rule {
         Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
             ADMIN.new_work().since(feature::PORTAL)
         }
+        Command::Provision(command) if needs_budgets(command) => {
+            of_provision(command).since(feature::BUDGETS)
+        }
         Command::Provision(command @ ProvisionCommand::Configure { create, settings, .. })
             if settings.fallback.is_some()
                 || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
@@ -126,11 +129,26 @@ pub fn rule(command: &Command) -> Rule {
         {
             of_provision(command).since(feature::PORTAL)
         }
-        Command::Provision(command @ ProvisionCommand::DeleteUnknown(..)) => {
-            of_provision(command).since(feature::BUDGETS)
-        }
         Command::Provision(command) => of_provision(command).since(feature::PROVISIONING),
     }
+}
+
+/// Whether a command, or a field that it sets, came with feature level 18.
+fn needs_budgets(command: &ProvisionCommand) -> bool {
+    if let ProvisionCommand::Configure { settings, remeasure, .. } = command {
+        return remeasure.is_some() || settings.keep_ms_max.is_some();
+    }
+    if let ProvisionCommand::Order(order) = command {
+        return order.workspace.is_some();
+    }
+    matches!(
+        command,
+        ProvisionCommand::SetBudget(..)
+            | ProvisionCommand::AcknowledgeAlert(..)
+            | ProvisionCommand::DeleteUnknown(..)
+            | ProvisionCommand::Drain { reason: Reason::KeptTooLong, .. }
+            | ProvisionCommand::Delete { reason: Reason::KeptTooLong, .. }
+    )
 }
 
 fn of_provision(command: &ProvisionCommand) -> Rule {
@@ -140,7 +158,10 @@ fn of_provision(command: &ProvisionCommand) -> Rule {
         ProvisionCommand::Configure { create: Some(_), .. } => OPERATOR.new_work(),
         // Scaling in must work even if a coordinator's disk is nearly full.
         ProvisionCommand::Configure { create: None, .. } => OPERATOR,
-        ProvisionCommand::Forget(_) | ProvisionCommand::DeleteUnknown(..) => OPERATOR,
+        ProvisionCommand::Forget(_)
+        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::SetBudget(..) => OPERATOR,
+        ProvisionCommand::AcknowledgeAlert(..) => Rule::of(Need::Service(ServiceKind::Portal)),
         ProvisionCommand::Order(_) => LEADER.new_work(),
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Keep(_)

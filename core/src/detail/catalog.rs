@@ -629,6 +629,9 @@ catalog! {
     machine_alive()
         key "machine_alive"
         message "still running, since its node sends heartbeats; delete the VM first";
+    budget_needs_provider()
+        key "budget_needs_provider"
+        message "not a managed pool, so its nodes have no cost; only managed pools have budgets";
     machine_busy()
         key "machine_busy"
         message "it runs jobs";

@@ -1,11 +1,11 @@
 //! Commands about services, managed pools and machines.
 
 use super::{
-    Bootstrap, Instance, Offering, ProviderError, Provisioning, Reason, Resources, RunningJobs,
-    ServiceKind,
+    Bootstrap, BudgetKey, BudgetSettings, Instance, Offering, ProviderError, Provisioning, Reason,
+    Resources, RunningJobs, ServiceKind,
 };
 use minicbor::{Decode, Encode};
-use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
+use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceId};
 
 /// Commands about services, managed pools and machines.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -42,6 +42,9 @@ pub enum ProvisionCommand {
         /// Machines to order now, even without jobs.
         #[n(3)]
         initial: u32,
+        /// Whether what was measured about its shapes is discarded; none: no.
+        #[n(4)]
+        remeasure: Option<bool>,
     },
     /// The leader orders machines: all of them, or none.
     #[n(4)]
@@ -88,9 +91,15 @@ pub enum ProvisionCommand {
     /// confirm that. It is rejected while the machine's node is up.
     #[n(10)]
     Forget(#[n(0)] MachineId),
+    /// An operator sets a budget, or removes it.
+    #[n(11)]
+    SetBudget(#[n(0)] BudgetKey, #[n(1)] Option<BudgetSettings>),
+    /// The portal removes the budget alert with this number, with the reason if it was not sent.
+    #[n(12)]
+    AcknowledgeAlert(#[n(0)] u64, #[n(1)] Option<String>),
     /// An operator has an unknown VM of a provider service deleted. It is rejected unless the
     /// service has reported the VM, and the cluster could have generated its name.
-    #[n(20)]
+    #[n(13)]
     DeleteUnknown(#[n(0)] PrincipalId, #[n(1)] Box<str>),
 }
 
@@ -116,6 +125,9 @@ pub struct Order {
     /// outdated view, or a repeated one, is rejected.
     #[n(5)]
     pub after: MachineId,
+    /// The workspace whose jobs need them, and that pays for their boot; none: the pool's size.
+    #[n(6)]
+    pub workspace: Option<WorkspaceId>,
 }
 
 /// The values that the leader draws or derives for one machine.

@@ -1,6 +1,8 @@
 //! The record of a machine: the intent to have it, and how far it is.
 
-use super::{Capacity, MachineTime, Offering, ProviderError};
+use super::cost::cost_of;
+use super::{Capacity, ErrorKind, MachineTime, Meter, Offering, ProviderError};
+use crate::limits::DELETION_MS_MAX;
 use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, PrincipalId, TaskRange, TokenId};
@@ -103,6 +105,12 @@ pub struct Machine {
     /// Tasks that lost this spot machine and used no retry. They are charged if it was no reclaim.
     #[n(30)]
     pub excused: Vec<(JobId, TaskRange)>,
+    /// Its cost so far, and who pays; none below feature level 18.
+    #[n(31)]
+    pub meter: Option<Meter>,
+    /// Since when it has been kept for its unsaved data, without running a job in between.
+    #[n(32)]
+    pub kept_since_ms: Option<u64>,
 }
 
 impl Machine {
@@ -129,22 +137,41 @@ impl Machine {
         self.is_live() && !(self.phase == MachinePhase::Deleting && is_down)
     }
 
+    /// Whether its provider cannot delete it, or has failed to for long. That is an alarm.
+    #[must_use]
+    pub fn is_undeleted(&self, now_ms: u64) -> bool {
+        // Missing permissions and wrong settings do not go away by themselves.
+        let is_refused =
+            self.retrying.as_ref().is_some_and(|error| error.kind == ErrorKind::Invalid);
+        self.phase == MachinePhase::Deleting
+            && (is_refused || self.phase_ms + DELETION_MS_MAX <= now_ms)
+    }
+
+    /// Whether it never held a job, and so has no results.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.busy_ms == 0 && self.busy_since_ms.is_none()
+    }
+
     /// Its time and cost from its creation until its deletion, or until `now_ms`.
     #[must_use]
     pub fn time(&self, now_ms: u64) -> MachineTime {
+        if let Some(mut meter) = self.meter.clone() {
+            meter.advance(self.price_micros, now_ms.saturating_sub(meter.read_ms));
+            return meter.time;
+        }
         let Some(created_ms) = self.created_ms else { return MachineTime::default() };
         let end_ms = if self.is_live() { now_ms } else { self.phase_ms };
         let total_ms = end_ms.saturating_sub(created_ms);
         let running_ms = self.busy_since_ms.map_or(0, |since_ms| end_ms.saturating_sub(since_ms));
         let busy_ms = (self.busy_ms + running_ms).min(total_ms);
         let boot_ms = self.ready_ms.unwrap_or(end_ms).saturating_sub(created_ms);
-        let cost = u128::from(self.price_micros.unwrap_or(0)) * u128::from(total_ms) / 3_600_000;
         MachineTime {
             total_ms,
             busy_ms,
             boot_ms: boot_ms.min(total_ms - busy_ms),
             unpriced_ms: if self.price_micros.is_some() { 0 } else { total_ms },
-            cost_micros: u64::try_from(cost).unwrap_or(u64::MAX),
+            cost_micros: cost_of(self.price_micros, total_ms),
         }
     }
 }
@@ -248,9 +275,18 @@ pub enum Reason {
     /// It was stopped, deallocated or deleted from outside the cluster.
     #[n(10)]
     Stopped,
+    /// It could not save its results within the pool's limit for kept machines.
+    #[n(11)]
+    KeptTooLong,
 }
 
 impl Reason {
+    /// Whether the machine or the cloud failed. Otherwise the cluster or an operator chose it.
+    #[must_use]
+    pub fn is_failure(&self) -> bool {
+        self.is_fault() || matches!(self, Reason::Reclaimed | Reason::CreateFailed(_))
+    }
+
     /// Whether the machine itself failed. Its boot log is then saved.
     #[must_use]
     pub fn is_fault(&self) -> bool {
@@ -265,7 +301,8 @@ impl Reason {
             | Reason::Operator
             | Reason::OrderIncomplete
             | Reason::CreateFailed(_)
-            | Reason::Reclaimed => false,
+            | Reason::Reclaimed
+            | Reason::KeptTooLong => false,
         }
     }
 }

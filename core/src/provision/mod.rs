@@ -5,6 +5,8 @@
 //!
 //! - `pool`: the settings and status of a managed pool
 //! - `machine`: the record of a machine
+//! - `waste`: what a pool has spent without getting work done, and when it stops
+//! - `cost`, `budget`: what machines cost, and the limits on that
 //! - `service`: services, which run next to the coordinators with their own identities
 //! - `command`: the commands that change these records
 //! - `protocol`: the messages between the leader and a provider service
@@ -14,25 +16,36 @@
 //!
 //! The leader's decisions are in the crate `yard-autoscaler`, in `core/autoscaler/`.
 
+mod budget;
 mod command;
+mod cost;
 mod machine;
 mod name;
 mod pool;
 mod protocol;
 mod service;
 mod vm;
+mod waste;
 mod work;
 
+pub use budget::{
+    Budget, BudgetAlert, BudgetChange, BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope,
+    BudgetSettings, Spending,
+};
 pub use command::{NewMachine, Observation, Order, ProvisionCommand};
+pub(crate) use cost::split_by_day;
+pub use cost::{Activity, Cost, CostKey, Costs, DAY_MS, Meter, Payer, UNDATED, day_of};
 pub use machine::{
     Bootstrap, Evacuation, Machine, MachinePhase, OrderId, Reason, RunningJobs, Unsaved,
 };
 pub use name::{is_generated_name, is_machine_name, machine_name};
 pub use pool::{
-    Backoff, Capacity, CapacityOrder, ErrorKind, MachineTime, ManagedPool, Offering, PoolError,
-    ProviderError, Provisioning, Resources, ShapeChoice, ShapeFacts,
+    Backoff, Capacity, CapacityOrder, ErrorKind, MachineTime, ManagedPool, Measurement,
+    MissingGpus, Offering, PoolError, ProviderError, Provisioning, Resources, ShapeChoice,
+    ShapeFacts,
 };
 pub use protocol::{Intent, PoolCheck, ProviderHello, ProviderWork, VmQuery, Wanted};
 pub use service::{Instance, Service, ServiceKind};
 pub use vm::{ListedVm, VmState};
+pub use waste::{GangFailures, Waste, WasteCause};
 pub use work::work_for;

@@ -1,6 +1,6 @@
 //! The settings and status of a managed pool.
 
-use super::{OrderId, Reason, RunningJobs};
+use super::{Machine, OrderId, Reason, RunningJobs, Waste};
 use crate::command::Inventory;
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuDevice;
@@ -37,6 +37,12 @@ pub struct ManagedPool {
     /// The time and cost of its deleted machines.
     #[n(8)]
     pub past: MachineTime,
+    /// What it has spent without getting work done; none below feature level 18.
+    #[n(9)]
+    pub waste: Option<Waste>,
+    /// The last machine that was ordered before an operator discarded the measurements.
+    #[n(10)]
+    pub measured_after: Option<MachineId>,
 }
 
 impl ManagedPool {
@@ -66,6 +72,13 @@ impl ManagedPool {
         self.settings.shapes.iter().filter_map(|choice| self.resources(&choice.name))
     }
 
+    /// Whether the pool's next machine of the same shape would be like this one.
+    #[must_use]
+    pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
+        machine.bootstrap.vm_image == self.settings.vm_image
+            && self.measured_after.is_none_or(|last| id > last)
+    }
+
     /// The back-off that keeps an offering from being ordered at `now_ms`.
     #[must_use]
     pub fn backoff(&self, offering: &Offering, now_ms: u64) -> Option<&Backoff> {
@@ -84,6 +97,14 @@ impl Provisioning {
             let zones = self.zones.iter().cloned().map(Some).chain(default);
             zones.map(move |zone| Offering { shape: choice.name.clone(), zone, fallback })
         })
+    }
+
+    /// Whether any of its machines have a price.
+    #[must_use]
+    pub fn is_priced(&self) -> bool {
+        let mut prices =
+            self.shapes.iter().flat_map(|one| [one.price_micros, one.fallback_price_micros]);
+        prices.any(|price| price.is_some_and(|micros| micros > 0))
     }
 
     /// How the machines of an offering are bought.
@@ -132,6 +153,9 @@ pub struct Provisioning {
     /// How machines are bought while every offering of `capacity` is in back-off.
     #[n(11)]
     pub fallback: Option<Capacity>,
+    /// How long a machine is kept for data that exists only there, in milliseconds; none: for ever.
+    #[n(12)]
+    pub keep_ms_max: Option<u64>,
 }
 
 /// A machine type that a pool may use.
@@ -164,6 +188,40 @@ pub struct ShapeFacts {
     /// confirmed that, and when the measurement is discarded, in `cluster_ms`.
     #[n(2)]
     pub unconfirmed: Option<(MachineId, u64)>,
+    /// Where `measured` comes from; none below feature level 18.
+    #[n(3)]
+    pub source: Option<Measurement>,
+}
+
+/// The machine that a shape was measured on. It outlives the machine's record.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Measurement {
+    /// The machine.
+    #[n(0)]
+    pub id: MachineId,
+    /// Its name.
+    #[n(1)]
+    pub name: Box<str>,
+    /// When it was measured, in milliseconds since 1970.
+    #[n(2)]
+    pub wall_ms: u64,
+    /// Its GPUs and MIG instances.
+    #[n(3)]
+    pub devices: u16,
+    /// The capabilities that it lacked, each with its agent's advice.
+    #[n(4)]
+    pub lacks: Vec<(Box<str>, Box<str>)>,
+}
+
+/// A machine with fewer GPUs than its shape should have. Usually its image lacks the driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingGpus {
+    /// The name of the machine; empty if it is not on record.
+    pub machine: Box<str>,
+    /// The GPUs that the provider or the operator describes.
+    pub expected: u16,
+    /// The GPUs that the machine has.
+    pub found: u16,
 }
 
 /// The resources of one machine.

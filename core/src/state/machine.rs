@@ -1,12 +1,16 @@
 //! The index of machines, and queries about machines and managed pools.
 
-use super::{Node, State};
+use super::{Node, Share, State};
 use crate::limits::{ARBITER_EXIT_MS, MACHINES_MAX};
-use crate::provision::{Capacity, Machine, MachinePhase, MachineTime};
+use crate::notice::NoticeKind;
+use crate::provision::{
+    Capacity, GangFailures, Machine, MachinePhase, MachineTime, ManagedPool, MissingGpus,
+};
 use crate::table::Ordered;
 use minicbor::{Decode, Encode};
-use yard_common::id::{MachineId, PoolId, PrincipalId, TokenId};
-use yard_common::state::NodeState;
+use yard_common::gpu::GPU_PARTS;
+use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
+use yard_common::state::{NodeState, TaskState};
 
 /// Lookups into [`State::machines`]. Apply keeps them in step with the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -89,6 +93,47 @@ impl State {
         self.machines_of(pool).fold(past, |sum, (_, machine)| sum.plus(machine.time(now_ms)))
     }
 
+    /// The job that a machine was ordered for, if that is a gang and still waits.
+    #[must_use]
+    pub fn waiting_gang(&self, machine: &Machine) -> Option<JobId> {
+        machine.gang.filter(|job| self.has_queued_tasks(*job))
+    }
+
+    /// The gangs that still wait, and whose orders in a pool have failed.
+    pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
+        let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
+        gangs.filter(|gang| {
+            gang.failed_machines + gang.releases > 0 && self.has_queued_tasks(gang.job)
+        })
+    }
+
+    fn has_queued_tasks(&self, job: JobId) -> bool {
+        self.jobs.get(job).is_some_and(|job| job.tasks.counts().of(TaskState::Queued) > 0)
+    }
+
+    /// The machine that shows that VMs of a shape lack GPUs: the one that was measured, or else a
+    /// new one that has none at all.
+    #[must_use]
+    pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
+        let managed = self.managed_pools.get(&pool)?;
+        let expected = managed.estimate(shape)?.gpus;
+        let facts = &managed.shapes[managed.shape_position(shape)?];
+        let source = facts.source.as_ref();
+        let found = source.map_or(facts.measured.as_ref()?.gpus, |source| source.devices);
+        if found < expected {
+            let machine = source.map(|source| source.name.clone()).unwrap_or_default();
+            return Some(MissingGpus { machine, expected, found });
+        }
+        let (_, machine) = self.machines_of(pool).find(|(_, machine)| {
+            let node = machine.node.map(|node| &self.nodes[node]);
+            expected > 0
+                && *machine.offering.shape == *shape
+                && machine.ready_ms.is_some()
+                && node.is_some_and(|node| !node.setup_due && node.facts.devices.is_empty())
+        })?;
+        Some(MissingGpus { machine: machine.name.clone(), expected, found: 0 })
+    }
+
     /// Whether `Delete` without `force` is accepted: the machine never joined, its node is lost, or
     /// it has drained, saved its results and left the arbiter set.
     #[must_use]
@@ -131,6 +176,22 @@ impl State {
 }
 
 impl Node {
+    /// The part of it that a share holds, in thousandths: of its GPUs or its CPUs, whichever is
+    /// greater, and at least 1.
+    #[must_use]
+    pub fn permille_of(&self, share: &Share) -> u64 {
+        let gpu_parts = self.facts.devices.len() as u64 * u64::from(GPU_PARTS);
+        let gpus = 1_000 * share.gpus.total_parts() / gpu_parts.max(1);
+        let cpus = 1_000 * share.amounts.cpu_milli / self.facts.amounts.cpu_milli.max(1);
+        gpus.max(cpus).max(1)
+    }
+
+    /// Whether the cloud may reclaim it soon. Jobs use it only if no other node has room.
+    #[must_use]
+    pub fn is_at_risk(&self) -> bool {
+        self.notice.as_ref().is_some_and(|notice| notice.kind == NoticeKind::AtRisk)
+    }
+
     /// Whether its agent has connected since the join, which carries no capabilities.
     #[must_use]
     pub fn has_connected(&self) -> bool {

@@ -26,6 +26,7 @@ mod quota_usage;
 mod repair;
 mod shape;
 mod slices;
+mod spending;
 mod task;
 mod task_duration;
 mod timer;
@@ -61,7 +62,7 @@ use crate::encoding::bytes_of;
 use crate::feature;
 use crate::lease::{Membership, MembershipId, Rolls};
 use crate::portal::Outbox;
-use crate::provision::{Machine, ManagedPool, Service};
+use crate::provision::{Machine, ManagedPool, Service, Spending};
 use crate::sharing::Sharing;
 use crate::table::{Named, Ordered, Table};
 use minicbor::{Decode, Encode};
@@ -239,6 +240,10 @@ pub struct State {
     #[n(48)]
     #[cbor(default)]
     pub sharing: Sharing,
+    /// Costs and budgets of managed pools.
+    #[n(49)]
+    #[cbor(default)]
+    pub spending: Spending,
 }
 
 impl Default for State {
@@ -293,6 +298,7 @@ impl Default for State {
             machine_index: MachineIndex::default(),
             outbox: Outbox::default(),
             sharing: Sharing::default(),
+            spending: Spending::default(),
         }
     }
 }

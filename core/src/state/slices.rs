@@ -47,7 +47,7 @@ fields! {
     queues, settings, mounts, mount_names, holdings, nodes, pending, dependents, ended, shapes,
     allocations, reservations, dedup, timers, usage, members, member_last, level_version,
     missing, past, rolls, repairs, flexible, services, managed_pools, machines, machine_last,
-    machine_index, outbox, sharing,
+    machine_index, outbox, sharing, spending,
 }
 
 /// For each schema the level from which it holds, and how many of the fields it hashes. Fields are
@@ -71,7 +71,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::PORTAL, 46),
     (feature::SHARING, 47),
     (feature::TASK_DEADLINES, 47),
-    (feature::BUDGETS, 47),
+    (feature::BUDGETS, 48),
 ];
 
 /// How the state is hashed at a feature level.

@@ -64,6 +64,9 @@ pub enum Timer {
     /// A reservation starts or expires, or a hold for a preempting job expires.
     #[n(17)]
     Sharing,
+    /// The meters of machines are read, and budgets and waste are reviewed.
+    #[n(18)]
+    Spending,
 }
 
 /// Timers by time, in `cluster_ms`.

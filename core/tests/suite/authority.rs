@@ -7,7 +7,9 @@ use yard_common::image::Digest;
 use yard_core::command::*;
 use yard_core::lease::{Lift, Lost};
 use yard_core::portal::PortalCommand;
-use yard_core::provision::{ProvisionCommand, Reason, RunningJobs, ServiceKind};
+use yard_core::provision::{
+    BudgetKey, BudgetPeriod, BudgetScope, ProvisionCommand, Reason, RunningJobs, ServiceKind,
+};
 use yard_core::sharing::SharingCommand;
 
 /// The actors, one letter each.
@@ -146,8 +148,12 @@ fn who(command: &Command) -> &'static str {
 fn who_of_provision(command: &ProvisionCommand) -> &'static str {
     match command {
         ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => "A",
-        ProvisionCommand::Configure { .. } | ProvisionCommand::Forget(_) => "AO",
-        ProvisionCommand::DeleteUnknown(..) => "AO",
+        ProvisionCommand::Configure { .. }
+        | ProvisionCommand::Forget(_)
+        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::SetBudget(..) => "AO",
+        // Only the portal, which is not among the actors.
+        ProvisionCommand::AcknowledgeAlert(..) => "",
         ProvisionCommand::SetInstance(..)
         | ProvisionCommand::Order(_)
         | ProvisionCommand::Keep(_)
@@ -172,6 +178,11 @@ fn provision_commands() -> Vec<Command> {
         ProvisionCommand::Reboot(machine, Reason::Unhealthy),
         ProvisionCommand::Observe(Vec::new()),
         ProvisionCommand::Forget(machine),
+        ProvisionCommand::SetBudget(
+            BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Day },
+            None,
+        ),
+        ProvisionCommand::AcknowledgeAlert(1, None),
         ProvisionCommand::DeleteUnknown(service, "gpu-3f9k2m0c7tq1x".into()),
     ];
     let configure = |create| machines::configure("gpu", create, machines::provisioning(service), 0);

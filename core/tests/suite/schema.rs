@@ -106,6 +106,14 @@ fn managed_pools(lab: &mut Lab) {
     lab.observe(ids[2], Observation::Deleted);
     let error = ProviderError { kind: ErrorKind::Capacity, message: "none".into() };
     lab.observe(ids[3], |name| Observation::CreateFailed(name, error));
+    if lab.state.feature_level >= feature::BUDGETS {
+        lab.wait(10);
+        let key = BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Month };
+        let webhook = Some("ops".into());
+        let budget =
+            BudgetSettings { limit_micros: 1, warn_percent: 80, stops_jobs: false, webhook };
+        lab.ok(lab.user(), Command::Provision(ProvisionCommand::SetBudget(key, Some(budget))));
+    }
 }
 
 /// A gang with a spare that has lost a node, and one that waits for its repair.

@@ -37,13 +37,20 @@ pub fn provisioning(provider: PrincipalId) -> Provisioning {
         boot_timeout_ms: 900_000,
         vm_image: None,
         create_accounts: false,
+        keep_ms_max: None,
     }
 }
 
 /// Creates a managed pool, or changes a pool.
 pub fn configure(pool: &str, create: bool, settings: Provisioning, initial: u32) -> Command {
     let (create, settings) = (create.then(Box::default), Box::new(settings));
-    Command::Provision(ProvisionCommand::Configure { pool: pool.into(), create, settings, initial })
+    Command::Provision(ProvisionCommand::Configure {
+        pool: pool.into(),
+        create,
+        settings,
+        initial,
+        remeasure: None,
+    })
 }
 
 /// What the agent of a machine with 4 CPUs and so many GPUs reports. It is an arbiter.
@@ -94,6 +101,7 @@ impl Lab {
             pool,
             offering: self.state.managed_pools[pool].settings.offerings().nth(offering).unwrap(),
             gang: None,
+            workspace: None,
             bootstrap: Bootstrap::default(),
             machines: (last + 1..=last + count).map(new).collect(),
             after: MachineId(last),

@@ -18,6 +18,7 @@ use yard_core::retry::RetryPolicy;
 use yard_core::state::State;
 
 pub const GIB: u64 = 1 << 30;
+const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
 /// A raise of the feature level in a cluster without members.
 pub fn raise_to(level: u32) -> Raise {
@@ -28,6 +29,8 @@ pub fn raise_to(level: u32) -> Raise {
 pub struct Lab {
     pub state: State,
     pub now_ms: u64,
+    /// How far the calendar is ahead of the cluster's time.
+    pub wall_offset_ms: u64,
     pub admin: PrincipalId,
     pub pool: PoolId,
     pub queue: QueueId,
@@ -53,6 +56,7 @@ impl Lab {
         let mut lab = Lab {
             state: State::default(),
             now_ms: 1_000,
+            wall_offset_ms: WALL_OFFSET_MS,
             admin: PrincipalId(0),
             pool: PoolId(0),
             queue: QueueId(0),
@@ -82,6 +86,7 @@ impl Lab {
         Lab {
             state,
             now_ms,
+            wall_offset_ms: WALL_OFFSET_MS,
             admin: PrincipalId(0),
             pool,
             queue,
@@ -107,7 +112,7 @@ impl Lab {
         request: Option<RequestId>,
         command: &Command,
     ) -> Result<Reply, Rejection> {
-        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: 1_800_000_000_000 + self.now_ms };
+        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
         let envelope = Envelope { actor, leader: self.leader, stamp, request };
         let index = LogIndex(self.state.applied.0 + 1);
         let applied = self.state.apply(index, &envelope, command);

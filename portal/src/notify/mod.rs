@@ -60,10 +60,11 @@ impl Notifier {
             }
             current = next;
             let Some(active) = &current else { continue };
-            let Ok(PortalWork { notifications }) = PortalWork::decode(active.work.clone()) else {
+            let Ok(work) = PortalWork::decode(active.work.clone()) else {
                 tracing::error!("cannot read the notifications from the leader");
                 continue;
             };
+            let notifications = [work.budget_alerts, work.notifications].concat();
             while tasks.try_join_next().is_some() {}
             started.retain(|_, key| notifications.iter().any(|it| it.key == *key));
             for notification in notifications {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use url::Url;
 use yard_present::{text, view};
 use yard_proto::internal::Notification;
+use yard_proto::v1::BudgetChanged;
 use yard_runtime::backoff::Backoff;
 use yard_sdk::now_wall_ms;
 
@@ -49,7 +50,8 @@ impl Webhook {
 
     pub(super) async fn deliver(&mut self, notification: &Notification) -> Result<(), String> {
         let (allowed, job) = (&self.config.workspaces, notification.job.as_ref());
-        if !allowed.is_empty() && !job.is_some_and(|job| allowed.contains(&job.workspace)) {
+        // Only operators name a webhook for a budget.
+        if !allowed.is_empty() && job.is_some_and(|job| !allowed.contains(&job.workspace)) {
             return Err("the job's workspace may no longer use it".into());
         }
         let mut backoff = Backoff::new(1_000, DELAY_MS_MAX);
@@ -84,8 +86,11 @@ impl Webhook {
     fn request(&self, notification: &Notification) -> reqwest::RequestBuilder {
         let key = notification.key.unwrap_or_default();
         // Log indexes start again after a restore, but times do not.
-        let id =
-            format!("msg_{}_{}_{}_{}", key.job_id, notification.wall_ms, key.index, key.position);
+        let wall_ms = notification.wall_ms;
+        let id = match key.alert {
+            Some(number) => format!("msg_budget_{wall_ms}_{number}"),
+            None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
+        };
         let (body, now_s) = (
             payload(notification, &self.portal, self.config.is_slack).to_string(),
             now_wall_ms() / 1_000,
@@ -111,6 +116,9 @@ fn signing_key(secret: &str) -> Result<hmac::Key, String> {
 }
 
 fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> Value {
+    if let Some(change) = &notification.budget {
+        return budget_payload(notification, change, portal, is_slack);
+    }
     let (job, event) = (notification.job.clone().unwrap_or_default(), notification.event.as_str());
     let (url, title) =
         (format!("{portal}jobs/{}", job.id), format!("Job {} ({})", job.id, job.name));
@@ -123,13 +131,34 @@ fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> V
     };
     let rest = format!("of {} {verb}{cause}", job.owner);
     if is_slack {
-        let escape =
-            |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        return json!({ "text": format!("<{url}|{}> {}", escape(&title), escape(&rest)) });
+        return json!({ "text": format!("<{url}|{}> {}", for_slack(&title), for_slack(&rest)) });
     }
     json!({
         "type": format!("job.{event}"),
         "timestamp": text::moment(notification.wall_ms),
         "data": { "url": url, "text": format!("{title} {rest}"), "job": view::job::value(&job) },
     })
+}
+
+fn budget_payload(
+    notification: &Notification,
+    change: &BudgetChanged,
+    portal: &PublicUrl,
+    is_slack: bool,
+) -> Value {
+    let message = view::budget::change(change);
+    if is_slack {
+        return json!({ "text": format!("<{portal}|Trainyard>: {}", for_slack(&message)) });
+    }
+    let budget = view::budget::change_value(change);
+    json!({
+        "type": format!("budget.{}", notification.event),
+        "timestamp": text::moment(notification.wall_ms),
+        "data": { "url": portal.to_string(), "text": message, "budget": budget },
+    })
+}
+
+/// Escapes the characters that Slack reads as markup.
+fn for_slack(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

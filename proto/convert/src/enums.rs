@@ -8,7 +8,7 @@ use yard_core::command::{Role, SetupStage};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
 use yard_core::notice::NoticeKind;
-use yard_core::provision::{Capacity, CapacityOrder, RunningJobs};
+use yard_core::provision::{BudgetLevel, BudgetPeriod, Capacity, CapacityOrder, RunningJobs};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
@@ -47,6 +47,8 @@ same_variants! {
         Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
         Gpus, Setup, Lacks, Incapable, Spot,
     }
+    BudgetPeriod { Day, Month }
+    BudgetLevel { Ok, Warning, Exhausted }
     Capacity { Reserved, Dedicated, Spot }
     CapacityOrder { DedicatedFirst, SpotFirst }
     RunningJobs { Requeue, Wait, Terminate }

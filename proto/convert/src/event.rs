@@ -73,6 +73,7 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
         Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. } => {
             return Vec::new();
         }
+        Event::Budget(change) => What::Budget(crate::budget_change(state, change)),
         Event::Forgotten(job) => What::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
             let (job_id, tasks, attempt, step) = (job.0, one(job, task), attempt.0, *step);

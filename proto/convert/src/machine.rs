@@ -6,7 +6,7 @@ use yard_common::id::JobId;
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::provision::{
-    ErrorKind, Machine, MachinePhase, MachineTime, PoolError, ProviderError, Reason, Unsaved,
+    ErrorKind, Machine, MachinePhase, MachineTime, Meter, PoolError, ProviderError, Reason, Unsaved,
 };
 use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
@@ -41,6 +41,14 @@ pub fn machine(
     let (reason, error) = machine.reason.as_ref().map(reason).unwrap_or_default();
     let shown = machine_state(state, machine);
     let idle_since_ms = machine.idle_since_ms.filter(|_| shown == MachineState::Idle);
+    // Without a meter, the dates are wrong by the time in which no coordinator ran.
+    let dates = machine.meter.clone().unwrap_or_else(|| Meter {
+        ordered_wall_ms: wall_ms(machine.ordered_ms, now),
+        created_wall_ms: machine.created_ms.map(|ms| wall_ms(ms, now)),
+        ready_wall_ms: machine.ready_ms.map(|ms| wall_ms(ms, now)),
+        deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_ms, now)),
+        ..Meter::default()
+    });
     v1::Machine {
         name: machine.name.to_string(),
         pool: pool_name(state, machine.pool),
@@ -53,10 +61,10 @@ pub fn machine(
         capacity: machine.capacity.to_proto().into(),
         price_micros: machine.price_micros,
         vm_image: machine.bootstrap.vm_image.as_deref().unwrap_or_default().into(),
-        ordered_wall_ms: wall_ms(machine.ordered_ms, now),
-        created_wall_ms: machine.created_ms.map(|ms| wall_ms(ms, now)),
-        ready_wall_ms: machine.ready_ms.map(|ms| wall_ms(ms, now)),
-        deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_ms, now)),
+        ordered_wall_ms: dates.ordered_wall_ms,
+        created_wall_ms: dates.created_wall_ms,
+        ready_wall_ms: dates.ready_wall_ms,
+        deleted_wall_ms: dates.deleted_wall_ms,
         idle_ms: idle_since_ms.map(|ms| now.cluster_ms.saturating_sub(ms)),
         reboots: machine.reboots,
         has_node: node.is_some(),
@@ -129,7 +137,7 @@ pub fn machine_error(entry: &PoolError, with_boot_log: bool) -> v1::MachineError
     }
 }
 
-fn reason(reason: &Reason) -> (MachineReason, Option<v1::ProviderError>) {
+pub(crate) fn reason(reason: &Reason) -> (MachineReason, Option<v1::ProviderError>) {
     let kind = match reason {
         Reason::CreateFailed(error) => {
             return (MachineReason::CreateFailed, Some(error.to_proto()));
@@ -144,6 +152,7 @@ fn reason(reason: &Reason) -> (MachineReason, Option<v1::ProviderError>) {
         Reason::Unreachable => MachineReason::Unreachable,
         Reason::Reclaimed => MachineReason::Reclaimed,
         Reason::Stopped => MachineReason::Stopped,
+        Reason::KeptTooLong => MachineReason::KeptTooLong,
     };
     (kind, None)
 }

@@ -2,12 +2,13 @@
 
 use crate::holder::user_name;
 use crate::machine::machine_state;
-use crate::{FromProtoEnum, ToProto};
+use crate::{FromProtoEnum, ToProto, budget, failed_orders, pool_waste};
 use std::collections::BTreeMap;
 use yard_common::id::{PoolId, PrincipalId};
 use yard_common::{Amounts, Bytes};
 use yard_core::provision::{
-    Backoff, Capacity, Provisioning, Resources, RunningJobs, ShapeChoice, ShapeFacts,
+    Backoff, BudgetKey, BudgetPeriod, BudgetScope, Capacity, Provisioning, Resources, RunningJobs,
+    ShapeChoice, ShapeFacts,
 };
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
@@ -40,10 +41,15 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
         fallback: backoff.offering.fallback.is_some(),
         for_ms: backoff.until_ms - now_ms,
     };
+    let shapes = pool.settings.shapes.iter().zip(&pool.shapes);
+    let undeleted = state.machines_of(id).filter(|(_, machine)| machine.is_undeleted(now_ms));
+    let budget_keys =
+        BudgetPeriod::ALL.map(|period| BudgetKey { scope: BudgetScope::Pool(id), period });
+    let budgets = budget_keys.into_iter().filter_map(|key| budget(state, key, state.clock.wall_ms));
     Some(v1::ManagedPool {
         settings: Some(settings(state, &pool.settings)),
         machines: counts.collect(),
-        shapes: pool.settings.shapes.iter().zip(&pool.shapes).map(shape_status).collect(),
+        shapes: shapes.map(|(choice, facts)| shape_status(state, id, choice, facts)).collect(),
         instance,
         backoffs: pool.backoffs.iter().filter(|it| it.until_ms > now_ms).map(backoff).collect(),
         failures: pool.failures,
@@ -51,17 +57,33 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros,
         initial: pool.initial,
+        waste: Some(pool_waste(pool, now_ms)),
+        failed_gangs: state
+            .waiting_failed_gangs(id)
+            .map(|gang| failed_orders(gang, now_ms))
+            .collect(),
+        undeleted: u32::try_from(undeleted.count()).unwrap_or(u32::MAX),
+        budgets: budgets.collect(),
         ..v1::ManagedPool::default()
     })
 }
 
-fn shape_status((choice, facts): (&ShapeChoice, &ShapeFacts)) -> v1::ShapeStatus {
+fn shape_status(
+    state: &State,
+    pool: PoolId,
+    choice: &ShapeChoice,
+    facts: &ShapeFacts,
+) -> v1::ShapeStatus {
+    let source = facts.source.as_ref();
     let described = facts.described.as_ref();
     v1::ShapeStatus {
         name: choice.name.to_string(),
         described: described.and_then(|it| it.as_ref().ok()).map(ToProto::to_proto),
         error: described.and_then(|it| it.as_ref().err()).map(ToProto::to_proto),
         measured: facts.measured.as_ref().map(ToProto::to_proto),
+        measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
+        measured_wall_ms: source.map(|source| source.wall_ms),
+        missing_gpus: state.missing_gpus(pool, &choice.name).as_ref().map(ToProto::to_proto),
     }
 }
 
@@ -85,6 +107,7 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
         vm_image: settings.vm_image.as_deref().unwrap_or_default().into(),
         create_accounts: settings.create_accounts,
         on_demand_fallback: settings.fallback.is_some(),
+        keep_limit: Some(v1::KeepLimit { for_ms: settings.keep_ms_max }),
     }
 }
 
@@ -119,6 +142,7 @@ pub fn provisioning(
         create_accounts: settings.create_accounts,
         fallback: Some(Capacity::Dedicated)
             .filter(|it| settings.on_demand_fallback && *it != capacity),
+        keep_ms_max: settings.keep_limit.and_then(|limit| limit.for_ms),
     })
 }
 

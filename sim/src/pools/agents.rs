@@ -2,13 +2,15 @@
 
 use super::leader::token_of;
 use super::scenario::{AMOUNTS, MINUTE, SECOND};
+use super::trouble::Trouble;
 use super::world::{Event, World};
 use crate::rng::mix;
 use std::collections::BTreeMap;
-use yard_common::ExitCause;
 use yard_common::condition::ConditionKind;
+use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, NodeId, Sequence};
 use yard_common::state::{AssignmentState, NodeState};
+use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{AssignmentId, DesiredAssignment, DesiredPhase, Exit, Report, ReportKind};
 use yard_core::command::{
     Actor, Command, Condition, Inventory, NodeCommand, NodeReport, Reply, SetupReport, SetupStage,
@@ -16,6 +18,9 @@ use yard_core::command::{
 use yard_core::lease::Lost;
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::provision::{Evacuation, MachinePhase, Unsaved};
+
+/// The model of the one GPU that VMs have in schedules with GPUs.
+pub(super) const GPU_MODEL: &str = "h100";
 
 /// What is wrong with a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +40,7 @@ pub(super) struct Guest {
     pub(super) has_only_copy: bool,
     /// When the cloud will reclaim it, if that was announced.
     pub(super) reclaim_ms: Option<u64>,
+    pub(super) has_gpus: bool,
     survives_reboot: bool,
     boots: u32,
     /// When its agent starts in this boot.
@@ -51,6 +57,11 @@ pub(super) struct Guest {
 impl Guest {
     pub(super) fn booting(up_ms: u64) -> Guest {
         Guest { up_ms, ..Guest::default() }
+    }
+
+    /// Whether ranks run on it. Those of a VM that hangs do no work.
+    pub(super) fn runs_job(&self) -> bool {
+        !self.exits_ms.is_empty() && self.defect != Some(Defect::Hangs)
     }
 
     pub(super) fn set_defect(&mut self, defect: Defect, survives_reboot: bool) {
@@ -160,7 +171,9 @@ impl World {
             return;
         }
         let drained = machine.filter(|it| it.phase == MachinePhase::Draining && node.is_idle());
-        let (drain, has_notice) = (drained.map(|machine| machine.drains), node.notice.is_some());
+        let drain = drained.map(|machine| machine.drains);
+        let has_notice = node.taken_ms().is_some();
+        let lacks_flag = self.has_trouble(Trouble::AtRisk) && node.notice.is_none();
         self.evacuate(vm, drain);
         let inventory = self.inventory(vm);
         if *self.state.nodes[id].facts != inventory {
@@ -173,6 +186,12 @@ impl World {
                 NoticePlan { kind: NoticeKind::Gone, name: "spot".into(), in_ms, lead_ms: in_ms };
             let notice = NodeCommand::Notice { node: id, plan: Some(plan) };
             return self.must(Actor::Node(id), &Command::Node(notice));
+        }
+        if lacks_flag {
+            let name = "rebalance recommendation".into();
+            let plan = Some(NoticePlan { kind: NoticeKind::AtRisk, name, in_ms: 0, lead_ms: 0 });
+            return self
+                .must(Actor::Node(id), &Command::Node(NodeCommand::Notice { node: id, plan }));
         }
         let assignments = self.state.desired(id).map(|desired| desired.assignments);
         let mut reports = Vec::new();
@@ -227,7 +246,10 @@ impl World {
             (AssignmentState::Running, DesiredPhase::Stop { cause, .. }) => Some(exited(cause)),
             (AssignmentState::Running, _) => {
                 let exit_ms = *guest.exits_ms.get(&it.id)?;
-                self.has_come(exit_ms).then(|| exited(ExitCause::Exited(0)))
+                self.has_come(exit_ms).then(|| {
+                    self.note_progress(vm);
+                    exited(ExitCause::Exited(0))
+                })
             }
             (_, DesiredPhase::Stop { .. }) => Some(ReportKind::Recalled(it.chain.clone())),
             (_, _) if it.keep == 0 => Some(ReportKind::Recalled(it.chain.clone())),
@@ -255,11 +277,18 @@ impl World {
             why: "simulated".into(),
             until_boot: false,
         };
+        let gpu = || GpuDevice {
+            uuid: name.to_string(),
+            model: GPU_MODEL.into(),
+            memory: Bytes(80 << 30),
+            mig: None,
+            healthy: true,
+        };
         let is_unhealthy = guest.defect == Some(Defect::Unhealthy);
         Inventory {
             boot: BootId::from_u128(((vm as u128) << 32) + u128::from(guest.boots) + 1),
             amounts: AMOUNTS,
-            devices: Vec::new(),
+            devices: guest.has_gpus.then(gpu).into_iter().collect(),
             labels: Vec::new(),
             address: name.to_string(),
             version: "1".into(),

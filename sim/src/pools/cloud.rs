@@ -1,13 +1,14 @@
 //! A fake cloud, as its driver shows it, with the documented behavior of Azure, EC2 or Google.
 
-use super::agents::{Defect, Guest};
+use super::agents::{Defect, GPU_MODEL, Guest};
 use super::scenario::{AMOUNTS, CALM_MS, MINUTE, SECOND};
+use super::trouble::Trouble;
 use super::world::{Event, World};
 use std::collections::BTreeMap;
 use yard_autoscaler::reconcile::{Action, Call, CreateVm, Reply, VmRef};
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Capacity, ErrorKind, ListedVm, Offering, ProviderError, Resources, VmState,
+    Capacity, ErrorKind, ListedVm, MachinePhase, Offering, ProviderError, Resources, VmState,
 };
 
 /// How long EC2 shows a terminated VM.
@@ -125,7 +126,11 @@ impl World {
         }
         match (&call.action, found) {
             (Action::Describe(_), _) => {
-                Ok(Reply::Described(Resources { amounts: AMOUNTS, ..Resources::default() }))
+                let gpus = u16::from(self.scenario.trouble == Some(Trouble::NoGpus));
+                let gpu_model = if gpus > 0 { GPU_MODEL } else { "" }.into();
+                let resources =
+                    Resources { amounts: AMOUNTS, gpus, gpu_model, ..Resources::default() };
+                Ok(Reply::Described(resources))
             }
             (Action::List, _) => Ok(Reply::Listed(self.list(call.cluster))),
             (Action::Create(_), Some(_)) => {
@@ -136,7 +141,8 @@ impl World {
             (Action::Get(_), Some(vm)) => Ok(Reply::State(self.shown_state(vm))),
             (Action::Get(_), None) => Ok(Reply::State(VmState::NotFound)),
             (Action::Delete(_), Some(vm)) => {
-                if !self.strikes("ignored_delete", self.scenario.call_faults) {
+                let is_ignored = self.strikes("ignored_delete", self.scenario.call_faults);
+                if !is_ignored && !self.has_trouble(Trouble::NoDeletion) {
                     self.start_deletion(vm);
                 }
                 Ok(Reply::Done)
@@ -160,6 +166,11 @@ impl World {
     }
 
     pub(super) fn finish_deletion(&mut self, vm: usize) {
+        // A restore may have forgotten the deletion, and given the VM jobs again.
+        let machine = self.state.machine_named(&self.cloud.vms[vm].key.name);
+        if machine.is_some_and(|(_, machine)| machine.phase < MachinePhase::Draining) {
+            self.note_harm(vm);
+        }
         self.set_vm_state(vm, VmState::Terminated { reclaimed: false, error: None });
     }
 
@@ -244,7 +255,9 @@ impl World {
         let (flavor, now_ms) = (self.scenario.flavor, self.now_ms);
         let alike =
             self.cloud.vms.iter().filter(|vm| vm.exists() && vm.shape == create.offering.shape);
-        if now_ms < CALM_MS && alike.count() >= self.scenario.quota {
+        let existing = alike.count();
+        if now_ms < CALM_MS && existing >= self.scenario.quota || self.exceeds_small_quota(existing)
+        {
             self.count("quota_error");
             return Err(error(ErrorKind::Quota));
         }
@@ -271,6 +284,10 @@ impl World {
             ..Vm::new(cluster, create.vm.clone(), guest)
         });
         self.count("vms");
+        self.note_created(&create.vm.name);
+        if !fails {
+            self.trouble_new_vm(at, boot_ms);
+        }
         self.wake_agents(boot_ms);
         if fails {
             let delay_ms = if fails_now { 0 } else { self.rng.magnitude(SECOND, MINUTE) };

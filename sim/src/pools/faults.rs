@@ -1,16 +1,24 @@
 //! Users, operators, and the faults that strike at random times.
 
 use super::agents::Defect;
-use super::scenario::{self, MINUTE, SECOND};
+use super::scenario::{self, CALM_MS, MINUTE, PRICE_MICROS, SECOND};
 use super::world::{ADMIN, Event, World};
 use yard_common::id::{QueueId, WorkspaceId};
 use yard_core::command::{Command, JobCommand, Submit};
-use yard_core::provision::{ProvisionCommand, Provisioning, Reason, RunningJobs, VmState};
+use yard_core::job::JobPlan;
+use yard_core::provision::{
+    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, BudgetSettings, ProvisionCommand,
+    Provisioning, Reason, RunningJobs, VmState,
+};
 
 impl World {
     pub(super) fn submit(&mut self) {
         let pool = self.rng.pick(&self.pools);
         let plan = scenario::job(&mut self.rng, pool);
+        self.submit_plan(plan);
+    }
+
+    pub(super) fn submit_plan(&mut self, plan: JobPlan) {
         let (workspace, queue) = (WorkspaceId(0), QueueId(0));
         let submit = Submit { workspace, queue, experiment: None, plan, spec: "{}".into() };
         if self.leader.is_up {
@@ -59,12 +67,33 @@ impl World {
         }
     }
 
-    /// Gives a pool its original settings back, if they were changed.
+    /// `yard budget set`, with a limit that most schedules reach.
+    pub(super) fn set_budget(&mut self) {
+        let scopes = [BudgetScope::Pool(self.pools[0]), BudgetScope::Workspace(WorkspaceId(0))];
+        let key = BudgetKey { scope: self.rng.pick(&scopes), period: BudgetPeriod::Day };
+        let settings = BudgetSettings {
+            limit_micros: self.rng.between(0, PRICE_MICROS),
+            warn_percent: 80,
+            stops_jobs: self.rng.chance(500),
+            webhook: None,
+        };
+        self.must(ADMIN, &Command::Provision(ProvisionCommand::SetBudget(key, Some(settings))));
+    }
+
+    /// Gives a pool its original settings back, if they were changed. After the last fault, this
+    /// also removes the budget.
     pub(super) fn reconfigure(&mut self, nth: usize) {
+        let budget = self.state.spending.budgets.first().map(|(key, one)| (*key, one.level));
+        if let Some((key, level)) = budget.filter(|_| self.now_ms > CALM_MS + MINUTE) {
+            if level == BudgetLevel::Exhausted {
+                self.count("budget_exhausted");
+            }
+            self.must(ADMIN, &Command::Provision(ProvisionCommand::SetBudget(key, None)));
+        }
         let settings = self.scenario.pools[nth].clone();
         if self.state.managed_pools.get(&self.pools[nth]).is_some_and(|it| it.settings != settings)
         {
-            self.configure(nth, settings);
+            self.configure(nth, settings, None);
         }
     }
 
@@ -110,14 +139,20 @@ impl World {
         self.ledger.may_cancel |= running == RunningJobs::Terminate;
         let old = self.scenario.pools[nth].clone();
         self.count("resize");
-        self.configure(nth, Provisioning { min: size, max: size, running, ..old });
+        self.configure(nth, Provisioning { min: size, max: size, running, ..old }, None);
         let delay_ms = self.fault_ms(MINUTE, 30 * MINUTE);
         self.after(delay_ms, Event::Reconfigure(nth));
     }
 
-    fn configure(&mut self, nth: usize, settings: Provisioning) {
+    pub(super) fn configure(
+        &mut self,
+        nth: usize,
+        settings: Provisioning,
+        remeasure: Option<bool>,
+    ) {
         let (pool, settings) = (format!("pool{nth}"), Box::new(settings));
-        let configure = ProvisionCommand::Configure { pool, create: None, settings, initial: 0 };
+        let configure =
+            ProvisionCommand::Configure { pool, create: None, settings, initial: 0, remeasure };
         if self.leader.is_up {
             self.must(ADMIN, &Command::Provision(configure));
         }

@@ -33,6 +33,13 @@ pub const RULES: &[&str] = &[
     "every_job_finishes",
     // In the end, each pool has its minimum of healthy machines.
     "pool_settles",
+    // Whatever the cloud does, the machine-hours that a pool spends without running a job are
+    // bounded, and after that bound an alarm names the cause.
+    "waste_bounded",
+    // No machine is ordered for a pool or a workspace whose budget is exhausted.
+    "budget_respected",
+    // The cost rows add up to the time and cost of all machines.
+    "costs_add_up",
     // No decision becomes due before `next_ms`.
     "wakes_on_time",
     // Apply accepts each decision that was made on the current state.
@@ -137,6 +144,7 @@ impl World {
                 if order.gang.is_some() {
                     self.count("gang_order");
                 }
+                self.check_budgets(order);
                 let live = self.state.machines_of(order.pool);
                 let billed = live.filter(|(_, machine)| self.is_billed(machine));
                 self.check_max(order.pool, billed.count());
@@ -199,6 +207,7 @@ impl World {
     /// Checks the settled cluster.
     pub(super) fn check_end(&mut self) {
         self.check_state();
+        self.check_costs();
         if self.cloud.vms.iter().any(|vm| vm.cluster != self.cluster && !vm.is_on()) {
             self.break_rule("only_own_deleted", "a VM of the other cluster is gone".into());
         }
@@ -327,5 +336,6 @@ fn removal_name(reason: &Reason) -> &'static str {
         Reason::Unreachable => "removed_unreachable",
         Reason::Reclaimed => "removed_reclaimed",
         Reason::Stopped => "removed_stopped",
+        Reason::KeptTooLong => "removed_kept_too_long",
     }
 }

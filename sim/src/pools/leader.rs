@@ -133,7 +133,7 @@ impl World {
 
     /// Adds names and tokens to a request that follows the machine `after`.
     fn complete(&mut self, request: Request, after: &mut u64) -> ProvisionCommand {
-        let Request { pool, offering, count, gang } = request;
+        let Request { pool, offering, count, gang, workspace } = request;
         let machine = |_| {
             let name = machine_name(&self.state.pools[pool].name, self.rng.bits());
             let (token, secret_sha256) = token_of(&name);
@@ -143,7 +143,15 @@ impl World {
         // The coordinators change, which must not change a create call that is repeated.
         let servers = vec![format!("leader{}:7100", self.leader.term).into()];
         let bootstrap = Bootstrap { servers, ..Bootstrap::default() };
-        let order = Order { pool, offering, gang, bootstrap, machines, after: MachineId(*after) };
+        let order = Order {
+            pool,
+            offering,
+            gang,
+            bootstrap,
+            machines,
+            after: MachineId(*after),
+            workspace,
+        };
         *after += u64::from(count);
         ProvisionCommand::Order(Box::new(order))
     }

@@ -8,15 +8,18 @@
 //! - `world`: the event loop and the log
 //! - `leader`, `providers`, `agents`, `cloud`: the parties
 //! - `faults`: the faults that strike at random times
-//! - `invariants`: what must hold
+//! - `trouble`: behaviors of the cloud that last until an operator steps in
+//! - `invariants`, `bill`: what must hold
 
 mod agents;
+mod bill;
 mod cloud;
 mod faults;
 mod invariants;
 mod leader;
 mod providers;
 mod scenario;
+mod trouble;
 mod world;
 
 pub use invariants::RULES;
@@ -77,6 +80,17 @@ pub const COVERAGE: &[&str] = &[
     "removed_unreachable",
     "removed_reclaimed",
     "removed_by_operator",
+    "trouble_some_hang",
+    "trouble_last_hangs",
+    "trouble_early_reclaims",
+    "trouble_at_risk",
+    "trouble_early_stops",
+    "trouble_small_quota",
+    "trouble_no_gpus",
+    "trouble_no_deletion",
+    "pool_stopped",
+    "gang_stopped",
+    "budget_exhausted",
 ];
 /// Runs of fewer schedules need not reach everything.
 const COVERAGE_SEEDS: u64 = 1_000;

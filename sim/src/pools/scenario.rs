@@ -1,6 +1,7 @@
 //! What a seed chooses: the cloud, the pools, the intensity of faults, and the jobs.
 
 use super::cloud::Flavor;
+use super::trouble::Trouble;
 use crate::rng::Rng;
 use crate::workload::group;
 use yard_common::Amounts;
@@ -21,6 +22,9 @@ const GANG_NODES_MAX: u64 = 4;
 pub(super) const AMOUNTS: Amounts =
     Amounts { cpu_milli: 4_000, memory_bytes: 16 << 30, disk_bytes: 100 << 30 };
 
+/// The hourly price of each VM, in millionths.
+pub(super) const PRICE_MICROS: u64 = 3_600_000;
+
 /// The fixed choices of a schedule.
 pub(super) struct Scenario {
     pub(super) flavor: Flavor,
@@ -33,6 +37,9 @@ pub(super) struct Scenario {
     /// The most VMs of one shape that the account may have.
     pub(super) quota: usize,
     pub(super) pools: Vec<Provisioning>,
+    pub(super) trouble: Option<Trouble>,
+    /// Whether the first pool or the workspace has a small budget while the faults last.
+    pub(super) has_budget: bool,
 }
 
 impl Scenario {
@@ -44,6 +51,8 @@ impl Scenario {
             defects: rng.pick(&[0, 0, 100, 200, 700]),
             quota: rng.pick(&[3, 6, 100, 100]),
             pools: (0..rng.pick(&[1, 1, 2])).map(|_| pool(rng)).collect(),
+            trouble: rng.chance(250).then(|| rng.pick(&Trouble::ALL)),
+            has_budget: rng.chance(100),
         }
     }
 }
@@ -52,8 +61,8 @@ fn pool(rng: &mut Rng) -> Provisioning {
     let shape = |name: &&str| ShapeChoice {
         name: (*name).into(),
         resources: None,
-        price_micros: None,
-        fallback_price_micros: None,
+        price_micros: Some(PRICE_MICROS),
+        fallback_price_micros: Some(PRICE_MICROS),
     };
     let pool = Provisioning {
         // Replaced when the service exists.
@@ -69,6 +78,7 @@ fn pool(rng: &mut Rng) -> Provisioning {
         vm_image: None,
         create_accounts: false,
         fallback: None,
+        keep_ms_max: None,
     };
     let falls_back = pool.capacity == Capacity::Spot && pool.max.is_multiple_of(2);
     Provisioning { fallback: falls_back.then_some(Capacity::Dedicated), ..pool }

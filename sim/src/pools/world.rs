@@ -1,10 +1,12 @@
 //! The event loop of a schedule, and the log: every command is applied here.
 
+use super::bill::Bill;
 use super::cloud::Cloud;
 use super::invariants::Ledger;
 use super::leader::Leader;
 use super::providers::{Provider, ProviderEvent};
 use super::scenario::{CALM_MS, MINUTE, SECOND, Scenario};
+use super::trouble::Trouble;
 use crate::event_queue::EventQueue;
 use crate::invariants::Violation;
 use crate::rng::Rng;
@@ -20,8 +22,8 @@ use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 
 pub(super) const ADMIN: Actor = Actor::User(PrincipalId(0));
-/// When the cluster must have settled. It allows for several hour-long back-offs.
-const DEADLINE_MS: u64 = CALM_MS + 8 * 60 * MINUTE;
+/// How long the cluster may take to settle. It allows for several hour-long back-offs.
+const SETTLE_MS: u64 = 8 * 60 * MINUTE;
 /// More events than this are a livelock.
 const EVENTS_MAX: u64 = 500_000;
 
@@ -40,11 +42,15 @@ pub(super) enum Event {
     CreateFails(usize),
     Deleted(usize),
     Reclaim(usize),
+    Stop(usize),
     Submit,
+    SubmitTroubled,
+    FixTrouble,
     Fault,
     /// An operator gives the pool with this number its original settings back.
     Reconfigure(usize),
-    CheckSettled,
+    /// The cluster must have settled by this time.
+    CheckSettled(u64),
 }
 
 /// One cluster and its cloud.
@@ -67,6 +73,9 @@ pub(super) struct World {
     /// When the agents act next.
     pub(super) agents_ms: Option<u64>,
     pub(super) ledger: Ledger,
+    /// The scenario's trouble, until it is fixed.
+    pub(super) trouble: Option<Trouble>,
+    pub(super) bill: Bill,
     pub(super) counts: BTreeMap<&'static str, u64>,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Option<String>,
@@ -88,6 +97,8 @@ impl World {
             leader: Leader::default(),
             providers: [Provider::new(scenario.flavor), Provider::new(scenario.flavor)],
             cloud: Cloud::with_other_cluster(),
+            trouble: scenario.trouble,
+            bill: Bill::default(),
             scenario,
             partition_until_ms: 0,
             full_until_ms: 0,
@@ -106,6 +117,7 @@ impl World {
         for _ in 0..EVENTS_MAX {
             let Some((at_ms, event)) = self.queue.pop() else { break };
             self.now_ms = at_ms;
+            self.check_bill();
             match event {
                 Event::Lead => self.lead(),
                 Event::Commit(term) => self.commit(term),
@@ -116,12 +128,15 @@ impl World {
                 Event::Deleted(vm) => self.finish_deletion(vm),
                 Event::Reclaim(vm) => self.reclaim(vm),
                 Event::Submit => self.submit(),
+                Event::Stop(vm) => self.stop_vm(vm),
+                Event::SubmitTroubled => self.submit_troubled_job(),
+                Event::FixTrouble => self.fix_trouble(),
                 Event::Fault => self.inject_fault(),
                 Event::Reconfigure(pool) => self.reconfigure(pool),
-                Event::CheckSettled => match self.unsettled() {
+                Event::CheckSettled(by_ms) => match self.unsettled() {
                     None => return self.check_end(),
-                    Some((rule, what)) if self.now_ms >= DEADLINE_MS => self.break_rule(rule, what),
-                    Some(_) => self.after(5 * MINUTE, Event::CheckSettled),
+                    Some((rule, what)) if self.now_ms >= by_ms => self.break_rule(rule, what),
+                    Some(_) => self.after(5 * MINUTE, Event::CheckSettled(by_ms)),
                 },
             }
             if self.violation.is_some() {
@@ -129,6 +144,11 @@ impl World {
             }
         }
         self.break_rule("pool_settles", format!("more than {EVENTS_MAX} events"));
+    }
+
+    /// After a delay, nothing is wrong any more, and the cluster has to settle.
+    pub(super) fn begin_settling(&mut self, delay_ms: u64) {
+        self.after(delay_ms, Event::CheckSettled(self.now_ms + delay_ms + SETTLE_MS));
     }
 
     /// Schedules an event.
@@ -228,8 +248,13 @@ impl World {
             self.scenario.pools[nth].provider = self.service;
             let (pool, settings) = (format!("pool{nth}"), self.scenario.pools[nth].clone().into());
             let (create, initial) = (Some(Box::default()), self.rng.pick(&[0, 0, 3]));
-            let configure =
-                ProvisionCommand::Configure { pool: pool.clone(), create, settings, initial };
+            let configure = ProvisionCommand::Configure {
+                pool: pool.clone(),
+                create,
+                settings,
+                initial,
+                remeasure: None,
+            };
             self.must(ADMIN, &Command::Provision(configure));
             let id = self.state.pools.find(&pool).expect("the pool was just created");
             self.pools.push(id);
@@ -247,8 +272,17 @@ impl World {
             let delay_ms = self.rng.below(CALM_MS - MINUTE);
             self.after(delay_ms, Event::Fault);
         }
-        // By then the last delayed create call has taken effect.
-        self.after(CALM_MS + 15 * MINUTE, Event::CheckSettled);
+        if self.scenario.has_budget {
+            self.set_budget();
+        }
+        if let Some(trouble) = self.trouble {
+            self.count(trouble.name());
+            self.after(CALM_MS + 2 * MINUTE, Event::SubmitTroubled);
+            self.after(CALM_MS + 120 * MINUTE, Event::FixTrouble);
+        } else {
+            // By then the last delayed create call has taken effect.
+            self.begin_settling(CALM_MS + 15 * MINUTE);
+        }
         self.connect_providers();
     }
 }

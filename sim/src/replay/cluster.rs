@@ -79,12 +79,18 @@ impl Cluster {
             boot_timeout_ms: (2 * boot_ms).max(60_000),
             vm_image: None,
             create_accounts: false,
+            keep_ms_max: None,
             fallback: None,
         };
         cluster.pool = cluster.core.state.pools.next_id();
         let (create, settings) = (Some(Box::default()), Box::new(settings));
-        let create =
-            ProvisionCommand::Configure { pool: POOL.into(), create, settings, initial: 0 };
+        let create = ProvisionCommand::Configure {
+            pool: POOL.into(),
+            create,
+            settings,
+            initial: 0,
+            remeasure: None,
+        };
         cluster.core.apply(ADMIN, &Command::Provision(create));
         cluster
     }
@@ -187,7 +193,7 @@ impl Cluster {
         }
     }
 
-    fn order(&mut self, Request { pool, offering, count, gang }: Request) {
+    fn order(&mut self, Request { pool, offering, count, gang, workspace }: Request) {
         let after = MachineId(self.core.state.machine_last);
         let ids = after.0 + 1..=after.0 + u64::from(count);
         let new = |id: u64| NewMachine {
@@ -196,7 +202,7 @@ impl Cluster {
             secret_sha256: SECRET,
         };
         let (bootstrap, machines) = (Bootstrap::default(), ids.clone().map(new).collect());
-        let order = Box::new(Order { pool, offering, gang, bootstrap, machines, after });
+        let order = Box::new(Order { pool, offering, gang, bootstrap, machines, after, workspace });
         self.core.apply(Actor::Leader, &Command::Provision(ProvisionCommand::Order(order)));
         for id in ids {
             self.observe(Observation::Created(machine_name(POOL, id)));

@@ -14,7 +14,7 @@ pub(super) const GROUPS: [(&str, &str); 6] = [
     (
         "Administer the cluster",
         "node pool machine queue workspace user service share reserve reservation scheduler \
-         cluster usage audit",
+         cluster usage cost budget audit",
     ),
     ("Run daemons", "dev coordinator agent provider portal"),
     ("Set up and get help", "login config init import schema completion doctor explain help"),

@@ -1,6 +1,7 @@
 //! Arguments for managed pools and their machines.
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use std::str::FromStr;
 use yard_common::spec::time::DurationMs;
 
 /// How a pool gets its machines.
@@ -72,9 +73,29 @@ pub struct ProvisioningArgs {
     /// Do not let new nodes create Unix accounts, as in a new pool by default
     #[arg(long)]
     pub no_create_accounts: bool,
-    /// Order machines again now: end the back-offs, and close the circuit breaker
+    /// Time after which a machine that cannot save its outputs, logs or checkpoints is deleted with
+    /// them, or `none` [new pool: none]
+    #[arg(long, value_name = "DURATION")]
+    pub keep_at_most: Option<KeepLimit>,
+    /// Order machines again now: end the back-offs, close the circuit breaker, and discard what was
+    /// measured about the shapes
     #[arg(long)]
     pub reset_backoff: bool,
+}
+
+/// How long a machine is kept for its data; none: for ever.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeepLimit(pub Option<DurationMs>);
+
+impl FromStr for KeepLimit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<KeepLimit, String> {
+        if ["none", "off", "unlimited", ""].contains(&text.trim().to_lowercase().as_str()) {
+            return Ok(KeepLimit(None));
+        }
+        text.parse().map(Some).map(KeepLimit)
+    }
 }
 
 /// What happens to the jobs of a machine that is removed.

@@ -19,6 +19,7 @@ mod portal;
 mod reference;
 mod scheduling;
 mod services;
+mod spending;
 pub mod typos;
 mod users;
 
@@ -33,6 +34,7 @@ pub use machines::*;
 pub use portal::*;
 pub use scheduling::*;
 pub use services::*;
+pub use spending::*;
 pub use users::*;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -167,6 +169,11 @@ pub enum Command {
     Experiment(ExperimentCommand),
     /// Show GPU-hours, CPU-hours and cost, and the share lost to failures and idle GPUs
     Usage(UsageArgs),
+    /// Show what the VMs of managed pools have cost, including idle and booting time
+    Cost(CostArgs),
+    /// Limit what a pool or a workspace spends on VMs per day or month
+    #[command(subcommand)]
+    Budget(BudgetCommand),
     /// Show who changed what in the cluster
     Audit(AuditArgs),
     /// Delete finished jobs, with their logs, outputs and metrics

@@ -29,8 +29,8 @@ pub enum ServiceCommand {
         /// Service name
         #[arg(value_name = "NAME")]
         service: String,
-        /// Remove a provider even if it has VMs, or cannot list them; they keep costing money, and
-        /// are no longer reported
+        /// Remove a provider even if it has VMs; they keep costing money, and are no longer
+        /// reported
         #[arg(long)]
         force: bool,
     },

@@ -27,6 +27,7 @@ mod local_time;
 mod logs;
 mod machines;
 mod metrics;
+mod money;
 mod mounts;
 mod nodes;
 mod notebook;
@@ -49,6 +50,7 @@ mod scheduling;
 mod secrets;
 mod services;
 mod setup;
+mod spending;
 mod ssh;
 mod sso;
 mod stop_pools;
@@ -154,6 +156,8 @@ async fn run_on_cluster(
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
+        Command::Cost(args) => spending::cost(session, args).await,
+        Command::Budget(command) => spending::budget(session, command).await,
         Command::Audit(args) => history::audit(session, args).await,
         Command::Rm(args) => remove::rm(session, args).await,
         Command::Logs(args) => logs::logs(session, args).await,

@@ -61,10 +61,14 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
         PoolCommand::Stop(args) => return stop_pools::stop(session, args).await,
         PoolCommand::Rm { pool } => {
             let managed = get_pool(session, pool).await?.managed;
+            let had_budget = super::spending::has_budget(session, pool).await;
             if let Err(failure) = remove(session, pool).await {
                 return Err(with_emptying_hint(session, pool, failure).await);
             }
             say(&format!("pool {pool} removed"));
+            if had_budget {
+                say("note: its budget was removed too, and will not apply to a new pool");
+            }
             if let Some(settings) = managed.and_then(|managed| managed.settings) {
                 unknown_vms::warn(session, &settings.provider).await;
             }
@@ -223,7 +227,7 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     }
     setup::change(session, args).await?;
     // A new setup script may be the fix for the failures that opened the circuit breaker.
-    let is_fixed = has_setup && managed.as_ref().is_some_and(|it| it.failures > 0);
+    let is_fixed = has_setup && managed.as_ref().is_some_and(has_setbacks);
     let Some(wanted) = wanted.or_else(|| old.filter(|_| is_fixed).cloned()) else {
         say(&format!("pool {pool} updated"));
         return Ok(());
@@ -234,7 +238,14 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         None => Vec::new(),
     };
     let pending = managed.as_ref().map_or(0, |it| it.initial.min(wanted.max));
-    configure(session, pool, &wanted, args.provisioning.initial.unwrap_or(pending)).await?;
+    let request = v1::ConfigurePoolRequest {
+        pool: pool.clone(),
+        provisioning: Some(wanted.clone()),
+        initial: args.provisioning.initial.unwrap_or(pending),
+        remeasure: args.provisioning.reset_backoff,
+        ..v1::ConfigurePoolRequest::default()
+    };
+    session.client.configure_pool(request).await?;
     say(&format!("pool {pool} updated"));
     let changes = old.map(|old| provisioning::for_new_machines(old, &wanted)).unwrap_or_default();
     if existing > 0 && !changes.is_empty() {
@@ -269,6 +280,10 @@ async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     } else if is_pending(&pool) {
         say(&format!("warning: the provider has not answered yet; see `yard pool show {name}`"));
     }
+    if args.provisioning.keep_at_most.is_some() && settings.keep_limit.is_none() {
+        let fix = "upgrade all coordinators to 0.11.0 or later";
+        return Err(Failure::new(exit::REFUSED, "the cluster ignored --keep-at-most", fix));
+    }
     if args.setup.setup_timeout.is_some_and(|time| time.ms() >= settings.boot_timeout_ms) {
         say(&format!(
             "warning: a machine has only {} to boot and run the setup script\n  fix: raise \
@@ -290,6 +305,11 @@ async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
             ),
         )),
     }
+}
+
+fn has_setbacks(pool: &v1::ManagedPool) -> bool {
+    let is_failing = pool.waste.as_ref().is_some_and(|waste| waste.cause != 0);
+    pool.failures > 0 || is_failing || !pool.failed_gangs.is_empty()
 }
 
 /// Whether the provider still has to describe a shape.

@@ -1,5 +1,6 @@
 //! Applies the flags of a managed pool to its settings. Pure: no call is made here.
 
+use super::money;
 use crate::args::{ProvisioningArgs, RunningJobs};
 use crate::failure::Failure;
 use std::ops::RangeInclusive;
@@ -56,6 +57,9 @@ pub(super) fn changed(
             || (present.create_accounts && !args.no_create_accounts),
         on_demand_fallback: args.on_demand_fallback
             || (present.on_demand_fallback && !args.no_on_demand_fallback),
+        keep_limit: args.keep_at_most.map_or(present.keep_limit, |limit| {
+            Some(v1::KeepLimit { for_ms: limit.0.map(|duration| duration.ms()) })
+        }),
     };
     if args.on_demand_fallback && settings.capacity() == v1::Capacity::Dedicated {
         let message = format!("--on-demand-fallback has no effect: pool {pool} uses on-demand VMs");
@@ -140,6 +144,7 @@ fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
         (args.vm_image.is_some(), "--vm-image"),
         (args.create_accounts, "--create-accounts"),
         (args.no_create_accounts, "--no-create-accounts"),
+        (args.keep_at_most.is_some(), "--keep-at-most"),
         (args.reset_backoff, "--reset-backoff"),
     ];
     flags.into_iter().find(|(is_named, _)| *is_named).map(|(_, flag)| flag)
@@ -269,26 +274,19 @@ fn price(text: &str) -> Result<u64, Failure> {
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
         return Err(invalid("not a price per hour", "give the price of one machine-hour"));
     }
-    let is_currency = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
-    let is_code = |code: &str| [0, 3].contains(&code.matches(char::is_uppercase).count());
-    let number = if is_code(amount) { amount.trim_matches(is_currency) } else { amount };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    if !is_digits(whole) || !is_digits(fraction) {
-        let fix = if number.contains(',') {
-            "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape"
-        } else {
-            // An unquoted `$3.06` arrives as `.06`, and `$0.50` as `bash.50`.
-            "write a price such as 3.06 or 0.50; omit the $, which your shell expands"
-        };
-        return Err(invalid("not a price", fix));
-    }
-    let fraction = fraction.trim_end_matches('0');
-    if fraction.len() > 6 {
-        return Err(invalid("more than six decimal places", "round the price"));
-    }
-    let micros = format!("{whole}{fraction:0<6}").parse();
-    micros.map_err(|_| invalid("too large", "give the price of one machine-hour"))
+    money::micros(amount).map_err(|error| match error {
+        money::Error::Comma => invalid(
+            "not a price",
+            "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape",
+        ),
+        // An unquoted `$3.06` arrives as `.06`, and `$0.50` as `bash.50`.
+        money::Error::Malformed => invalid(
+            "not a price",
+            "write a price such as 3.06 or 0.50; omit the $, which your shell expands",
+        ),
+        money::Error::TooPrecise => invalid("more than six decimal places", "round the price"),
+        money::Error::TooLarge => invalid("too large", "give the price of one machine-hour"),
+    })
 }
 
 /// Parses `cpus=8,memory=64GiB,gpus=1`.

@@ -1,6 +1,6 @@
 //! `yard service`: the identities of processes that work for the cluster.
 
-use super::unknown_vms;
+use super::unknown_vms::{self, Leftovers};
 use crate::args::{ServiceCommand, ServiceKindName, ServiceTokenArgs};
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -81,7 +81,7 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     Ok(())
 }
 
-/// Removes a service. Without `force`, a provider must first show that it has no VM.
+/// Removes a service. Without `force`, a provider that is known to have VMs stays.
 async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failure> {
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
     // The cluster refuses a provider that a pool uses, with a better message.
@@ -90,14 +90,17 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    let findings =
-        if is_unused_provider { unknown_vms::findings(session, name).await? } else { Vec::new() };
+    let Leftovers { exist, findings } = if is_unused_provider {
+        unknown_vms::leftovers(session, name).await?
+    } else {
+        Leftovers::default()
+    };
     unknown_vms::print(&findings);
-    if !findings.is_empty() && !force {
+    if exist && !force {
         return Err(Failure::new(
             exit::REFUSED,
             format!(
-                "cannot remove service {name}: it may still have VMs, and nothing else would \
+                "cannot remove service {name}: it still has VMs, and nothing else would \
                  report them"
             ),
             "resolve the warnings above, or add --force to leave the VMs running",

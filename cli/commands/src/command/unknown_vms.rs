@@ -48,8 +48,17 @@ pub(super) async fn list(
     Ok(reported.collect())
 }
 
-/// The VMs of a provider that no existing pool accounts for, and why there may be more.
-pub(super) async fn findings(session: &Session, provider: &str) -> Result<Vec<Finding>, Failure> {
+/// The VMs of a provider that no existing pool accounts for.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    /// Whether any is known to exist.
+    pub(super) exist: bool,
+    /// Each of them, and why there may be more.
+    pub(super) findings: Vec<Finding>,
+}
+
+/// Asks a provider for its leftover VMs.
+pub(super) async fn leftovers(session: &Session, provider: &str) -> Result<Leftovers, Failure> {
     let mut lists = list(session, vec![provider.into()]).await?;
     // The request has made the provider check again the VMs that are only on record.
     if lists.iter().any(|list| list.error.is_empty() && list.vms.iter().any(|vm| !vm.listed)) {
@@ -58,13 +67,14 @@ pub(super) async fn findings(session: &Session, provider: &str) -> Result<Vec<Fi
     }
     let mut survey = Survey::default();
     survey.add_listed(&lists, |vm| vm.pool.is_empty());
-    Ok(survey.findings())
+    let exist = lists.iter().flat_map(|list| &list.vms).any(|vm| vm.pool.is_empty());
+    Ok(Leftovers { exist, findings: survey.findings() })
 }
 
-/// Prints those findings as warnings.
+/// Prints those VMs as warnings.
 pub(super) async fn warn(session: &Session, provider: &str) {
-    match findings(session, provider).await {
-        Ok(findings) => print(&findings),
+    match leftovers(session, provider).await {
+        Ok(leftovers) => print(&leftovers.findings),
         Err(Failure { message, .. }) => {
             say(&format!("warning: cannot check which VMs provider {provider} has: {message}"));
         }

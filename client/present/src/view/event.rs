@@ -55,6 +55,7 @@ fn parts(event: &Event) -> (&'static str, String) {
             let (job, tasks, attempt) = (new.job_id, range(new.tasks.as_ref()), new.attempt);
             ("saved", format!("{job}{tasks} attempt {attempt}: checkpoint of step {}", new.step))
         }
+        Some(What::Budget(change)) => ("budget", super::budget::change(change)),
         Some(What::Forgotten(forgotten)) => ("forgotten", format!("job {}", forgotten.job_id)),
         None => ("unknown", "an event from a newer version".into()),
     }

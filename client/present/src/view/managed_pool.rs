@@ -1,7 +1,8 @@
 //! The settings and status of a managed pool, as text and JSON.
 
+use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
-use super::{amounts, facts};
+use super::{amounts, budget, facts, pool_waste};
 use crate::text::{self, NONE};
 use serde_json::{Value, json};
 use yard_proto::v1;
@@ -21,6 +22,8 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     };
     let problem = match (&pool.instance, pool.paused_for_ms) {
         (None, _) => "; provider not connected",
+        (Some(_), _) if exhausted_budgets(pool).next().is_some() => "; budget exhausted",
+        (Some(_), _) if pool.waste.as_ref().is_some_and(|waste| waste.stopped) => "; stopped",
         (Some(_), Some(_)) => "; circuit breaker open",
         (Some(_), None) if pool.shapes.iter().any(|it| it.error.is_some()) => "; shape error",
         (Some(_), None) if !pool.backoffs.is_empty() => "; backing off",
@@ -62,7 +65,7 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     let line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
         let known = match (&status.measured, &choice.resources, &status.described) {
-            (Some(measured), ..) => format!("{} (measured)", resources(measured)),
+            (Some(measured), ..) => format!("{} ({})", resources(measured), measurement(status)),
             (None, Some(given), _) => format!("{} (from --resources)", resources(given)),
             (None, None, Some(described)) => resources(described),
             (None, None, None) if status.error.is_some() => "unusable".into(),
@@ -77,6 +80,14 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
         one_line(&format!("{}: {known}{price}{error}", choice.name))
     };
     choices.zip(&pool.shapes).map(line).collect()
+}
+
+/// Where and when a shape was measured.
+fn measurement(status: &v1::ShapeStatus) -> String {
+    match status.measured_wall_ms {
+        Some(ms) => format!("measured on {} at {}", status.measured_machine, text::moment(ms)),
+        None => "measured".into(),
+    }
 }
 
 fn resources(resources: &v1::ShapeResources) -> String {
@@ -121,18 +132,25 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
         ("size", size(settings)),
+        ("keep at most", keep_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
         ("machines", machines(pool)),
         ("running jobs", running.unwrap_or_default()),
         ("usage", usage(&time)),
         ("cost", cost(&time, pool.hourly_micros)),
     ]);
+    list.extend(pool.budgets.iter().map(|one| ("budget", budget::summary(one))));
+    list.push(("avoiding", pool_waste::avoided(pool)));
     let mut out = facts(&list);
     for (problem, fix) in obstacles(name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
     out.extend(pool.stuck.iter().map(vm::problem_lines));
     out + &unknown_vms(&settings.provider, &pool.unknown_vms) + &errors(&pool.errors)
+}
+
+fn keep_ms(settings: &v1::Provisioning) -> Option<u64> {
+    settings.keep_limit?.for_ms
 }
 
 /// Machine-hours, and their shares.
@@ -151,7 +169,8 @@ fn usage(time: &v1::MachineTime) -> String {
     )
 }
 
-fn hours(ms: u64) -> String {
+/// Hours with two decimal places.
+pub(super) fn hours(ms: u64) -> String {
     let hundredths = ms.saturating_add(HOUR_MS / 200) / (HOUR_MS / 100);
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
@@ -176,19 +195,21 @@ pub fn no_provider(pool: &v1::ManagedPool) -> Option<(String, String)> {
     Some((problem, "start `yard provider` for this service; see `yard service ls`".into()))
 }
 
-/// The problem and the fix if the circuit breaker of the pool with this name is open.
-pub fn circuit_breaker(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
-    let problem = format!(
-        "the circuit breaker is open: {} failed in a row, so none is ordered for {}",
-        text::count(pool.failures.into(), "machine"),
-        text::duration(pool.paused_for_ms?)
-    );
-    let last = pool.errors.last().map_or("MACHINE", |error| error.machine.as_str());
-    let fix = format!(
-        "fix the cause that `yard machine show {last}` prints, then run \
-         `yard pool set {name} --reset-backoff`"
-    );
+/// The problem and the fix if the pool with this name orders nothing for some time, because its
+/// circuit breaker is open or its budget is exhausted.
+pub fn pause(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
+    let is_stopped = pool.waste.as_ref().is_some_and(|waste| waste.stopped);
+    let is_open = is_stopped || pool.paused_for_ms.is_some();
+    let breaker = || pool_waste::circuit_breaker(name, pool).filter(|_| is_open);
+    let Finding { problem, fix } = exhausted_budgets(pool).next().or_else(breaker)?;
     Some((problem, fix))
+}
+
+fn exhausted_budgets(pool: &v1::ManagedPool) -> impl Iterator<Item = Finding> {
+    let exhausted = pool.budgets.iter().filter(|one| one.level() == v1::BudgetLevel::Exhausted);
+    exhausted.map(|one| {
+        finding(budget::exhausted(one), budget::raise_hint(&one.key.clone().unwrap_or_default()))
+    })
 }
 
 /// Everything that keeps the pool with this name from getting machines, each with its fix.
@@ -208,7 +229,10 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
         };
         (problem, format!("{first}; `yard pool set {name} --reset-backoff` retries now"))
     };
-    let general = no_provider(pool).into_iter().chain(circuit_breaker(name, pool));
+    let findings = exhausted_budgets(pool)
+        .chain(pool_waste::findings(name, pool))
+        .chain(pool_waste::image_faults(name, pool));
+    let general = no_provider(pool).into_iter().chain(findings.map(|one| (one.problem, one.fix)));
     general.chain(pool.backoffs.iter().map(backoff)).collect()
 }
 
@@ -276,6 +300,11 @@ pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
             "resources": resources_value(choice.resources.as_ref()),
             "described": resources_value(status.described.as_ref()),
             "measured": resources_value(status.measured.as_ref()),
+            "measured_machine": status.measured_wall_ms.map(|_| &status.measured_machine),
+            "measured_wall_ms": status.measured_wall_ms,
+            "missing_gpus": status.missing_gpus.as_ref().map(|missing| json!({
+                "machine": missing.machine, "expected": missing.expected, "found": missing.found,
+            })),
             "error": vm::provider_error_value(status.error.as_ref()),
         })
     });
@@ -321,6 +350,9 @@ pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
         "unknown_vms": pool.unknown_vms,
         "time": vm::time_value(pool.time.as_ref()),
         "hourly_micros": pool.hourly_micros,
+        "keep_at_most_ms": keep_ms(&settings),
+        "waste": pool_waste::value(pool),
+        "budgets": pool.budgets.iter().map(budget::value).collect::<Value>(),
     })
 }
 

@@ -2,10 +2,12 @@
 
 pub mod access;
 pub mod admin;
+pub mod budget;
 pub mod chart;
 mod checkpoint;
 pub mod cluster;
 pub mod constraint;
+pub mod cost;
 pub mod diff;
 pub mod doctor;
 pub mod escapes;
@@ -31,6 +33,7 @@ pub mod output_warnings;
 pub mod outputs;
 pub mod pool_check;
 pub mod pool_wait;
+pub mod pool_waste;
 pub mod price;
 pub mod progress;
 pub mod quota;
@@ -87,6 +90,13 @@ pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
         None => Value::Null,
         Some(stamp) => json!({ "cluster_ms": stamp.cluster_ms, "wall_ms": stamp.wall_ms }),
     }
+}
+
+/// A horizontal bar for a part of a whole, as the last column of a table.
+fn bar(part: u64, whole: u64) -> String {
+    const COLUMNS: u128 = 20;
+    let length = (u128::from(part) * COLUMNS + u128::from(whole / 2)).checked_div(whole.into());
+    "█".repeat(length.unwrap_or(0).min(COLUMNS) as usize)
 }
 
 /// Lines `NAME   value` of one thing; those without a value are left out.

@@ -1,6 +1,7 @@
 //! The wording of what a job waits for in managed pools: VMs, or the reason why none is ordered.
 
 use super::constraint::{cpus, disk, gpus, memory, nodes, when};
+use super::{budget, pool_waste};
 use crate::text;
 use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
@@ -23,6 +24,8 @@ pub fn brief(wait: &v1::PoolWait) -> Option<String> {
         Kind::AtMax => "pool at maximum".into(),
         Kind::Backoff => "provider error".into(),
         Kind::Paused => "circuit breaker open".into(),
+        Kind::FailedOrders => "VM orders failed".into(),
+        Kind::OverBudget => "budget exhausted".into(),
         Kind::NoProvider => "no provider".into(),
         Kind::Undescribed
         | Kind::TooLarge
@@ -73,6 +76,7 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
              those ahead of it",
             vms(*max)
         ),
+        Kind::TooLarge if *max == 0 => format!("pool {pool} is stopped: its maximum is 0 VMs"),
         Kind::TooLarge => {
             format!("the job needs {}, and pool {pool} has at most {}", nodes(*machines), vms(*max))
         }
@@ -81,10 +85,12 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
             let zone = zone.unwrap_or_default();
             format!("pool {pool} could not get shape {shape}{zone}: {error}; next try {next}")
         }
-        Kind::Paused => format!(
-            "the circuit breaker of pool {pool} is open, since {} failed in a row; next try {next}",
-            vms(*machines)
-        ),
+        Kind::Paused => paused(wait, &next),
+        Kind::FailedOrders => {
+            let orders = pool_waste::failed_orders(&wait.failed_orders.clone().unwrap_or_default());
+            format!("pool {pool} has had trouble getting all VMs for a job of this size: {orders}")
+        }
+        Kind::OverBudget => budget::exhausted(&wait.budget.clone().unwrap_or_default()),
         Kind::NoProvider => {
             format!("pool {pool} cannot get VMs: no instance of provider {provider} is connected")
         }
@@ -94,10 +100,7 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
         Kind::Undescribed => {
             format!("provider {provider} cannot describe shape {shape} of pool {pool}: {error}")
         }
-        Kind::Unfit => {
-            let misfit = misfit(&wait.misfit.clone().unwrap_or_default());
-            format!("the job does not fit shape {shape} of pool {pool}: {misfit}")
-        }
+        Kind::Unfit => unfit(wait),
         Kind::SpotOnly => format!("pool {pool} has only spot VMs, and the job has spot: false"),
         Kind::NotSpot => format!("pool {pool} has no spot VMs, and the job has spot: true"),
         Kind::MissingPath => format!(
@@ -108,23 +111,68 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
     }
 }
 
+fn paused(wait: &v1::PoolWait, next: &str) -> String {
+    let waste = wait.waste.clone().unwrap_or_default();
+    let cause = pool_waste::breaker_cause(&waste, wait.machines);
+    if waste.stopped {
+        format!("pool {} orders no VM until an operator resets it: {cause}", wait.pool)
+    } else {
+        format!("the circuit breaker of pool {} is open: {cause}; next try {next}", wait.pool)
+    }
+}
+
+fn unfit(wait: &v1::PoolWait) -> String {
+    let v1::PoolWait { pool, shape, .. } = wait;
+    let found = wait.misfit.clone().unwrap_or_default();
+    if let Some(missing) = &found.missing_gpus {
+        return format!(
+            "the VMs of pool {pool} lack GPUs: {}",
+            pool_waste::missing_gpus(shape, missing)
+        );
+    }
+    let mut cause =
+        format!("the job does not fit shape {shape} of pool {pool}: {}", misfit(&found));
+    if !found.advice.is_empty() {
+        cause += &format!(" ({})", text::harmless(&found.advice));
+    }
+    if !found.measured_machine.is_empty() {
+        let age = text::duration(found.measured_age_ms / 1_000 * 1_000);
+        cause += &format!("; measured on machine {} {age} ago", found.measured_machine);
+    }
+    cause
+}
+
 fn vms(count: u32) -> String {
     text::count(count.into(), "VM")
 }
 
 fn fix(wait: &v1::PoolWait) -> Option<String> {
     let pool = &wait.pool;
+    let misfit = wait.misfit.as_ref();
     Some(match wait.kind() {
         Kind::AtMax => format!("an operator can raise the maximum: yard pool set {pool} --max N"),
+        Kind::TooLarge if wait.max == 0 => {
+            format!("an operator can start it again: yard pool set {pool} --max N")
+        }
         Kind::TooLarge => format!(
             "request fewer nodes, or ask an operator to run: yard pool set {pool} --max {}",
             wait.machines
         ),
-        Kind::Paused => format!("for the errors and boot logs, run: yard pool show {pool}"),
+        Kind::Paused | Kind::FailedOrders => {
+            format!("for the errors and boot logs, run: yard pool show {pool}")
+        }
+        Kind::OverBudget => budget::raise_hint(wait.budget.as_ref()?.key.as_ref()?),
         Kind::NoProvider => "an operator must start `yard provider`; see yard service ls".into(),
         Kind::Undescribed if !wait.error.is_empty() => {
             format!("an operator must correct the shape; see yard pool show {pool}")
         }
+        Kind::Unfit if misfit.is_some_and(|misfit| misfit.missing_gpus.is_some()) => {
+            format!("an operator must {}", pool_waste::image_fix(pool))
+        }
+        Kind::Unfit if misfit.is_some_and(|misfit| misfit.measured) => format!(
+            "change the request, or use another pool; if the VM image was corrected, an operator \
+             discards the measurement with: yard pool set {pool} --reset-backoff"
+        ),
         Kind::Unfit => {
             format!("change the request, or use another pool; see yard pool show {pool}")
         }

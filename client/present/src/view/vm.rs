@@ -96,6 +96,7 @@ pub fn reason(number: i32, error: Option<&v1::ProviderError>) -> String {
         MachineReason::Unreachable => "the node stayed unreachable",
         MachineReason::Reclaimed => "reclaimed by the cloud",
         MachineReason::Stopped => "stopped or deleted from outside the cluster",
+        MachineReason::KeptTooLong => "deleted with its unsaved data after --keep-at-most",
     };
     error.map_or(words.into(), |error| format!("{words}: {}", provider_error(error)))
 }
@@ -161,7 +162,8 @@ pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
     };
     let fix = format!(
         "{remedy}, and run `yard machine rm {name}`; or discard the data with `yard machine rm \
-         {name} --force`"
+         {name} --force`; `yard pool set POOL --keep-at-most DURATION` limits how long machines \
+         are kept"
     );
     Some((problem, fix))
 }

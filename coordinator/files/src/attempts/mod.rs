@@ -370,7 +370,8 @@ impl Books {
             | Event::Node { .. }
             | Event::Desired { .. }
             | Event::Checkpoint { .. }
-            | Event::Silence { .. } => {}
+            | Event::Silence { .. }
+            | Event::Budget(_) => {}
             Event::ShareLost { allocation, node } => {
                 if let Some(kept) = self.kept.get_mut(allocation) {
                     kept.lost(*node);

@@ -7,7 +7,7 @@ use yard_core::command::{
     LimitScope, NodeCommand, Object, Rejection, Reply, Role, Scope,
 };
 use yard_core::portal::{PortalCommand, RoleSource};
-use yard_core::provision::ProvisionCommand;
+use yard_core::provision::{BudgetPeriod, ProvisionCommand};
 use yard_core::sharing::SharingCommand;
 use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
@@ -288,11 +288,26 @@ fn provision(state: &State, command: &ProvisionCommand) -> Option<AuditRecord> {
         ProvisionCommand::Delete { machine, .. } => on("remove", Object::Machine(*machine)),
         ProvisionCommand::Reboot(machine, _) => on("reboot", Object::Machine(*machine)),
         ProvisionCommand::Forget(machine) => on("forget", Object::Machine(*machine)),
+        ProvisionCommand::SetBudget(key, settings) => {
+            let period = match key.period {
+                BudgetPeriod::Day => "day",
+                BudgetPeriod::Month => "month",
+            };
+            let object = state.name_of(key.scope.object());
+            match settings {
+                Some(settings) => {
+                    let limit = settings.limit_micros as f64 / 1e6;
+                    record("set-budget", &object, &format!("{limit} per {period}"))
+                }
+                None => record("remove-budget", &object, &format!("per {period}")),
+            }
+        }
         ProvisionCommand::DeleteUnknown(id, name) => {
             let details = format!("unknown VM of {}", state.name_of(Object::Service(*id)));
             record("remove", &format!("machine {name}"), &details)
         }
         ProvisionCommand::SetInstance(..)
+        | ProvisionCommand::AcknowledgeAlert(..)
         | ProvisionCommand::Order(_)
         | ProvisionCommand::Observe(_) => return None,
     })

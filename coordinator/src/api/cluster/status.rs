@@ -5,7 +5,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::member::read_index::ReadIndexError;
 use crate::proposer::{DiskReport, Leadership};
-use crate::provisioning;
+use crate::provisioning::{self, spending_alarms};
 use crate::storage::Peer;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ impl Api {
     /// As this member sees it, also while nobody leads.
     pub(crate) async fn cluster_status(
         &self,
-        _: &ApiCaller,
+        who: &ApiCaller,
         request: v1::StatusRequest,
     ) -> Result<v1::StatusResponse, Refusal> {
         let told = self.ask_members(request.brief).await;
@@ -45,6 +45,7 @@ impl Api {
         alarms.extend(self.disk_alarms());
         alarms.extend(told.values().flatten().flat_map(|about| about.alarms.clone()));
         alarms.extend(provisioning::metrics::alarms(&state));
+        alarms.extend(spending_alarms::alarms(&state, self.now(&state), who.user().ok()));
         Ok(v1::StatusResponse {
             cluster_id: convert::cluster_id_bytes(self.cluster),
             incarnation: state.incarnation.0,

@@ -10,8 +10,8 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{PoolId, PrincipalId};
 use yard_core::command::{Command, Rejection};
-use yard_core::feature::PROVISIONING;
-use yard_core::provision::{ProvisionCommand, ServiceKind};
+use yard_core::feature::{BUDGETS, PROVISIONING};
+use yard_core::provision::{BudgetScope, GangFailures, ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 use yard_proto::v1;
 
@@ -33,11 +33,22 @@ impl Api {
         })?;
         let provider = provider_named(&view.state, &settings.provider)?;
         let create = request.create.as_ref().map(|it| self.pool_change(&view, Some(it)));
+        let mut new = yard_convert::provisioning(provider, settings)?;
+        // A client that does not know the limit must not remove it.
+        if settings.keep_limit.is_none() {
+            let old = view
+                .state
+                .pools
+                .find(&request.pool)
+                .and_then(|id| view.state.managed_pools.get(&id));
+            new.keep_ms_max = old.and_then(|old| old.settings.keep_ms_max);
+        }
         let command = ProvisionCommand::Configure {
             create: create.transpose()?.map(Box::new),
-            settings: Box::new(yard_convert::provisioning(provider, settings)?),
+            settings: Box::new(new),
             pool: request.pool,
             initial: request.initial,
+            remeasure: (request.remeasure && have >= BUDGETS).then_some(true),
         };
         self.changed(who, &request.request_id, Command::Provision(command)).await
     }
@@ -50,9 +61,17 @@ impl Api {
         let stuck = stuck.take(STUCK_MACHINES_MAX).map(|it| view.machine(it)).collect();
         let unknown = state.services.get(&pool.settings.provider).into_iter();
         let unknown = unknown.flat_map(|service| &service.unknown_machines);
+        let with_job = |gang: &GangFailures| v1::FailedOrders {
+            job_id: view.sees_job(gang.job).then_some(gang.job.0),
+            ..yard_convert::failed_orders(gang, view.now_ms())
+        };
         let details = v1::ManagedPool {
             errors: pool.errors.iter().map(|it| yard_convert::machine_error(it, false)).collect(),
             stuck,
+            failed_gangs: state.waiting_failed_gangs(id).map(with_job).collect(),
+            budgets: yard_convert::budgets(state, view.stamp(), |scope| {
+                scope == BudgetScope::Pool(id)
+            }),
             unknown_vms: unknown.map(ToString::to_string).collect(),
             ..yard_convert::managed_pool(state, id, view.now_ms())?
         };

@@ -249,7 +249,9 @@ impl Watch {
             Event::Freed(allocation)
             | Event::ShareLost { allocation, .. }
             | Event::Spares { allocation, .. } => self.api.attempts.job_of(*allocation),
-            Event::Changed(_) | Event::Node { .. } | Event::Desired { .. } => None,
+            Event::Changed(_) | Event::Node { .. } | Event::Desired { .. } | Event::Budget(_) => {
+                None
+            }
         }
     }
 
@@ -273,7 +275,7 @@ impl Watch {
 /// The kind of an event.
 fn kind_of(event: &Event) -> v1::EventKind {
     match event {
-        Event::Changed(_) | Event::Desired { .. } => v1::EventKind::Objects,
+        Event::Changed(_) | Event::Desired { .. } | Event::Budget(_) => v1::EventKind::Objects,
         Event::Job { .. } | Event::Forgotten(_) => v1::EventKind::Jobs,
         Event::Tasks { .. } => v1::EventKind::Tasks,
         Event::Silence { .. }

@@ -11,11 +11,12 @@ use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command};
 use yard_core::portal::{NotificationId, PortalCommand, Webhook};
-use yard_core::provision::{Instance, ProviderHello};
+use yard_core::provision::{BudgetLevel, Instance, ProviderHello, ProvisionCommand};
 use yard_core::state::State;
 use yard_proto::internal::portal_report::What;
 use yard_proto::internal::{
-    ConfiguredWorkspace, Notification, NotificationKey, PortalHello, PortalReport, PortalWork,
+    ConfiguredWorkspace, Delivery, Notification, NotificationKey, PortalHello, PortalReport,
+    PortalWork,
 };
 
 /// A notification that has been pending for this long gets a warning.
@@ -59,13 +60,41 @@ pub(super) fn work(state: &State) -> Bytes {
         }
     }
     let notifications = oldest.into_values().map(|(id, one)| Notification {
-        key: Some(NotificationKey { job_id: id.job.0, index: id.index.0, position: id.position }),
+        key: Some(NotificationKey {
+            job_id: id.job.0,
+            index: id.index.0,
+            position: id.position,
+            alert: None,
+        }),
         webhook: one.subscription.webhook.to_string(),
         event: one.subscription.trigger.event().as_str().into(),
         wall_ms: one.wall_ms,
         job: Some(yard_convert::job(state, id.job, &state.jobs[id.job])),
+        budget: None,
     });
-    PortalWork { notifications: notifications.collect() }.encode_to_vec().into()
+    let work =
+        PortalWork { notifications: notifications.collect(), budget_alerts: budget_alerts(state) };
+    work.encode_to_vec().into()
+}
+
+/// The oldest budget alert of each webhook.
+fn budget_alerts(state: &State) -> Vec<Notification> {
+    let mut oldest = BTreeMap::new();
+    for (number, alert) in state.spending.alerts.iter() {
+        let event = match alert.change.level {
+            BudgetLevel::Exhausted => "exhausted",
+            BudgetLevel::Ok | BudgetLevel::Warning => "warning",
+        };
+        oldest.entry(&alert.webhook).or_insert_with(|| Notification {
+            key: Some(NotificationKey { alert: Some(*number), ..Default::default() }),
+            webhook: alert.webhook.to_string(),
+            event: event.into(),
+            wall_ms: alert.wall_ms,
+            job: None,
+            budget: Some(yard_convert::budget_change(state, &alert.change)),
+        });
+    }
+    oldest.into_values().collect()
 }
 
 /// Commits a report.
@@ -80,20 +109,21 @@ pub(super) async fn record(
                 .webhooks
                 .into_iter()
                 .map(|it| Webhook { name: it.name, workspaces: it.workspaces });
-            PortalCommand::SetWebhooks(all.collect())
+            Command::Portal(PortalCommand::SetWebhooks(all.collect()))
         }
-        Some(What::Delivery(delivery)) => {
-            let NotificationKey { job_id, index, position } = delivery.key.unwrap_or_default();
-            PortalCommand::Acknowledge(
-                NotificationId { job: JobId(job_id), index: LogIndex(index), position },
-                delivery.failure,
-            )
-        }
+        Some(What::Delivery(Delivery { key, failure })) => match key.unwrap_or_default() {
+            NotificationKey { alert: Some(number), .. } => {
+                Command::Provision(ProvisionCommand::AcknowledgeAlert(number, failure))
+            }
+            NotificationKey { job_id, index, position, alert: None } => {
+                let id = NotificationId { job: JobId(job_id), index: LogIndex(index), position };
+                Command::Portal(PortalCommand::Acknowledge(id, failure))
+            }
+        },
         // A report of a later version.
         None => return Ok(()),
     };
-    let why = match member.raft.propose(Actor::User(service), None, &Command::Portal(command)).await
-    {
+    let why = match member.raft.propose(Actor::User(service), None, &command).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(rejection)) => rejection.describe(&member.raft.state().1),
         Err(error) => error.to_string(),

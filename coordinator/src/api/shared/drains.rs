@@ -116,6 +116,9 @@ fn notice(node: &str, notice: &Notice, now_ms: u64) -> String {
     let (what, rest) = match notice.kind {
         NoticeKind::Gone => (format!("is reclaimed {when}"), &*stops),
         NoticeKind::Down => (format!("goes down {when}"), &*stops),
+        NoticeKind::AtRisk if notice.drain_ms.is_none() => {
+            ("may be reclaimed soon".into(), "jobs start there only if no other node has room")
+        }
         NoticeKind::AtRisk => ("may be reclaimed soon".into(), "no new jobs start there"),
         NoticeKind::Freeze => (format!("pauses briefly {when}"), "its jobs keep running"),
     };

@@ -127,6 +127,11 @@ impl View {
         v1::PageInfo { now: self.now(), ..yard_convert::page_info(&self.state, next_key) }
     }
 
+    /// The cluster's time and the wall time.
+    pub(crate) fn stamp(&self) -> Stamp {
+        self.now
+    }
+
     /// The cluster's time, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now.cluster_ms

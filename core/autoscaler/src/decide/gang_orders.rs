@@ -1,43 +1,93 @@
 //! Orders for gangs, which are useful only if all their machines arrive.
+//!
+//! If one VM of a gang is bad, the others wait while it is replaced. They are released if the cloud
+//! cannot create the replacement, or if they have waited too long.
 
 use super::{Member, Round};
-use std::collections::BTreeSet;
-use yard_common::state::TaskState;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::JobId;
 use yard_core::provision::{Machine, OrderId, Reason, RunningJobs};
 
-impl Round<'_> {
-    /// Releases the unused machines of orders of which one has failed. Their job then gets a new
+impl<'a> Round<'a> {
+    /// Releases the unused machines of gangs that will not be complete. Their job then gets a new
     /// order, possibly in another zone. Returns whether any was released.
     pub(super) fn release_gang_orders(&mut self) -> bool {
-        let mut unused = self.undecided(|it| {
-            it.machine.counts_toward_min()
-                && it.machine.unsaved.is_none()
-                && it.is_unused()
-                && self.is_awaited_by_gang(it)
-                && !self.is_file_server(it)
-        });
-        let mut orders: BTreeSet<OrderId> = unused.iter().map(|it| it.machine.order).collect();
-        orders.retain(|order| self.has_failed(*order));
-        unused.retain(|it| orders.contains(&it.machine.order));
-        // Those that the minimum keeps should be the ones that are furthest.
-        unused.sort_by_key(|it| (it.machine.ready_ms.is_some(), it.machine.phase));
-        unused.truncate(self.size.saturating_sub(self.pool.settings.min) as usize);
-        for member in &unused {
+        let mut above_min = self.size.saturating_sub(self.min) as usize;
+        let mut released = Vec::new();
+        for (job, mut waiting) in self.waiting_gangs() {
+            // The minimum keeps the machines that are furthest. They may be left over from a failed
+            // order, and must not count against the next one.
+            waiting.sort_by_key(|member| {
+                (member.machine.ready_ms.is_some(), member.machine.phase, Reverse(member.id))
+            });
+            waiting.truncate(above_min);
+            let Some(oldest) = waiting.iter().min_by_key(|member| member.id) else { continue };
+            let oldest = oldest.machine;
+            let failures: Vec<&Reason> = self.failures_since(job, oldest.order).collect();
+            if failures.is_empty() {
+                continue;
+            }
+            let lacks_supply = failures.iter().any(|why| matches!(why, Reason::CreateFailed(_)));
+            let wait_ms = self.pool.settings.gang_wait_ms_max();
+            let is_hopeless = lacks_supply
+                || self.pool.is_paused(self.now_ms)
+                || self.lacks_budget(job)
+                || self.has_timed_out(oldest.ordered_ms, wait_ms);
+            if is_hopeless {
+                above_min -= waiting.len();
+                released.extend(waiting);
+            } else {
+                self.incomplete_gangs.insert(job);
+            }
+        }
+        released.sort_by_key(|member| member.id);
+        for member in &released {
             self.remove(*member, Reason::OrderIncomplete, RunningJobs::Wait);
         }
-        !unused.is_empty()
+        !released.is_empty()
     }
 
-    /// Whether a machine was ordered for a gang that still waits.
-    pub(super) fn is_awaited_by_gang(&self, member: Member<'_>) -> bool {
-        let job = member.machine.gang.and_then(|job| self.state.jobs.get(job));
-        job.is_some_and(|job| job.tasks.counts().of(TaskState::Queued) > 0)
+    /// The orders of gangs of which some machines are still starting.
+    pub(super) fn starting_gang_orders(&self) -> BTreeSet<OrderId> {
+        let starting = self.machines.iter().filter(|member| member.is_starting());
+        let of_gangs = starting.filter(|member| member.machine.gang.is_some());
+        of_gangs.map(|member| member.machine.order).collect()
     }
 
-    /// Whether a machine of an order was given up before it was ready.
-    fn has_failed(&self, order: OrderId) -> bool {
-        let from_first = self.state.machines.range(order.0..).map(|(_, machine)| machine);
-        let has_failed = |it: &Machine| !it.counts_toward_min() && it.ready_ms.is_none();
-        from_first.take_while(|machine| machine.order == order).any(has_failed)
+    /// The unused machines of each gang that still waits.
+    fn waiting_gangs(&self) -> BTreeMap<JobId, Vec<Member<'a>>> {
+        let unused = self.undecided(|member| {
+            member.machine.counts_toward_min()
+                && member.machine.unsaved.is_none()
+                && member.is_unused()
+                && !self.is_file_server(member)
+        });
+        let mut gangs: BTreeMap<JobId, Vec<Member<'a>>> = BTreeMap::new();
+        for member in unused {
+            if let Some(job) = self.state.waiting_gang(member.machine) {
+                gangs.entry(job).or_default().push(member);
+            }
+        }
+        gangs
+    }
+
+    /// Why the machines of a gang have failed that were ordered with `first` or later.
+    fn failures_since(&self, job: JobId, first: OrderId) -> impl Iterator<Item = &'a Reason> {
+        let pool = self.id;
+        let has_left = move |machine: &&Machine| {
+            machine.gang == Some(job)
+                && machine.pool == pool
+                && !machine.counts_toward_min()
+                && machine.is_unused()
+        };
+        let machines = self.state.machines.range(first.0..).map(|(_, machine)| machine);
+        let reasons = machines.filter(has_left).filter_map(|machine| machine.reason.as_ref());
+        reasons.filter(|reason| reason.is_failure())
+    }
+
+    fn lacks_budget(&self, job: JobId) -> bool {
+        let workspace = self.state.jobs[job].workspace;
+        self.state.exhausted_budget(self.id, Some(workspace)).is_some()
     }
 }

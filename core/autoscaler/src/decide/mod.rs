@@ -3,7 +3,7 @@
 //! Each pool gets one round, in which a machine receives at most one command:
 //!
 //! 1. `scale_in`: drains are finished or cancelled, and announced reclaims start one.
-//! 2. `gang_orders`: an order that will not be complete is released.
+//! 2. `gang_orders`: a gang that will not be complete is released.
 //! 3. `resize`: machines above the maximum are removed.
 //! 4. `repair`: broken machines are rebooted or replaced.
 //! 5. `scale_in`: idle machines are drained.
@@ -19,10 +19,12 @@ mod resize;
 mod scale_in;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod waste_tests;
 
 use crate::{Decisions, Demand, demand};
 use std::collections::BTreeSet;
-use yard_common::id::{MachineId, NodeId, PoolId};
+use yard_common::id::{JobId, MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
 use yard_core::launch::exports;
 use yard_core::mutant;
@@ -43,12 +45,16 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     for (&id, pool) in state.managed_pools.iter() {
         let machines: Vec<_> = state.machines_of(id).map(|it| Member::new(state, it)).collect();
         let service = state.services.get(&pool.settings.provider);
+        let is_over_budget = state.exhausted_budget(id, None).is_some();
         let mut round = Round {
             state,
             now_ms,
             id,
             pool,
             machines: &machines,
+            min: if is_over_budget { 0 } else { pool.settings.min },
+            is_over_budget,
+            incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
             connected_ms: service.and_then(|it| it.active.as_ref().map(|_| it.changed_ms)),
@@ -110,13 +116,19 @@ struct Round<'a> {
     id: PoolId,
     pool: &'a ManagedPool,
     machines: &'a [Member<'a>],
+    /// The pool's minimum, or 0 while its budget is exhausted.
+    min: u32,
+    /// Whether the pool's own budget is exhausted.
+    is_over_budget: bool,
+    /// The gangs whose healthy machines wait for a replacement.
+    incomplete_gangs: BTreeSet<JobId>,
     demand: &'a Demand,
     file_servers: &'a BTreeSet<NodeId>,
     /// Since when an instance of its provider is connected; none: no instance is.
     connected_ms: Option<u64>,
     /// The machines that count toward the minimum once this round's commands are applied.
     size: u32,
-    /// Whether this round deletes a machine for a fault.
+    /// Whether this round removes a machine that has failed or is reclaimed.
     has_failures: bool,
     /// The machines that have received their command.
     decided: BTreeSet<MachineId>,
@@ -167,7 +179,7 @@ impl<'a> Round<'a> {
     }
 
     fn delete(&mut self, member: Member<'_>, reason: Reason, force: bool) {
-        self.has_failures |= reason.is_fault();
+        self.has_failures |= reason.is_failure();
         self.size -= u32::from(member.machine.counts_toward_min());
         self.propose(member, ProvisionCommand::Delete { machine: member.id, reason, force });
     }
@@ -177,6 +189,7 @@ impl<'a> Round<'a> {
         if member.node.is_none() {
             return self.delete(member, reason, false);
         }
+        self.has_failures |= reason.is_failure();
         self.size -= u32::from(member.machine.counts_toward_min());
         self.propose(member, ProvisionCommand::Drain { machine: member.id, reason, running });
     }

@@ -2,26 +2,27 @@
 
 use super::Round;
 use crate::Request;
-use yard_core::limits::{BREAKER_FAILURES, ORDER_MACHINES_MAX};
+use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::Offering;
 
 impl Round<'_> {
     /// Completes and limits this pool's part of `requests`.
     pub(super) fn order(&mut self, requests: &mut Vec<Request>) {
         let (id, pool) = (self.id, self.pool);
-        if self.connected_ms.is_none() || !self.is_due(pool.paused_until_ms) {
+        let is_stopped = self.connected_ms.is_none() || pool.is_stopped() || self.is_over_budget;
+        if is_stopped || !self.is_due(pool.paused_until_ms) {
             return requests.retain(|request| request.pool != id);
         }
         let requested: u32 = requests.iter().filter(|it| it.pool == id).map(|it| it.count).sum();
-        let wanted = pool.settings.min.saturating_sub(self.size).max(pool.initial);
+        let wanted = self.min.saturating_sub(self.size).max(pool.initial);
         let count = wanted.min(self.state.order_room(id)).saturating_sub(requested);
         if count > 0
             && let Some(offering) = self.first_offering()
         {
             let count = count.min(ORDER_MACHINES_MAX as u32);
-            requests.push(Request { pool: id, offering, count, gang: None });
+            requests.push(Request { pool: id, offering, count, gang: None, workspace: None });
         }
-        if pool.failures >= BREAKER_FAILURES {
+        if pool.is_failing() {
             // The circuit breaker is half-open: one machine, or one gang, tests the pool.
             let mut may_probe = !self.machines.iter().any(|member| member.is_starting());
             requests.retain_mut(|request| {
@@ -34,10 +35,12 @@ impl Round<'_> {
     }
 
     /// The preferred offering that has not failed recently. A shape that the provider has rejected
-    /// is skipped, and one that it has yet to describe is awaited.
+    /// is skipped, and one that it has yet to describe is awaited. Avoided offerings come last.
     fn first_offering(&mut self) -> Option<Offering> {
         let pool = self.pool;
-        for offering in pool.settings.offerings() {
+        let mut offerings: Vec<Offering> = pool.settings.offerings().collect();
+        offerings.sort_by_key(|offering| pool.avoided(self.now_ms).contains(offering));
+        for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
                 pool.shapes.get(pool.shape_position(&offering.shape)?)?.described.as_ref()?;
                 continue;

@@ -72,7 +72,7 @@ impl Round<'_> {
         let (machine, timeout_ms) = (member.machine, self.pool.settings.boot_timeout_ms);
         let reason = fault_of(member);
         // The other machines of a gang's order are paid for while they wait.
-        let is_awaited = self.is_awaited_by_gang(member);
+        let is_awaited = self.state.waiting_gang(machine).is_some();
         let since_ms = machine.rebooted_ms.filter(|_| !is_awaited).unwrap_or(machine.ordered_ms);
         let is_late = self.has_timed_out(since_ms, timeout_ms) && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots == 0 && machine.phase != MachinePhase::Requested;

@@ -3,11 +3,10 @@
 use super::{Member, Round};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::gpu::GPU_PARTS;
 use yard_common::id::AllocationId;
 use yard_core::mutant;
 use yard_core::provision::{MachinePhase, Reason};
-use yard_core::state::{Allocation, Node, Share, State};
+use yard_core::state::{Allocation, State};
 
 /// Losses are computed again after each sixteenth of the excess, or after each machine.
 const BATCH_DIVISOR: usize = 16;
@@ -82,14 +81,6 @@ fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     let checkpoint = task.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
     let started_ms = allocation.limit_from_ms.unwrap_or(allocation.granted_ms);
     let saved_ms = checkpoint.map_or(0, |checkpoint| checkpoint.at.cluster_ms).max(started_ms);
-    let size = allocation.shares.iter().map(|share| permille_of(share, &state.nodes[share.node]));
+    let size = allocation.shares.iter().map(|share| state.nodes[share.node].permille_of(share));
     u128::from(now_ms.saturating_sub(saved_ms)) * u128::from(size.sum::<u64>())
-}
-
-/// The part of a node that a share holds: of its GPUs or its CPUs, whichever is greater.
-fn permille_of(share: &Share, node: &Node) -> u64 {
-    let gpu_parts = node.facts.devices.len() as u64 * u64::from(GPU_PARTS);
-    let gpus = 1_000 * share.gpus.total_parts() / gpu_parts.max(1);
-    let cpus = 1_000 * share.amounts.cpu_milli / node.facts.amounts.cpu_milli.max(1);
-    gpus.max(cpus).max(1)
 }

@@ -1,12 +1,13 @@
 //! Scale-in: idle machines, announced reclaims, and the steps from a drain to a deletion.
 //!
-//! **Invariant:** a reachable machine is deleted only after it has saved its results.
+//! **Invariant:** a reachable machine is deleted only after it has saved its results, or when the
+//! operator's limit for keeping it has passed.
 
 use super::{Member, Round};
 use std::collections::BTreeSet;
 use yard_core::mutant;
 use yard_core::notice::NoticeKind;
-use yard_core::provision::{Evacuation, MachinePhase, Reason, RunningJobs};
+use yard_core::provision::{Evacuation, Machine, MachinePhase, Payer, Reason, RunningJobs};
 use yard_core::state::Node;
 
 /// When a machine with unsaved results is drained again, unless its agent reports them saved.
@@ -36,6 +37,8 @@ impl Round<'_> {
                 self.delete(member, reason, false);
             } else if is_unsaved && mutant!("unsaved_deleted") {
                 self.delete(member, reason, true);
+            } else if is_unsaved && node.is_idle() && self.is_kept_too_long(member) {
+                self.delete(member, Reason::KeptTooLong, true);
             } else if is_unsaved && node.taken_ms().is_none() {
                 self.keep(member);
             } else if reason == Reason::Resized
@@ -68,9 +71,7 @@ impl Round<'_> {
         if self.connected_ms.is_none() || mutant!("idle_kept") {
             return;
         }
-        let starting = self.machines.iter().filter(|it| it.is_starting());
-        let gangs = starting.filter(|it| it.machine.gang.is_some());
-        let incomplete: BTreeSet<_> = gangs.map(|it| it.machine.order).collect();
+        let incomplete = self.starting_gang_orders();
         let repaired = self.state.repairs.iter().flat_map(|(_, repair)| repair.nodes(0));
         let reserved: BTreeSet<_> = repaired.map(|(node, _)| node).collect();
         let mut idle = self.undecided(|member| {
@@ -84,20 +85,32 @@ impl Round<'_> {
                 && machine.node.is_none_or(|node| !reserved.contains(&node))
                 && !self.demand.needed.contains(&member.id)
                 && !incomplete.contains(&machine.order)
+                && machine.gang.is_none_or(|job| !self.incomplete_gangs.contains(&job))
                 && !self.is_file_server(member)
         });
-        idle.sort_by_key(|it| (it.machine.unhealthy_since_ms.is_none(), it.machine.idle_since_ms));
-        let settings = &self.pool.settings;
+        idle.sort_by_key(|member| {
+            let is_healthy = member.machine.unhealthy_since_ms.is_none();
+            (is_healthy, !member.node.is_some_and(Node::is_at_risk), member.machine.idle_since_ms)
+        });
         for member in idle {
             let machine = member.machine;
+            let idle_ms = if self.is_unfunded(machine) { 0 } else { self.pool.settings.idle_ms };
             let since_ms = machine.idle_since_ms.unwrap_or(0);
             // A machine that was kept only for its results has served its idle time.
             let was_kept = machine.unsaved.is_some() && since_ms <= machine.phase_ms;
-            let due_ms = if was_kept { 0 } else { since_ms.saturating_add(settings.idle_ms) };
-            if self.size > settings.min && self.is_due(due_ms) && !self.waits_to_save(member) {
+            let due_ms = if was_kept { 0 } else { since_ms.saturating_add(idle_ms) };
+            if self.size > self.min && self.is_due(due_ms) && !self.waits_to_save(member) {
                 self.remove(member, Reason::Idle, RunningJobs::Wait);
             }
         }
+    }
+
+    /// Whether the pool, or every workspace that pays for a machine, has exhausted its budget.
+    fn is_unfunded(&self, machine: &Machine) -> bool {
+        let payers = machine.meter.as_ref().map_or(&[][..], |meter| &meter.payers);
+        let is_exhausted =
+            |payer: &Payer| self.state.exhausted_budget(self.id, Some(payer.workspace)).is_some();
+        self.is_over_budget || (!payers.is_empty() && payers.iter().all(is_exhausted))
     }
 
     /// Whether a machine could not save its results, and it is too early to try again.
@@ -105,12 +118,20 @@ impl Round<'_> {
         member.machine.unsaved.is_some()
             && answer(member).is_none_or(|answer| answer.unsaved.is_some())
             && !self.is_due(member.machine.phase_ms + EVACUATION_RETRY_MS)
+            && !self.is_kept_too_long(member)
+    }
+
+    /// Whether the pool's limit for keeping a machine with unsaved results has passed. The machine
+    /// then gets one more try.
+    fn is_kept_too_long(&mut self, member: Member<'_>) -> bool {
+        let limit = member.machine.kept_since_ms.zip(self.pool.settings.keep_ms_max);
+        limit.is_some_and(|(since_ms, for_ms)| self.is_due(since_ms.saturating_add(for_ms)))
     }
 
     /// Whether the reason for a drain no longer holds.
     fn is_wanted_again(&self, member: Member<'_>, reason: &Reason) -> bool {
         let settings = &self.pool.settings;
-        let is_needed = self.size < settings.min || self.demand.keep.contains(&member.id);
+        let is_needed = self.size < self.min || self.demand.keep.contains(&member.id);
         let is_reclaimed = member.node.and_then(reclaim_ms).is_some();
         let may_stay = self.size < settings.max && !is_reclaimed;
         match reason {
@@ -127,7 +148,8 @@ impl Round<'_> {
             | Reason::SetupFailed
             | Reason::Unhealthy
             | Reason::Unreachable
-            | Reason::Stopped => false,
+            | Reason::Stopped
+            | Reason::KeptTooLong => false,
         }
     }
 }

@@ -126,6 +126,21 @@ fn a_machine_is_kept_until_its_results_are_saved() {
 }
 
 #[test]
+fn a_kept_machine_gets_one_more_try_at_its_limit_and_is_then_deleted() {
+    let mut rig = Rig::new(0, 8);
+    let settings = Provisioning { keep_ms_max: Some(15 * MINUTE), ..rig.settings.clone() };
+    rig.lab.ok(rig.lab.user(), configure("gpu", false, settings, 0));
+    let (id, _) = rig.ready(1)[0];
+    let unsaved = Unsaved { bytes: 1, jobs: Vec::new(), why: "no space".into() };
+    for (drain, outcome) in [(10, "Keep 1"), (10, "Keep 1"), (5, "Delete 1 KeptTooLong")] {
+        assert_eq!(rig.next(), format!("{drain}: Drain 1 Idle"));
+        rig.lab.evacuate(id, Some(unsaved.clone()));
+        assert_eq!(rig.next(), format!("0: {outcome}"));
+    }
+    assert_eq!(rig.lab.state.managed_pools[rig.pool].errors[0].reason, Reason::KeptTooLong);
+}
+
+#[test]
 fn a_file_server_and_a_node_that_an_operator_drained_stay() {
     let mut rig = Rig::new(0, 8);
     let machines = rig.ready(3);
@@ -167,7 +182,7 @@ fn a_resize_takes_the_machines_that_lose_least_and_counts_whole_gangs() {
 }
 
 #[test]
-fn a_gangs_order_is_held_until_the_boot_timeout_and_then_released() {
+fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
     let mut rig = Rig::new(0, 8);
     let job = rig.lab.submit(gang(3, 4));
     let ids = rig.order_for(job, 3);
@@ -175,8 +190,8 @@ fn a_gangs_order_is_held_until_the_boot_timeout_and_then_released() {
     rig.lab.boot_machine(ids[1], 2);
     rig.lab.observe(ids[2], Observation::Created);
     assert_eq!(rig.next(), "15: Delete 3 NotJoined");
-    assert_eq!(rig.requests(), []);
-    assert_eq!(rig.next(), "0: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
+    assert_eq!(rig.requests(), [("a".into(), 1)]);
+    assert_eq!(rig.next(), "45: Drain 1 OrderIncomplete, Drain 2 OrderIncomplete");
 }
 
 #[test]
@@ -203,6 +218,9 @@ fn the_boot_timeout_runs_only_with_a_provider_and_the_breaker_lets_one_machine_t
 #[test]
 fn one_unreachable_node_is_repaired_soon_and_many_slowly() {
     let mut rig = Rig::new(8, 8);
+    // With a shorter idle time, the hours without a job would open the circuit breaker too.
+    rig.settings.idle_ms = 600 * MINUTE;
+    rig.scale(8);
     let machines = rig.ready(8);
     rig.lab.lose(machines[0].1);
     assert_eq!(rig.next(), "5: Reboot 1 Unreachable");

@@ -48,7 +48,7 @@ impl Rig {
 
     /// The requests, such as `2 gpu/small/a for 1`.
     fn requests(&self) -> Vec<String> {
-        let text = |Request { pool, offering, count, gang }| {
+        let text = |Request { pool, offering, count, gang, .. }| {
             let zone = offering.zone.map(|zone| format!("/{zone}")).unwrap_or_default();
             let gang = gang.map(|job: JobId| format!(" for {}", job.0)).unwrap_or_default();
             format!("{count} {}/{}{zone}{gang}", self.lab.state.pools[pool].name, offering.shape)
@@ -64,7 +64,7 @@ impl Rig {
     #[track_caller]
     fn order(&mut self) -> Vec<MachineId> {
         let before = self.lab.state.machine_last;
-        for Request { pool, offering, count, gang } in self.demand().requests {
+        for Request { pool, offering, count, gang, .. } in self.demand().requests {
             let order = Order { offering, gang, ..self.lab.order_of(pool, 0, count.into()) };
             self.lab.provision(ProvisionCommand::Order(Box::new(order)));
         }

@@ -1,7 +1,7 @@
 //! The part of an explanation that concerns managed pools.
 
 use super::{Constraint, Outlook};
-use crate::{WaitCause, could_provide, forecast};
+use crate::{PoolWait, WaitCause, could_provide, forecast};
 use yard_common::PendingReason;
 use yard_common::id::JobId;
 use yard_core::state::State;
@@ -30,7 +30,10 @@ pub(super) fn add(
     if waits.is_empty() {
         return;
     }
-    if waits.iter().any(|wait| matches!(wait.cause, WaitCause::Machines { .. })) {
+    let is_temporary = |wait: &PoolWait| {
+        matches!(wait.cause, WaitCause::Machines { .. } | WaitCause::OverBudget(_))
+    };
+    if waits.iter().any(is_temporary) {
         *outlook = Outlook::Waits(PendingReason::Resources);
     }
     // "0 of 0 nodes could ever run it" would mislead where the nodes are still to come.

@@ -7,9 +7,10 @@ use super::{NewMachines, PoolWait, WaitCause};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
 use crate::select::Gang;
-use yard_common::id::{JobId, NodeId, PoolId};
+use yard_common::id::{JobId, MachineId, NodeId, PoolId};
+use yard_core::feature;
 use yard_core::limits::ORDER_MACHINES_MAX;
-use yard_core::provision::{ManagedPool, Offering};
+use yard_core::provision::{Machine, ManagedPool, Offering};
 
 /// The order in which a job uses existing machines. It takes those of another gang late, so that
 /// the next forecast gives each order to the job that it was made for.
@@ -77,6 +78,7 @@ impl Forecaster<'_> {
                 Outcome::Nothing => {}
             }
         }
+        self.obstacles.extend(supply::over_budget(self.round.view, request));
         Ok(None)
     }
 
@@ -145,14 +147,48 @@ impl Forecaster<'_> {
         nodes.take(most).collect()
     }
 
-    /// Orders the first shape of a pool that lets a task start, or records why there is none.
+    /// Orders machines in a pool, of an avoided offering only if no other one lets the task start.
     fn order_in(&mut self, task: Task<'_>, pool: PoolId) -> Result<Outcome, Shortfall> {
+        let avoided = self.avoided(task.job, pool);
+        if !avoided.is_empty() {
+            let known = self.obstacles.len();
+            match self.order_except(task, pool, &avoided)? {
+                Outcome::Nothing => self.obstacles.truncate(known),
+                outcome @ (Outcome::Placed(_) | Outcome::Measuring) => return Ok(outcome),
+            }
+        }
+        self.order_except(task, pool, &[])
+    }
+
+    /// The offerings that a job avoids. After a single loss, a gang still replaces its lost machine
+    /// next to the healthy ones.
+    fn avoided(&self, job: JobId, pool: PoolId) -> Vec<Offering> {
+        let view = self.round.view;
+        let Some(managed) = view.managed_pools.get(&pool) else { return Vec::new() };
+        let mut avoided = managed.avoided(self.round.now_ms).to_vec();
+        if managed.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
+            avoided.retain(|offering| {
+                !view.machines_of(pool).any(|(_, one)| {
+                    one.gang == Some(job) && one.counts_toward_min() && one.offering == *offering
+                })
+            });
+        }
+        avoided
+    }
+
+    /// Orders the first shape of a pool that lets a task start, or records why there is none.
+    fn order_except(
+        &mut self,
+        task: Task<'_>,
+        pool: PoolId,
+        avoided: &[Offering],
+    ) -> Result<Outcome, Shortfall> {
         let (view, now_ms) = (self.round.view, self.round.now_ms);
         let Some(managed) = view.managed_pools.get(&pool) else { return Ok(Outcome::Nothing) };
         let outage = supply::outage(view, now_ms, task.request, pool);
         for assessed in supply::assess(view, pool, managed, task.request.shape) {
             if let Ok(shape @ Suitable { fallback: Some(_), .. }) = assessed
-                && self.zones(pool, managed, Suitable { fallback: None, ..shape }).is_ok()
+                && self.zones(pool, managed, Suitable { fallback: None, ..shape }, avoided).is_ok()
             {
                 continue;
             }
@@ -161,7 +197,7 @@ impl Forecaster<'_> {
                 (Err(WaitCause::Undescribed(_, None)) | Ok(_), Some(cause)) | (Err(cause), _) => {
                     cause
                 }
-                (Ok(shape), None) => match self.zones(pool, managed, shape) {
+                (Ok(shape), None) => match self.zones(pool, managed, shape, avoided) {
                     Err(cause) => cause,
                     Ok(offerings) if shape.is_doubtful => {
                         return self.measure(task, pool, shape, &offerings[0]);
@@ -188,6 +224,7 @@ impl Forecaster<'_> {
         pool: PoolId,
         managed: &ManagedPool,
         shape: Suitable<'_>,
+        avoided: &[Offering],
     ) -> Result<Vec<Offering>, WaitCause> {
         let (view, now_ms) = (self.round.view, self.round.now_ms);
         let all = || {
@@ -195,6 +232,7 @@ impl Forecaster<'_> {
                 .settings
                 .offerings()
                 .filter(|one| *one.shape == *shape.name && one.fallback == shape.fallback)
+                .filter(|one| !avoided.contains(one))
         };
         let mut open = all().filter(|one| managed.backoff(one, now_ms).is_none());
         let Some(first) = open.next() else {
@@ -249,8 +287,13 @@ impl Forecaster<'_> {
         offering: &Offering,
     ) -> Result<Outcome, Shortfall> {
         let is_it = |one: &Offering| *one.shape == *shape.name;
-        let mut machines = self.round.view.machines_of(pool).map(|(_, machine)| machine);
-        let is_coming = machines.any(|one| one.counts_toward_min() && is_it(&one.offering))
+        let view = self.round.view;
+        let will_be_measured = |(id, machine): (MachineId, &Machine)| {
+            machine.counts_toward_min()
+                && is_it(&machine.offering)
+                && view.managed_pools[pool].is_representative(id, machine)
+        };
+        let is_coming = view.machines_of(pool).any(will_be_measured)
             || self.ordered.keys().any(|(of, one)| *of == pool && is_it(one));
         if !is_coming {
             if self.room[&pool] == 0 {
@@ -258,7 +301,7 @@ impl Forecaster<'_> {
                 return Ok(Outcome::Nothing);
             }
             let nodes = self.stock(pool, offering, 1)?;
-            self.order(pool, offering, &nodes, None);
+            self.order(task, pool, offering, &nodes, None);
             for at in (0..task.options.len()).filter(|at| task.options[*at].pool == pool) {
                 if let Some(gang) = self.try_with(task, at, &[]) {
                     return Ok(Outcome::Placed(gang));
@@ -329,7 +372,7 @@ impl Forecaster<'_> {
         }
         if let Some(offering) = offering.filter(|_| !new.is_empty()) {
             let is_gang = task.request.job_shape.nodes_min() > 1;
-            self.order(pool, offering, &new, is_gang.then_some(task.job));
+            self.order(task, pool, offering, &new, is_gang.then_some(task.job));
         }
         Some(gang)
     }
@@ -347,7 +390,16 @@ impl Forecaster<'_> {
     }
 
     /// Orders the next nodes of an offering's stock.
-    fn order(&mut self, pool: PoolId, offering: &Offering, nodes: &[NodeId], gang: Option<JobId>) {
+    fn order(
+        &mut self,
+        task: Task<'_>,
+        pool: PoolId,
+        offering: &Offering,
+        nodes: &[NodeId],
+        gang: Option<JobId>,
+    ) {
+        let is_metered = self.round.view.feature_level >= feature::BUDGETS;
+        let workspace = is_metered.then_some(task.request.payers.workspace);
         let count = supply::count(nodes.iter());
         for node in nodes {
             self.round.admit(*node);
@@ -357,12 +409,19 @@ impl Forecaster<'_> {
         self.room.entry(pool).and_modify(|room| *room -= count);
         let is_shared = |order: &&mut NewMachines| {
             (order.pool, &order.offering, order.gang, gang) == (pool, offering, None, None)
+                && order.workspace == workspace
                 && (order.count + count) as usize <= ORDER_MACHINES_MAX
         };
         let orders = &mut self.forecast.orders;
         match orders.iter_mut().find(is_shared) {
             Some(order) => order.count += count,
-            None => orders.push(NewMachines { pool, offering: offering.clone(), count, gang }),
+            None => orders.push(NewMachines {
+                pool,
+                offering: offering.clone(),
+                count,
+                gang,
+                workspace,
+            }),
         }
     }
 }

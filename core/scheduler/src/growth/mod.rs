@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use turns::Forecaster;
 use world::World;
 use yard_common::Amounts;
-use yard_common::id::{JobId, MachineId, PoolId};
+use yard_common::id::{JobId, MachineId, PoolId, WorkspaceId};
 use yard_core::fit::Unfit;
-use yard_core::provision::{Backoff, Offering, ProviderError};
+use yard_core::provision::{Backoff, BudgetKey, GangFailures, Offering, ProviderError};
 use yard_core::state::{State, Timer};
 
 /// What the waiting jobs need of the managed pools.
@@ -58,6 +58,8 @@ pub struct NewMachines {
     pub count: u32,
     /// The job whose gang needs all of them; none: each is useful alone.
     pub gang: Option<JobId>,
+    /// The workspace of their jobs; none below feature level 18.
+    pub workspace: Option<WorkspaceId>,
 }
 
 /// What a job waits for in one managed pool.
@@ -91,6 +93,10 @@ pub enum WaitCause {
     Backoff(Backoff),
     /// The circuit breaker is open.
     Paused,
+    /// Earlier orders for this gang, or for one like it, have failed. They may be paused.
+    FailedOrders(GangFailures),
+    /// This budget is exhausted.
+    OverBudget(BudgetKey),
     /// No instance of its provider service is connected.
     NoProvider,
     /// The resources of this shape are unknown, with the provider's error if it has answered.
@@ -122,7 +128,7 @@ pub struct Misfit {
     pub requested: Amounts,
     /// The GPUs that it requests per node, in ten-thousandths.
     pub requested_gpu_parts: u64,
-    /// The label (`KEY=VALUE`) or capability that is missing; empty for other checks.
+    /// The label (`KEY=VALUE` or `KEY`) or capability that is missing; empty for other checks.
     pub missing: Box<str>,
 }
 
@@ -153,6 +159,8 @@ impl WaitCause {
             | WaitCause::AtMax
             | WaitCause::Backoff(_)
             | WaitCause::Paused
+            | WaitCause::FailedOrders(_)
+            | WaitCause::OverBudget(_)
             | WaitCause::NoProvider
             | WaitCause::MissingPath => false,
         }

@@ -12,12 +12,15 @@ use yard_core::command::{Capability, Inventory, capability};
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Group, RequestedAmount, Shape};
 use yard_core::limits::ORDER_MACHINES_MAX;
-use yard_core::provision::{Capacity, ManagedPool, Offering, Resources};
-use yard_core::state::{Node, State};
+use yard_core::provision::{Capacity, GangFailures, ManagedPool, Offering, Resources};
+use yard_core::state::{Job, Node, State};
 use yard_core::table::{Ordered, Shared};
 
 /// Stands for a disk of unknown size: 1 PiB, so that sums over all machines do not overflow.
 const UNKNOWN_DISK_BYTES: u64 = 1 << 50;
+
+/// Stands for the value of a label that no machine has shown yet. It sorts after real values.
+const UNKNOWN_LABEL: &str = "~";
 
 /// Capabilities that depend only on the agent's version. Machines run the coordinators' program.
 const BUILT_IN: &[&str] = &[
@@ -148,11 +151,41 @@ pub(crate) fn outage(
     let is_here = |name: &&str| view.machine_named(name).is_some_and(|(_, it)| it.pool == pool);
     if request.missed_path || request.lacking.iter().any(is_here) {
         Some(WaitCause::MissingPath)
-    } else if managed.paused_until_ms > now_ms {
+    } else if managed.is_paused(now_ms) {
         Some(WaitCause::Paused)
+    } else if let Some(gang) = paused_gang(view, now_ms, managed, request.job_shape) {
+        Some(WaitCause::FailedOrders(gang.clone()))
     } else {
         missing_provider(view, managed)
     }
+}
+
+/// A gang of this shape whose orders are paused. Those of its siblings would fail in the same way.
+fn paused_gang<'a>(
+    view: &State,
+    now_ms: u64,
+    managed: &'a ManagedPool,
+    shape: &Shape,
+) -> Option<&'a GangFailures> {
+    let is_alike =
+        |job: &Job| !job.state.is_terminal() && job.plan.alternatives().any(|other| other == shape);
+    let mut paused = managed.failed_gangs().iter().filter(|gang| gang.is_paused(now_ms));
+    paused.find(|gang| view.jobs.get(gang.job).is_some_and(is_alike))
+}
+
+/// The exhausted budgets that keep a task out of pools that could otherwise run it.
+pub(crate) fn over_budget(view: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
+    if view.spending.budgets.is_empty() {
+        return Vec::new();
+    }
+    let wait = |pool: PoolId| {
+        let budget = view.exhausted_budget(pool, Some(request.payers.workspace))?;
+        let shapes = assess(view, pool, view.managed_pools.get(&pool)?, request.shape);
+        let is_suitable =
+            shapes.iter().any(|one| !one.as_ref().is_err_and(WaitCause::is_permanent));
+        is_suitable.then_some(PoolWait { pool, cause: WaitCause::OverBudget(budget) })
+    };
+    request.pools(view).into_iter().filter_map(wait).collect()
 }
 
 /// The cause for a pool whose provider service has no active instance.
@@ -191,6 +224,9 @@ impl Wishes {
         let mut wishes = Wishes::default();
         for shape in shapes {
             wishes.labels.extend(shape.place.labels.iter().cloned());
+            // Any value will do, as long as all nodes of the gang have it.
+            let within = shape.place.within.as_deref();
+            wishes.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
             wishes.capabilities.extend(shape.place.needs.iter().flatten().cloned());
         }
         wishes
@@ -276,9 +312,9 @@ fn newest_node<'a>(
     managed: &ManagedPool,
     shape: &str,
 ) -> Option<&'a Node> {
-    let of_shape = view.machines_of(pool).filter(|(_, one)| {
-        *one.offering.shape == *shape && one.bootstrap.vm_image == managed.settings.vm_image
-    });
+    let of_shape = view
+        .machines_of(pool)
+        .filter(|(id, one)| *one.offering.shape == *shape && managed.is_representative(*id, one));
     let ready = of_shape.filter(|(_, one)| one.ready_ms.is_some() && one.counts_toward_min());
     view.nodes.get(ready.filter_map(|(_, one)| one.node).last()?)
 }
@@ -305,7 +341,8 @@ fn find_misfit(
     let (facts, place) = (&node.facts, &shape.place);
     let missing = if why == Unfit::Label {
         let label = place.labels.iter().find(|label| !facts.labels.contains(label));
-        label.map(|(key, value)| format!("{key}={value}").into())
+        let within = || place.within.as_deref().map(Box::from);
+        label.map(|(key, value)| format!("{key}={value}").into()).or_else(within)
     } else {
         let mut needs = place.needs.iter().flatten();
         needs.find(|name| why == Unfit::Incapable && !facts.can(name)).cloned()
@@ -337,6 +374,7 @@ fn is_doubtful(shape: &Shape, estimate: &Resources) -> bool {
     let mut needs = shape.place.needs.iter().flatten();
     shape.groups.iter().any(is_tight)
         || shape.place.labels.iter().any(|label| !estimate.labels.contains(label))
+        || shape.place.within.is_some()
         || estimate.capabilities.is_none() && needs.any(|name| !is_certain(name))
 }
 

@@ -296,6 +296,11 @@ impl<'a> Forecaster<'a> {
             let cause = managed.and_then(|managed| supply::missing_provider(view, managed));
             found.extend(cause.map(|cause| PoolWait { pool, cause }));
         }
+        for (pool, _) in view.managed_pools.iter() {
+            let failures = view.waiting_failed_gangs(*pool).filter(|gang| gang.job == job);
+            let causes = failures.map(|gang| WaitCause::FailedOrders(gang.clone()));
+            self.obstacles.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
+        }
         found.append(&mut self.obstacles);
         for wait in found {
             let waits = self.forecast.waits.entry(job).or_default();

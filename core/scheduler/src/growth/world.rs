@@ -212,5 +212,7 @@ fn placeholder(pool: PoolId, managed: &ManagedPool, offering: &Offering, id: Mac
         running: None,
         is_initial: false,
         excused: Vec::new(),
+        meter: None,
+        kept_since_ms: None,
     }
 }

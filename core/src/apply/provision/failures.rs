@@ -1,12 +1,14 @@
 //! A pool's record of failures: recent errors, back-offs of offerings, and the circuit breaker.
 
 use crate::apply::Context;
+use crate::feature;
 use crate::limits::{
     BREAKER_FAILURES, BREAKER_MS, BREAKER_MS_MAX, OFFERING_BACKOFF_MS, OFFERING_BACKOFF_MS_MAX,
     POOL_ERRORS_MAX, POOL_REPAIR_MS, POOL_REPAIRS_MAX,
 };
 use crate::provision::{
     Backoff, ErrorKind, ManagedPool, Offering, OrderId, PoolError, ProviderError, Reason,
+    WasteCause,
 };
 use crate::state::State;
 use yard_common::id::MachineId;
@@ -17,17 +19,18 @@ const BOOT_LOGS_PER_ERROR: usize = 3;
 impl State {
     /// Adds to the errors of a machine's pool, unless the reason is a decision of the cluster.
     pub(super) fn note_error(&mut self, context: &Context, id: MachineId, reason: &Reason) {
-        let is_error =
-            matches!(reason, Reason::CreateFailed(_) | Reason::Reclaimed | Reason::OrderIncomplete);
-        if is_error || reason.is_fault() {
+        if reason.is_failure() || matches!(reason, Reason::OrderIncomplete | Reason::KeptTooLong) {
             let machine = &self.machines[id];
+            // The reboot, the drain and the deletion of a machine all report the same error.
+            let is_repeat =
+                machine.reason.as_ref() == Some(reason) && self.feature_level >= feature::BUDGETS;
             let error = PoolError {
                 wall_ms: context.wall_ms,
                 machine: machine.name.clone(),
                 offering: machine.offering.clone(),
                 reason: reason.clone(),
                 boot_log: None,
-                count: 1,
+                count: u32::from(!is_repeat),
             };
             self.pool_of(id).add_error(error);
         }
@@ -39,8 +42,11 @@ impl State {
         let Reason::CreateFailed(error) = why else {
             // A machine that worked until it was switched off says nothing about the next one.
             let was_switched_off = *why == Reason::Stopped && machine.ready_ms.is_some();
-            if why.is_fault() && !was_switched_off {
-                self.pool_of(id).count_failure(now_ms);
+            let is_one_bad_vm = self.feature_level >= feature::BUDGETS
+                && machine.ready_ms.is_none()
+                && self.has_ready_peers(machine);
+            if why.is_fault() && !was_switched_off && !is_one_bad_vm {
+                self.pool_of(id).count_failure(why, now_ms);
             }
             return;
         };
@@ -65,7 +71,7 @@ impl State {
             }
         }
         if is_news && !matches!(error.kind, ErrorKind::Capacity | ErrorKind::Quota) {
-            pool.count_failure(now_ms);
+            pool.count_failure(why, now_ms);
         }
     }
 
@@ -96,10 +102,11 @@ impl ManagedPool {
             let old = self.errors.remove(at);
             (new.count, new.boot_log) = (old.count, old.boot_log);
         } else if alike.len() >= kept {
-            new.count = self.errors.remove(alike[0]).count.saturating_add(1);
+            new.count = self.errors.remove(alike[0]).count.saturating_add(new.count);
         } else if self.errors.len() >= POOL_ERRORS_MAX {
             self.errors.remove(0);
         }
+        new.count = new.count.max(1);
         self.errors.push(new);
     }
 
@@ -127,13 +134,31 @@ impl ManagedPool {
     }
 
     /// Machines that fail while the breaker is open were ordered before, and do not prolong it.
-    fn count_failure(&mut self, now_ms: u64) {
+    fn count_failure(&mut self, reason: &Reason, now_ms: u64) {
         if self.paused_until_ms > now_ms {
             return;
         }
         self.failures = self.failures.saturating_add(1);
-        if let Some(trips) = self.failures.checked_sub(BREAKER_FAILURES) {
-            self.paused_until_ms = now_ms + doubled(BREAKER_MS, trips, BREAKER_MS_MAX);
+        let Some(trips) = self.failures.checked_sub(BREAKER_FAILURES) else { return };
+        self.paused_until_ms = now_ms + doubled(BREAKER_MS, trips, BREAKER_MS_MAX);
+        if let Some(waste) = &mut self.waste {
+            // A call that fails costs nothing, so the pool may keep trying.
+            let was_paid = !matches!(reason, Reason::CreateFailed(_));
+            waste.pauses = waste.pauses.saturating_add(was_paid.into());
+            waste.alarm = Some(WasteCause::Failures(reason.clone()));
+            waste.active_ms = now_ms;
+        }
+    }
+
+    /// A new machine is ready, so machines do not fail in a row. If the circuit breaker is open for
+    /// another cause, it stays open.
+    pub(super) fn reset_failures(&mut self) {
+        self.failures = 0;
+        if let Some(waste) = &mut self.waste {
+            waste.alarm.take_if(|cause| matches!(cause, WasteCause::Failures(_)));
+        }
+        if !self.is_failing() {
+            self.paused_until_ms = 0;
         }
     }
 
@@ -146,6 +171,6 @@ impl ManagedPool {
     }
 }
 
-fn doubled(first_ms: u64, times: u32, max_ms: u64) -> u64 {
+pub(super) fn doubled(first_ms: u64, times: u32, max_ms: u64) -> u64 {
     (first_ms << times.min(16)).min(max_ms)
 }

@@ -4,6 +4,7 @@ use super::validation::clipped_reason;
 use crate::apply::Context;
 use crate::command::{Actor, DrainPlan, Object, Rejection, Reply};
 use crate::detail::{self, Detail};
+use crate::feature;
 use crate::limits::ARBITER_EXIT_MS;
 use crate::provision::{Machine, MachinePhase, Reason, RunningJobs};
 use crate::state::{State, Timer};
@@ -34,6 +35,7 @@ impl State {
         };
         if machine.phase == MachinePhase::Joined {
             self.note_repair(context, id, &reason);
+            self.note_departure(context, id, &reason);
             let machine = self.enter_phase(context, id, MachinePhase::Draining);
             machine.drains = machine.drains.saturating_add(1);
             self.timers.set(context.in_ms(ARBITER_EXIT_MS), Timer::Machine(id));
@@ -69,8 +71,10 @@ impl State {
         let answer = self.nodes[node].facts.evacuation.as_ref();
         let answer = answer.filter(|answer| answer.drain == machine.drains);
         let unsaved = answer.and_then(|answer| answer.unsaved.clone());
+        let is_kept = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         (machine.reason, machine.unsaved) = (None, unsaved);
+        machine.kept_since_ms = is_kept.then(|| machine.kept_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
         self.forget_drain(node);
         context.changed(Object::Node(node));
@@ -109,6 +113,9 @@ impl State {
         let was_draining = self.machines[id].phase == MachinePhase::Draining;
         self.note_error(context, id, &reason);
         self.note_failed_machine(context, id, &reason);
+        if !was_draining {
+            self.note_departure(context, id, &reason);
+        }
         self.settle_excuses(context, id, reason.is_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
         (machine.reason, machine.unsaved) = (Some(reason), None);
@@ -146,7 +153,11 @@ impl State {
     /// The VM is gone. Its node is removed once no gang has a share there any more.
     pub(super) fn finish_deletion(&mut self, context: &mut Context, id: MachineId) {
         self.power_off(context, id);
-        let machine = self.enter_phase(context, id, MachinePhase::Deleted);
+        self.enter_phase(context, id, MachinePhase::Deleted);
+        self.update_meter(context, id);
+        self.note_wasted_cost(context, id);
+        self.note_freed_quota(context, id);
+        let machine = &mut self.machines[id];
         let (time, pool, node) = (machine.time(context.now_ms), machine.pool, machine.node);
         machine.bootstrap.servers = Vec::new();
         self.managed_pools[pool].past = self.managed_pools[pool].past.plus(time);
@@ -241,6 +252,12 @@ impl State {
         let machine = self.change_machine(context, id);
         (machine.phase, machine.phase_ms, machine.retrying) = (phase, context.now_ms, None);
         machine
+    }
+
+    /// A machine no longer counts toward its pool's size, so a replacement may be ordered next.
+    fn note_departure(&mut self, context: &mut Context, id: MachineId, reason: &Reason) {
+        self.note_early_loss(context, id, reason);
+        self.note_gang_failure(context, id, reason);
     }
 
     /// Counts the leader's action against the pool's rate of repairs, if it is one.

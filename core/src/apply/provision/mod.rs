@@ -6,17 +6,23 @@
 //! - `observe`: observations of providers
 //! - `upkeep`: how a machine's record and its shape follow its node
 //! - `failures`: errors, back-offs and the circuit breaker
+//! - `waste`, `gang_failures`: the limits on spending that gets no work done
+//! - `metering`, `budget`: costs, and the limits that operators set
 //! - `interruption`: what an attempt costs its job when a machine is taken away
 //! - `validation`: limits of the commands' fields
 
+mod budget;
 mod failures;
+mod gang_failures;
 mod interruption;
 mod machine;
+mod metering;
 mod observe;
 mod pool;
 mod service;
 mod upkeep;
 mod validation;
+mod waste;
 
 use super::Context;
 use crate::command::{Object, Rejection, Reply};
@@ -36,8 +42,13 @@ impl State {
             ProvisionCommand::SetInstance(id, instance) => {
                 self.set_instance(context, *id, instance.as_ref())
             }
-            ProvisionCommand::Configure { pool, create, settings, initial } => {
-                self.configure_pool(context, pool, create.as_deref(), settings, *initial)
+            ProvisionCommand::Configure { pool, create, settings, initial, remeasure } => {
+                let reply =
+                    self.configure_pool(context, pool, create.as_deref(), settings, *initial)?;
+                if *remeasure == Some(true) {
+                    self.remeasure(context, pool);
+                }
+                Ok(reply)
             }
             ProvisionCommand::Order(order) => self.order(context, order),
             ProvisionCommand::Drain { machine, reason, running } => {
@@ -52,6 +63,12 @@ impl State {
             }
             ProvisionCommand::Observe(observations) => self.observe(context, observations),
             ProvisionCommand::Forget(machine) => self.forget_machine(context, *machine),
+            ProvisionCommand::SetBudget(key, settings) => {
+                self.set_budget(context, *key, settings.as_ref())
+            }
+            ProvisionCommand::AcknowledgeAlert(number, failure) => {
+                self.acknowledge_alert(*number, failure.as_deref())
+            }
             ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown(context, *id, name),
         }
     }

@@ -50,6 +50,7 @@ impl State {
             Observation::Created(_) if phase == MachinePhase::Requested => {
                 self.enter_phase(context, id, MachinePhase::Booting).created_ms =
                     Some(context.now_ms);
+                self.update_meter(context, id);
             }
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
                 self.begin_deletion(context, id, Reason::CreateFailed(clipped_error(error)));

@@ -5,10 +5,11 @@ use crate::apply::Context;
 use crate::apply::validation::reached;
 use crate::command::{Object, PoolChange, Rejection, Reply, Scope};
 use crate::detail;
+use crate::feature;
 use crate::limits::BREAKER_FAILURES;
 use crate::provision::{
-    Bootstrap, Machine, MachinePhase, MachineTime, ManagedPool, NewMachine, Order, OrderId,
-    Provisioning, ServiceKind, ShapeChoice, ShapeFacts,
+    Bootstrap, Machine, MachinePhase, MachineTime, ManagedPool, Meter, NewMachine, Order, OrderId,
+    Payer, Provisioning, ServiceKind, ShapeChoice, ShapeFacts, Waste,
 };
 use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
@@ -57,11 +58,21 @@ impl State {
             repairs_ms: old.map(|old| old.repairs_ms.clone()).unwrap_or_default(),
             errors: old.map(|old| old.errors.clone()).unwrap_or_default(),
             past: old.map_or(MachineTime::default(), |old| old.past),
+            waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
+            measured_after: old.and_then(|old| old.measured_after),
         };
         self.managed_pools.insert(id, pool);
         self.drop_tokens(context, |token| token.scope == Scope::Join(id));
         self.measure_pool(id);
         Ok(reply)
+    }
+
+    /// Discards what was measured about a pool's shapes. The machines that exist may have been made
+    /// from an image that was corrected since, so only new ones are measured.
+    pub(super) fn remeasure(&mut self, context: &mut Context, pool: &str) {
+        let id = self.pools.find(pool).expect("the pool was just configured");
+        self.managed_pools[id].measured_after = Some(MachineId(self.machine_last));
+        self.forget_measurements(context, id, true);
     }
 
     /// Whether a pool that exists can take these settings.
@@ -99,7 +110,8 @@ impl State {
         check_order(order)?;
         let is_current = order.after.0 == self.machine_last
             && pool.settings.offerings().any(|offering| offering == order.offering)
-            && pool.paused_until_ms <= context.now_ms
+            && !pool.is_paused(context.now_ms)
+            && self.exhausted_budget(order.pool, order.workspace).is_none()
             && pool.backoff(&order.offering, context.now_ms).is_none();
         if !is_current {
             return Err(Rejection::Stale(object));
@@ -117,7 +129,7 @@ impl State {
         let first = MachineId(self.machine_last + 1);
         for new in &order.machines {
             let pool = &mut self.managed_pools[order.pool];
-            let machine = requested(pool, order, OrderId(first), new, context.now_ms);
+            let machine = requested(pool, order, OrderId(first), new, context);
             pool.initial = pool.initial.saturating_sub(1);
             self.machine_last += 1;
             let id = MachineId(self.machine_last);
@@ -125,6 +137,10 @@ impl State {
             self.machine_index.names.insert(new.name.clone(), id);
             self.machine_index.live.insert((order.pool, id), ());
             context.changed(Object::Machine(id));
+        }
+        if let Some(waste) = &mut self.managed_pools[order.pool].waste {
+            waste.active_ms = context.now_ms.max(1);
+            self.schedule_review(context);
         }
         Ok(Reply::Made(Object::Machine(first)))
     }
@@ -144,6 +160,7 @@ fn carried_over(old: &ManagedPool, new: &Provisioning, choice: &ShapeChoice) -> 
         described: facts.described.clone().filter(Result::is_ok),
         measured: facts.measured.clone().filter(|_| still_holds),
         unconfirmed: None,
+        source: facts.source.clone().filter(|_| still_holds),
     }
 }
 
@@ -153,8 +170,19 @@ fn requested(
     order: &Order,
     id: OrderId,
     new: &NewMachine,
-    now_ms: u64,
+    context: &Context,
 ) -> Machine {
+    let now_ms = context.now_ms;
+    let meter = || Meter {
+        read_ms: now_ms,
+        payers: order
+            .workspace
+            .map(|workspace| Payer { workspace, weight: 1 })
+            .into_iter()
+            .collect(),
+        ordered_wall_ms: context.wall_ms,
+        ..Meter::default()
+    };
     let settings = &pool.settings;
     let shape = pool.shape_position(&order.offering.shape);
     Machine {
@@ -197,5 +225,7 @@ fn requested(
         running: None,
         is_initial: pool.initial > 0,
         excused: Vec::new(),
+        meter: pool.waste.is_some().then(meter),
+        kept_since_ms: None,
     }
 }

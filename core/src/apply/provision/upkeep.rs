@@ -3,11 +3,12 @@
 use crate::apply::Context;
 use crate::command::Object;
 use crate::event::Event;
+use crate::feature;
 use crate::limits::{
     ARBITER_EXIT_MS, DELETED_MACHINE_MS, DELETED_MACHINES_MAX, FORGET_PER_APPLY_MAX,
     UNCONFIRMED_SHAPE_MS,
 };
-use crate::provision::{Machine, MachinePhase, Resources, ShapeFacts};
+use crate::provision::{MachinePhase, Measurement, Resources, ShapeFacts};
 use crate::state::{Node, State, Timer};
 use yard_common::id::{MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
@@ -35,6 +36,7 @@ impl State {
             if self.machines[id].is_live() {
                 self.follow_health(context, id, node);
                 self.follow_load(context, id, node);
+                self.update_meter(context, id);
             } else if self.nodes[node].is_idle() {
                 self.drop_node(context, node);
                 self.machines[id].node = None;
@@ -55,7 +57,7 @@ impl State {
         if is_new && !(node.has_connected() && node.takes_work(context.now_ms)) {
             return;
         }
-        let is_healthy = self.is_healthy(machine, node);
+        let is_healthy = self.is_healthy(id, node);
         if !is_new && is_healthy == machine.unhealthy_since_ms.is_none() {
             return;
         }
@@ -68,15 +70,14 @@ impl State {
             self.measure_shape(context, id);
         }
         if is_healthy && is_new && self.managed_pools[self.machines[id].pool].failures > 0 {
-            let pool = self.pool_of(id);
-            (pool.failures, pool.paused_until_ms) = (0, 0);
+            self.pool_of(id).reset_failures();
         }
     }
 
     /// Whether a node is reachable, takes jobs unless it is drained, and has all of its GPUs.
-    fn is_healthy(&self, machine: &Machine, node: &Node) -> bool {
-        let shapes = &self.managed_pools[machine.pool].shapes;
-        let measured = self.shape_of(machine).and_then(|at| shapes[at].measured.as_ref());
+    fn is_healthy(&self, id: MachineId, node: &Node) -> bool {
+        let shapes = &self.managed_pools[self.machines[id].pool].shapes;
+        let measured = self.shape_of(id).and_then(|at| shapes[at].measured.as_ref());
         let devices = &node.facts.devices;
         node.state == NodeState::Up
             && !(node.cordoned || node.unwell || node.setup_due)
@@ -85,10 +86,10 @@ impl State {
     }
 
     /// The position of a machine's shape, if its pool would still order a machine like it.
-    fn shape_of(&self, machine: &Machine) -> Option<usize> {
+    fn shape_of(&self, id: MachineId) -> Option<usize> {
+        let machine = &self.machines[id];
         let pool = &self.managed_pools[machine.pool];
-        let has_same_image = machine.bootstrap.vm_image == pool.settings.vm_image;
-        pool.shape_position(&machine.offering.shape).filter(|_| has_same_image)
+        pool.shape_position(&machine.offering.shape).filter(|_| pool.is_representative(id, machine))
     }
 
     fn follow_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
@@ -103,6 +104,7 @@ impl State {
         machine.busy_ms += machine.busy_since_ms.map_or(0, |since_ms| now_ms - since_ms);
         machine.busy_since_ms = is_busy.then_some(now_ms);
         machine.idle_since_ms = is_idle.then_some(now_ms);
+        machine.kept_since_ms = machine.kept_since_ms.filter(|_| !is_busy);
         if is_idle && machine.phase == MachinePhase::Draining {
             self.timers.set(context.in_ms(ARBITER_EXIT_MS), Timer::Machine(id));
         }
@@ -117,7 +119,7 @@ impl State {
             return;
         };
         let node = &self.nodes[node];
-        let at = self.shape_of(machine).filter(|_| self.is_healthy(machine, node));
+        let at = self.shape_of(id).filter(|_| self.is_healthy(id, node));
         let Some(at) = at else { return };
         let (pool_id, pool) = (machine.pool, &self.managed_pools[machine.pool]);
         let (old, new) = (&pool.shapes[at], Resources::of(&node.facts));
@@ -127,8 +129,14 @@ impl State {
             true => old.unconfirmed.filter(|(by, _)| *by == id),
             false => (new.gpus < expected).then(|| (id, context.in_ms(UNCONFIRMED_SHAPE_MS))),
         };
-        let facts =
-            ShapeFacts { described: old.described.clone(), measured: Some(new), unconfirmed };
+        let is_known = old.measured.as_ref() == Some(&new);
+        let source =
+            old.source.clone().filter(|source| is_known && source.id >= id).or_else(|| {
+                let is_recorded = self.feature_level >= feature::BUDGETS;
+                is_recorded.then(|| measurement(id, node, context.wall_ms))
+            });
+        let described = old.described.clone();
+        let facts = ShapeFacts { described, measured: Some(new), unconfirmed, source };
         if facts == *old {
             return;
         }
@@ -136,7 +144,10 @@ impl State {
             self.timers.set(until_ms, Timer::Shapes(pool_id));
         }
         self.managed_pools[pool_id].shapes[at] = facts;
-        self.measure_pool(pool_id);
+        // Measuring takes time for each node of the pool, and every new machine becomes the source.
+        if !is_known || self.feature_level < feature::BUDGETS {
+            self.measure_pool(pool_id);
+        }
         // This event reaches every agent, so small differences between machines do not send it.
         if !is_same_count {
             context.changed(Object::Pool(pool_id));
@@ -153,7 +164,7 @@ impl State {
         let Some(pool) = self.managed_pools.get_mut(&id) else { return };
         for facts in &mut pool.shapes {
             if all || facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms) {
-                (facts.measured, facts.unconfirmed) = (None, None);
+                *facts = ShapeFacts { described: facts.described.take(), ..ShapeFacts::default() };
             }
         }
         self.measure_pool(id);
@@ -179,5 +190,18 @@ impl State {
                 self.machine_index.names.remove(&machine.name);
             }
         }
+    }
+}
+
+/// Records that a machine's node was measured.
+fn measurement(id: MachineId, node: &Node, wall_ms: u64) -> Measurement {
+    let capabilities = node.facts.capabilities.iter().flatten();
+    let lacks = capabilities.filter_map(|one| Some((one.name.clone(), one.lacks.clone()?)));
+    Measurement {
+        id,
+        name: node.name.clone(),
+        wall_ms,
+        devices: u16::try_from(node.facts.devices.len()).unwrap_or(u16::MAX),
+        lacks: lacks.collect(),
     }
 }

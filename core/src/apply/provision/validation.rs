@@ -33,6 +33,7 @@ pub(super) fn check_settings(settings: &Provisioning) -> Result<(), Rejection> {
     }
     between("idle_ms", settings.idle_ms, 0, DURATION_MS_MAX)?;
     between("boot_timeout_ms", settings.boot_timeout_ms, BOOT_TIMEOUT_MS_MIN, BOOT_TIMEOUT_MS_MAX)?;
+    between("keep_ms_max", settings.keep_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
     let image = settings.vm_image.as_deref();
     image.map_or(Ok(()), |image| check_identifier("vm_image", image, VM_IMAGE_BYTES_MAX))
 }

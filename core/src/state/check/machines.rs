@@ -2,8 +2,9 @@
 
 use super::{Findings, Rule};
 use crate::command::Scope;
+use crate::feature;
 use crate::limits::{POOL_ERRORS_MAX, POOL_REPAIRS_MAX};
-use crate::provision::{Machine, MachinePhase};
+use crate::provision::{BudgetScope, Machine, MachinePhase};
 use crate::state::{MachineIndex, State, Timer};
 use yard_common::id::MachineId;
 
@@ -30,6 +31,24 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         findings.same(Rule::Machines, || format!("node {id}, machine"), &linked, &expected);
     }
     check_pools(state, findings);
+    check_spending(state, findings);
+}
+
+/// Live machines are metered from feature level 18 on, and budgets have their scopes.
+fn check_spending(state: &State, findings: &mut Findings) {
+    let is_metered = state.feature_level >= feature::BUDGETS;
+    let is_reviewed = state.spending.next_review_ms.is_some();
+    for (id, machine) in state.machines.iter().filter(|(_, machine)| machine.is_live()) {
+        let holds = machine.meter.is_some() == is_metered && is_reviewed == is_metered;
+        findings.expect(Rule::Machines, holds, || format!("machine {id} is not metered"));
+    }
+    for (key, _) in state.spending.budgets.iter() {
+        let has_scope = match key.scope {
+            BudgetScope::Pool(id) => state.managed_pools.contains(&id),
+            BudgetScope::Workspace(id) => state.workspaces.get(id).is_some(),
+        };
+        findings.expect(Rule::Machines, has_scope && is_reviewed, || format!("{key:?} is stray"));
+    }
 }
 
 /// A machine's phase and times agree with its node.

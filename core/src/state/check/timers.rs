@@ -37,6 +37,9 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
     for (id, token) in state.tokens.iter() {
         expect_timer(state, token.ends_ms, Timer::Token(*id), findings);
     }
+    if let Some(at_ms) = state.spending.next_review_ms {
+        expect_timer(state, at_ms, Timer::Spending, findings);
+    }
     for (id, _) in state.nodes.iter() {
         check_node(state, id, findings);
     }
@@ -119,6 +122,7 @@ fn backoff_ends(state: &State, id: JobId, job: &Job, run: TaskRange, until_ms: u
         | Timer::Machine(_)
         | Timer::Shapes(_)
         | Timer::Sharing
+        | Timer::Spending
         | Timer::Missing => false,
     })
 }

@@ -26,7 +26,7 @@ pub(crate) fn command(lab: &Lab, [what, a, b, c]: [u8; 4]) -> (Actor, Command) {
     let admin = |command| (lab.user(), Command::Provision(command));
     let running = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
     let (running, reason) = (running[usize::from(c % 3)], reason_of(b));
-    match (what % 24, pool, state.machines.get(&id)) {
+    match (what % 25, pool, state.machines.get(&id)) {
         (0, ..) => admin(match b % 2 {
             0 => ProvisionCommand::AddService { name: "a".into(), kind: ServiceKind::Provider },
             _ => ProvisionCommand::RemoveService(service),
@@ -55,10 +55,14 @@ pub(crate) fn command(lab: &Lab, [what, a, b, c]: [u8; 4]) -> (Actor, Command) {
         (18, ..) => leader(ProvisionCommand::Keep(id)),
         (19, ..) => leader(ProvisionCommand::Delete { machine: id, reason, force: c > 128 }),
         (20, ..) => leader(ProvisionCommand::Reboot(id, reason)),
+        (21, ..) if b > 220 => {
+            admin(ProvisionCommand::DeleteUnknown(service, machine_name("gpu", 99)))
+        }
         (21, ..) if b > 128 => admin(ProvisionCommand::Forget(id)),
         (21, ..) => {
             (Actor::Leader, Command::Cluster(Cluster::CallRoll { after: state.rolls.number }))
         }
+        (24, Some(pool), _) => admin(budget(pool, lab.workspace, b, c)),
         _ => leader(ProvisionCommand::Drain { machine: id, reason, running }),
     }
 }
@@ -73,6 +77,19 @@ fn configuration(service: PrincipalId, b: u8, c: u8) -> Command {
     }
     let name = ["gpu", "spot", "default", "a"][usize::from(b % 4)];
     configure(name, b % 8 == 3, settings, u32::from(c % 5))
+}
+
+fn budget(pool: PoolId, workspace: WorkspaceId, b: u8, c: u8) -> ProvisionCommand {
+    let scopes = [BudgetScope::Pool(pool), BudgetScope::Workspace(workspace)];
+    let period = BudgetPeriod::ALL[usize::from(b / 2 % 2)];
+    let settings = BudgetSettings {
+        limit_micros: u64::from(c) * 1_000,
+        warn_percent: u32::from(b / 2),
+        stops_jobs: c % 2 == 1,
+        webhook: Some("ops".into()),
+    };
+    let key = BudgetKey { scope: scopes[usize::from(b % 2)], period };
+    ProvisionCommand::SetBudget(key, (c < 200).then_some(settings))
 }
 
 fn reason_of(number: u8) -> Reason {
@@ -105,7 +122,7 @@ fn observation(machine: Box<str>, number: u8) -> Observation {
                 if number > 100 { Ok(resources) } else { Err(error) },
             )
         }
-        11 => Observation::Unknown(vec![machine, "other".into()]),
+        11 => Observation::Unknown(vec![machine, "other".into(), machine_name("gpu", 99)]),
         _ => Observation::Deleted(machine),
     }
 }

@@ -112,3 +112,15 @@ fn repeated_errors_keep_their_last_boot_logs_and_push_out_no_other() {
         assert!(log.len() <= BOOT_LOG_BYTES_MAX && log.ends_with("épanic"));
     }
 }
+
+#[test]
+fn a_machine_counts_once_among_the_errors_although_it_is_drained_and_then_deleted() {
+    let mut cloud = Cloud::new();
+    let ids = [(); 3].map(|()| cloud.ready().0);
+    for machine in ids {
+        let (reason, running) = (Reason::OrderIncomplete, RunningJobs::Wait);
+        cloud.lab.provision(ProvisionCommand::Drain { machine, reason, running });
+    }
+    ids.into_iter().for_each(|id| cloud.destroy(id, Reason::OrderIncomplete));
+    assert_eq!(cloud.managed().errors.iter().map(|error| error.count).collect::<Vec<_>>(), [3]);
+}

@@ -5,6 +5,7 @@ mod failures;
 mod machines;
 mod pools;
 mod retries;
+mod spending;
 mod unknown;
 
 use crate::support::machines::*;

@@ -231,3 +231,29 @@ fn only_names_without_a_record_are_unknown() {
     cloud.lab.observe(id, |name| Observation::Unknown(vec!["z".into(), name, "a".into()]));
     assert_eq!(cloud.work().unknown, ["a", "z"].map(Box::from));
 }
+
+#[test]
+fn a_discarded_measurement_does_not_return_with_the_machines_of_the_old_image() {
+    let mut cloud = Cloud::new();
+    let old = cloud.order();
+    let node = cloud.lab.boot_machine(old, 0);
+    let missing = cloud.lab.state.missing_gpus(cloud.pool, "small").unwrap();
+    assert_eq!(
+        (&missing.machine, missing.expected, missing.found),
+        (&cloud.machine(old).name, 2, 0)
+    );
+    let reset = ProvisionCommand::Configure {
+        pool: "gpu".into(),
+        create: None,
+        settings: Box::new(cloud.managed().settings.clone()),
+        initial: 0,
+        remeasure: Some(true),
+    };
+    cloud.lab.ok(cloud.lab.user(), Command::Provision(reset));
+    cloud.lab.update_facts(node, |facts| facts.address = "other".into());
+    assert_eq!(cloud.managed().shapes[0].measured, None);
+    let (new, _) = cloud.ready();
+    assert_eq!(cloud.managed().shapes[0].source.as_ref().map(|source| source.id), Some(new));
+    cloud.destroy(old, Reason::Idle);
+    assert_eq!(cloud.lab.state.missing_gpus(cloud.pool, "small"), None);
+}

@@ -97,6 +97,8 @@ fn a_reclaim_costs_no_retry_however_it_becomes_known() {
         assert_requeued_for_free(&cloud, job);
         cloud.lab.observe(id, Observation::Deleted);
         assert!(cloud.lab.state.nodes.is_empty(), "{how}");
+        // The third early loss opens the circuit breaker.
+        cloud.lab.wait(yard_core::limits::BREAKER_MS);
     }
 }
 

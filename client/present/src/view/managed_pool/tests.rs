@@ -97,7 +97,7 @@ fn every_problem_is_shown_with_its_fix() {
     let text = describe("gpu", &pool);
     for part in [
         "no instance of provider cloud is connected",
-        "3 machines failed in a row, so none is ordered for 5m",
+        "so no VM is ordered for 5m: 3 machines failed in a row",
         "`yard machine show gpu-1` prints, then run `yard pool set gpu --reset-backoff`",
         "big in zone b for 30s after 1 failed order: sold out\u{fffd} (no capacity)",
         "gpu-2 is kept, because it has the only copy of 2GiB of outputs and logs of job 8",

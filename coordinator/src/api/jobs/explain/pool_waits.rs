@@ -1,6 +1,9 @@
 //! Converts what a job waits for in a managed pool to its message.
 
+use yard_common::gpu::GPU_PARTS;
+use yard_common::id::PoolId;
 use yard_convert::ToProto;
+use yard_core::fit::Unfit;
 use yard_core::provision::{Capacity, ProviderError};
 use yard_core::state::State;
 use yard_proto::v1::{self, PoolWaitKind as Kind};
@@ -49,7 +52,16 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
         }
         WaitCause::Paused => {
             (it.machines, it.retry_cluster_ms) = (managed.failures, Some(managed.paused_until_ms));
+            it.waste = Some(yard_convert::pool_waste(managed, state.now_ms()));
             Kind::Paused
+        }
+        WaitCause::FailedOrders(gang) => {
+            it.failed_orders = Some(yard_convert::failed_orders(gang, state.now_ms()));
+            Kind::FailedOrders
+        }
+        WaitCause::OverBudget(key) => {
+            it.budget = yard_convert::budget(state, *key, state.clock.wall_ms);
+            Kind::OverBudget
         }
         WaitCause::NoProvider => Kind::NoProvider,
         WaitCause::Undescribed(shape, error) => {
@@ -57,7 +69,7 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
             Kind::Undescribed
         }
         WaitCause::Unfit(found) => {
-            (it.shape, it.misfit) = (found.shape.to_string(), Some(misfit(found)));
+            (it.shape, it.misfit) = (found.shape.to_string(), Some(misfit(state, *pool, found)));
             Kind::Unfit
         }
         WaitCause::Capacity if managed.settings.capacity == Capacity::Spot => Kind::SpotOnly,
@@ -68,7 +80,17 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
     Some(it)
 }
 
-fn misfit(misfit: &Misfit) -> v1::ShapeMisfit {
+fn misfit(state: &State, pool: PoolId, misfit: &Misfit) -> v1::ShapeMisfit {
+    let managed = &state.managed_pools[pool];
+    let facts = managed.shape_position(&misfit.shape).map(|at| &managed.shapes[at]);
+    let source = facts.and_then(|facts| facts.source.as_ref()).filter(|_| misfit.is_measured);
+    let mut lacks = source.into_iter().flat_map(|source| &source.lacks);
+    let advice = lacks.find(|(name, _)| *name == misfit.missing).map(|(_, advice)| advice);
+    let missing_gpus = state.missing_gpus(pool, &misfit.shape).filter(|missing| {
+        let expected_parts = u64::from(missing.expected) * u64::from(GPU_PARTS);
+        matches!(misfit.why, Unfit::GpuKind | Unfit::GpusEver)
+            && misfit.requested_gpu_parts <= expected_parts
+    });
     v1::ShapeMisfit {
         why: misfit.why.to_proto().into(),
         measured: misfit.is_measured,
@@ -78,5 +100,10 @@ fn misfit(misfit: &Misfit) -> v1::ShapeMisfit {
         requested: Some((&misfit.requested).into()),
         requested_gpu_parts: misfit.requested_gpu_parts,
         missing: misfit.missing.to_string(),
+        measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
+        measured_age_ms: source
+            .map_or(0, |source| state.clock.wall_ms.saturating_sub(source.wall_ms)),
+        advice: advice.map(ToString::to_string).unwrap_or_default(),
+        missing_gpus: missing_gpus.as_ref().map(ToProto::to_proto),
     }
 }

@@ -17,7 +17,9 @@ use yard_present::text;
 use yard_present::view::pool_wait;
 use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
 use yard_proto::v1::Warning;
-use yard_scheduler::{Constraint, Explanation, GroupNumbers, Incapable, could_provide};
+use yard_scheduler::{
+    Constraint, Explanation, GroupNumbers, Incapable, PoolWait, WaitCause, could_provide,
+};
 
 /// The scheduler's warning about a job that a dry run has added to `state`.
 pub(super) fn dry_run_warning(state: &State, found: &Explanation) -> Option<Warning> {
@@ -40,9 +42,37 @@ pub(super) fn dry_run_warning(state: &State, found: &Explanation) -> Option<Warn
     Some(from_explanation(&explanation, missing))
 }
 
+/// A warning if only pools that an exhausted budget closes to the job could run it.
+fn budget_warning(state: &State, queue: &Queue, submit: &Submit) -> Option<Warning> {
+    if state.spending.budgets.is_empty() {
+        return None;
+    }
+    let shape = &submit.plan.shape;
+    let exhausted = |pool: PoolId| state.exhausted_budget(pool, Some(submit.workspace));
+    let pools = state.pools.iter().map(|(id, _)| id);
+    let (closed, open): (Vec<PoolId>, Vec<PoolId>) = pools
+        .filter(|pool| fit::may_use_pool(shape, &queue.set.pools, *pool))
+        .partition(|pool| exhausted(*pool).is_some());
+    let suitable = closed.into_iter().find(|pool| could_provide(state, shape, &[*pool]).is_ok())?;
+    let mut restricted = queue.clone();
+    restricted.set.pools = open;
+    // A queue without pools may use all of them.
+    let has_other_nodes = !restricted.set.pools.is_empty()
+        && (short_group(state, &restricted, shape).is_none()
+            || could_provide(state, shape, &restricted.set.pools).is_ok());
+    if has_other_nodes {
+        return None;
+    }
+    let wait = PoolWait { pool: suitable, cause: WaitCause::OverBudget(exhausted(suitable)?) };
+    pool_wait::warning(&pool_waits(state, &[wait]))
+}
+
 /// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
 pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
     let queue = state.queues.get(submit.queue)?;
+    if let Some(warning) = budget_warning(state, queue, submit) {
+        return Some(warning);
+    }
     let shape = &submit.plan.shape;
     let (group, ever) = short_group(state, queue, shape)?;
     if submit.plan.any_of.iter().any(|other| short_group(state, queue, other).is_none()) {

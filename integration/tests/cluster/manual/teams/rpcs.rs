@@ -57,6 +57,7 @@ const DENIED: &[(&str, &str)] = &[
         "Check ConfirmDead CreateJoinToken Drain Maintenance Remove SetNotice SetupLog Undrain",
     ),
     ("ServiceService", "Add CreateToken List Remove"),
+    ("SpendingService", "SetBudget"),
     (
         "UserService",
         "Add CreateCredential CreateLoginToken Disable DropToken LinkSso List Revoke Set SetSso \
@@ -173,6 +174,7 @@ fn workspaces(target: &Target) -> Vec<Case> {
     let data = Some(v1::SecretValue { data: Bytes::from_static(b"value") });
     let referenced = Some(get_references_request::Target::Secret(secret()));
     vec![
+        case!(Hidden "SpendingService/GetCosts" GetCostsRequest { workspace: name() }),
         case!(Hidden "HolderService/GetWorkspace" GetWorkspaceRequest { workspace: name() }),
         case!(Hidden "HolderService/ListExperiments" ListExperimentsRequest { workspace: name() }),
         case!(Hidden "HolderService/GetReferences" GetReferencesRequest {
@@ -205,6 +207,7 @@ fn lists() -> Vec<Case> {
         case!(Filtered "HistoryService/ListAudit" AuditRequest {}),
         case!(Filtered "HistoryService/ListExperiments" ExperimentsRequest {}),
         case!(Filtered "HistoryService/Usage" UsageReportRequest { group: 1 }),
+        case!(Filtered "SpendingService/ListBudgets" ListBudgetsRequest {}),
         case!(Filtered "HolderService/GetPool" GetPoolRequest { pool: "shared".into() }),
         case!(Filtered "HolderService/GetQueue" GetQueueRequest { queue: "default".into() }),
         case!(Filtered "HolderService/ListExperiments" ListExperimentsRequest {}),

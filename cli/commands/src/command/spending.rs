@@ -1,0 +1,243 @@
+//! `yard cost` and `yard budget`.
+
+use super::{history, money, pools};
+use crate::args::{
+    BudgetCommand, BudgetPeriod, BudgetScopeArgs, BudgetSetArgs, CostArgs, CostGroup, OverBudget,
+};
+use crate::failure::{Failure, exit};
+use crate::output::say;
+use crate::session::Session;
+use yard_present::view::{budget, cost};
+use yard_proto::v1;
+
+/// Runs `yard cost`.
+pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failure> {
+    let (since_wall_ms, until_wall_ms) = history::period(Some(args.since), args.until)?;
+    if since_wall_ms > yard_sdk::now_wall_ms() {
+        let since = yard_present::text::moment(since_wall_ms);
+        let message = format!("--since ({since}) is in the future");
+        return Err(Failure::usage(message, "give an earlier --since"));
+    }
+    let mut groups = Vec::new();
+    for group in args.by.iter().map(|group| cost_group(*group)) {
+        if !groups.contains(&group) {
+            groups.push(group);
+        }
+    }
+    let request = v1::GetCostsRequest {
+        since_wall_ms,
+        until_wall_ms,
+        pool: args.pool.clone().unwrap_or_default(),
+        workspace: args.workspace.clone().unwrap_or_default(),
+        groups: groups.iter().map(|group| (*group).into()).collect(),
+    };
+    let report = session.client.costs(request).await?;
+    session.list(&cost::listing(&groups, &report.rows, session.format))?;
+    cost::notes(&report).iter().for_each(|note| say(note));
+    // The report is still useful to a user who may not list services.
+    let services = session.client.services(v1::ListServicesRequest {}).await.unwrap_or_default();
+    if services.services.iter().any(|service| !service.unknown_machines.is_empty()) {
+        say("warning: the cost omits VMs that the cluster has no record of; see `yard doctor`");
+    }
+    Ok(0)
+}
+
+/// Runs a subcommand of `yard budget`.
+pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result<u8, Failure> {
+    match command {
+        BudgetCommand::Ls => {
+            let answer = list(session).await?;
+            session.list(&budget::listing(&answer.budgets, session.format))?;
+            answer.budgets.iter().for_each(|one| print_findings(one, &answer));
+        }
+        BudgetCommand::Set(args) => set(session, args).await?,
+        BudgetCommand::Rm { scope, period } => remove(session, scope, *period).await?,
+    }
+    Ok(0)
+}
+
+async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
+    let (limit_micros, period) = limit(&args.limit)?;
+    let key = key_of(&args.scope, period);
+    let is_this = |one: &&v1::Budget| one.key.as_ref() == Some(&key);
+    let before = list(session).await?;
+    let old = before.budgets.iter().find(is_this).and_then(|one| one.settings.clone());
+    let old = old.unwrap_or_default();
+    let settings = v1::BudgetSettings {
+        limit_micros,
+        warn_percent: args.warn_at.unwrap_or(old.warn_percent),
+        stops_jobs: args.running.map_or(old.stops_jobs, |action| action == OverBudget::Requeue),
+        webhook: args.webhook.clone().unwrap_or(old.webhook),
+    };
+    change(session, &key, Some(settings)).await?;
+    let after = list(session).await?;
+    if let Some(new) = after.budgets.iter().find(is_this) {
+        say(&format!("budget set: {} has spent {}", budget::scope(&key), budget::summary(new)));
+    }
+    // The budget of the other period may still be exhausted.
+    let has_scope =
+        |other: &v1::BudgetKey| *other == v1::BudgetKey { period: other.period, ..key.clone() };
+    for budget in after.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_scope)) {
+        print_findings(budget, &after);
+    }
+    for warning in unpriced(&key, &pools::all(&session.client).await?) {
+        say(&warning);
+    }
+    Ok(())
+}
+
+async fn remove(
+    session: &Session,
+    scope: &BudgetScopeArgs,
+    period: Option<BudgetPeriod>,
+) -> Result<(), Failure> {
+    let periods = period.map_or(vec![BudgetPeriod::Day, BudgetPeriod::Month], |only| vec![only]);
+    let mut keys: Vec<_> = periods.into_iter().map(|period| key_of(scope, period)).collect();
+    let missing = match keys.as_slice() {
+        [only] => format!("{} does not exist", budget::name(only)),
+        both => format!("{} has no budget", budget::scope(&both[0])),
+    };
+    let existing = list(session).await?.budgets;
+    keys.retain(|key| existing.iter().any(|one| one.key.as_ref() == Some(key)));
+    if keys.is_empty() {
+        return Err(Failure::new(exit::NOT_FOUND, missing, "`yard budget ls` lists the budgets"));
+    }
+    for key in &keys {
+        change(session, key, None).await?;
+        say(&format!("removed {}", budget::name(key)));
+    }
+    Ok(())
+}
+
+async fn list(session: &Session) -> Result<v1::ListBudgetsResponse, Failure> {
+    Ok(session.client.budgets(v1::ListBudgetsRequest {}).await?)
+}
+
+/// Whether a pool has a budget. Coordinators that cannot list budgets have none.
+pub(super) async fn has_budget(session: &Session, pool: &str) -> bool {
+    let budgets = list(session).await.unwrap_or_default().budgets;
+    budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool))
+}
+
+async fn change(
+    session: &Session,
+    key: &v1::BudgetKey,
+    settings: Option<v1::BudgetSettings>,
+) -> Result<(), Failure> {
+    let request = v1::SetBudgetRequest { key: Some(key.clone()), settings, ..Default::default() };
+    session.client.set_budget(request).await?;
+    Ok(())
+}
+
+fn print_findings(one: &v1::Budget, answer: &v1::ListBudgetsResponse) {
+    for found in budget::findings(one, answer.now.unwrap_or_default().wall_ms) {
+        say(&format!("warning: {}\n  fix: {}", found.problem, found.fix));
+    }
+}
+
+/// Warnings about machines that a budget covers, and cannot count.
+fn unpriced(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
+    let covered = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
+    let warning = |pool: &v1::Pool| {
+        let settings = pool.managed.as_ref()?.settings.as_ref()?;
+        let flag = if settings.shapes.iter().any(|shape| shape.price_micros.is_none()) {
+            "--price"
+        } else if settings.on_demand_fallback
+            && settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_none())
+        {
+            "--fallback-price"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "warning: the budget does not count VMs of pool {0} that have no price\n  fix: yard \
+             pool set {0} {flag} SHAPE=PRICE",
+            pool.name
+        ))
+    };
+    covered.filter_map(warning).collect()
+}
+
+/// Parses `5000/month` into millionths and a period.
+fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
+    let invalid = |why: &str, fix: &str| Failure::usage(format!("budget {text:?}: {why}"), fix);
+    let example = "write for example 200/day or 5000/month";
+    let split = text.split_once('/').or_else(|| text.split_once(" per "));
+    let (amount, period) = split.ok_or_else(|| invalid("the period is missing", example))?;
+    let period = match period.trim().to_lowercase().as_str() {
+        "d" | "day" | "daily" => BudgetPeriod::Day,
+        "mo" | "month" | "monthly" => BudgetPeriod::Month,
+        _ => return Err(invalid("the period must be day or month", example)),
+    };
+    let micros = money::micros(amount).map_err(|error| match error {
+        money::Error::Comma => invalid("not an amount", "omit the comma, or use a decimal point"),
+        money::Error::Malformed => {
+            invalid("not an amount", &format!("{example}; omit the $, which your shell expands"))
+        }
+        money::Error::TooPrecise => invalid("more than six decimal places", "round the amount"),
+        money::Error::TooLarge => invalid("too large", "give a smaller amount"),
+    })?;
+    // An unquoted `$500/day` arrives as `00/day`, and would stop all spending.
+    if amount.starts_with('0') && amount.len() > 1 && !amount.starts_with("0.") {
+        return Err(invalid("the amount starts with 0", "omit the $, which your shell expands"));
+    }
+    let decimals =
+        amount.split_once('.').map_or(0, |(_, rest)| rest.matches(char::is_numeric).count());
+    if decimals == 3 && micros >= 1_000_000 {
+        let fix = "omit the dot if it separates thousands, or write two decimal places";
+        return Err(invalid("the amount is ambiguous", fix));
+    }
+    Ok((micros, period))
+}
+
+fn key_of(scope: &BudgetScopeArgs, period: BudgetPeriod) -> v1::BudgetKey {
+    let period = match period {
+        BudgetPeriod::Day => v1::BudgetPeriod::Day,
+        BudgetPeriod::Month => v1::BudgetPeriod::Month,
+    };
+    v1::BudgetKey {
+        pool: scope.pool.clone().unwrap_or_default(),
+        workspace: scope.workspace.clone().unwrap_or_default(),
+        period: period.into(),
+    }
+}
+
+fn cost_group(group: CostGroup) -> v1::CostGroup {
+    match group {
+        CostGroup::Day => v1::CostGroup::Day,
+        CostGroup::Month => v1::CostGroup::Month,
+        CostGroup::Pool => v1::CostGroup::Pool,
+        CostGroup::Workspace => v1::CostGroup::Workspace,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_is_read_as_people_write_it() {
+        for text in ["5000/month", "$5000/month", "5000 EUR / Month", "5000.00 per month"] {
+            assert_eq!(limit(text).unwrap(), (5_000_000_000, BudgetPeriod::Month), "{text}");
+        }
+        assert_eq!(limit("0/day").unwrap(), (0, BudgetPeriod::Day));
+        assert_eq!(limit("0.50/d").unwrap(), (500_000, BudgetPeriod::Day));
+    }
+
+    #[test]
+    fn a_limit_that_could_be_misread_is_refused() {
+        for (text, why) in [
+            ("5000", "the period is missing"),
+            ("5000/week", "must be day or month"),
+            ("5000/m", "must be day or month"),
+            ("5,000/month", "not an amount"),
+            ("5.000/month", "ambiguous"),
+            ("5k/month", "not an amount"),
+            ("000/month", "starts with 0"),
+            ("/month", "not an amount"),
+        ] {
+            let failure = limit(text).unwrap_err();
+            assert!(failure.message.contains(why), "{text}: {}", failure.message);
+        }
+    }
+}

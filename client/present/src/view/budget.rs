@@ -1,0 +1,196 @@
+//! Budgets, as rows, alarms and messages.
+
+use super::doctor::{Finding, finding};
+use super::{bar, vm};
+use crate::output::{Format, Listing, Row, Tone, column};
+use crate::text::{self, NONE};
+use serde_json::{Value, json};
+use yard_proto::v1::{self, BudgetLevel, BudgetPeriod};
+
+/// An alert that has waited this long for its webhook is reported, in milliseconds.
+const OVERDUE_MS: u64 = 60_000;
+/// Less machine time without a price gets no warning.
+const UNPRICED_MS_MIN: u64 = 10 * 60_000;
+
+/// Budgets as a list.
+pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
+    let has_bar = format != Format::Csv;
+    let mut columns = vec![column("SCOPE"), column("PERIOD")];
+    columns.extend(["LIMIT", "SPENT", "USED"].map(|title| column(title).right()));
+    columns.extend(["STATE", "RUNNING-JOBS"].map(column));
+    columns.extend(["WARN-AT", "WEBHOOK", "RESETS"].map(|title| column(title).wide()));
+    columns.extend(has_bar.then(|| column("")));
+    let row = |budget: &v1::Budget| {
+        let key = budget.key.clone().unwrap_or_default();
+        let settings = budget.settings.clone().unwrap_or_default();
+        let spent_micros = spent_micros(budget);
+        let webhook = if settings.webhook.is_empty() { NONE } else { &settings.webhook };
+        let mut cells = vec![
+            scope(&key),
+            period_name(key.period()).into(),
+            text::price(settings.limit_micros),
+            text::cost(spent_micros),
+            format!("{}%", percent(spent_micros, settings.limit_micros)),
+            text::budget_level(budget.level),
+            if settings.stops_jobs { "requeue" } else { "wait" }.into(),
+            format!("{}%", settings.warn_percent),
+            webhook.into(),
+            text::moment(budget.period_end_wall_ms),
+        ];
+        cells.extend(has_bar.then(|| bar(spent_micros, settings.limit_micros)));
+        let tone = match budget.level() {
+            BudgetLevel::Ok | BudgetLevel::Unspecified => Tone::Good,
+            BudgetLevel::Warning => Tone::Busy,
+            BudgetLevel::Exhausted => Tone::Bad,
+        };
+        Row { cells, value: value(budget), name: scope(&key), tones: vec![(5, tone), (10, tone)] }
+    };
+    Listing { kind: "Budget", columns, rows: budgets.iter().map(row).collect() }
+}
+
+/// A budget as JSON.
+pub fn value(budget: &v1::Budget) -> Value {
+    let key = budget.key.clone().unwrap_or_default();
+    let settings = budget.settings.clone().unwrap_or_default();
+    let nonempty = |text: String| (!text.is_empty()).then_some(text);
+    json!({
+        "period": period_name(key.period()),
+        "pool": nonempty(key.pool),
+        "workspace": nonempty(key.workspace),
+        "limit_micros": settings.limit_micros,
+        "warn_percent": settings.warn_percent,
+        "stops_jobs": settings.stops_jobs,
+        "webhook": nonempty(settings.webhook),
+        "state": text::budget_level(budget.level),
+        "spent": vm::time_value(budget.spent.as_ref()),
+        "period_end_wall_ms": budget.period_end_wall_ms,
+    })
+}
+
+/// `12.50 of 100.00 per day (12%)`.
+pub fn summary(budget: &v1::Budget) -> String {
+    let period = budget.key.as_ref().map(v1::BudgetKey::period).unwrap_or_default();
+    let spent_micros = spent_micros(budget);
+    format!(
+        "{} of {} per {} ({}%)",
+        text::cost(spent_micros),
+        text::price(limit_micros(budget)),
+        period_name(period),
+        percent(spent_micros, limit_micros(budget))
+    )
+}
+
+/// What an operator has to know about a budget. Each finding is an alarm.
+pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
+    let key = budget.key.clone().unwrap_or_default();
+    let mut findings = Vec::new();
+    match budget.level() {
+        BudgetLevel::Ok | BudgetLevel::Unspecified => {}
+        BudgetLevel::Warning => findings.push(finding(
+            format!("{} has spent {}", scope(&key), summary(budget)),
+            format!("it gets no more VMs at 100%; to raise the limit, run `{}`", raise(&key)),
+        )),
+        BudgetLevel::Exhausted => findings.push(finding(exhausted(budget), raise_hint(&key))),
+    }
+    let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
+    // The time before a pool got its price should not be an alarm for the rest of the month.
+    let is_significant = unpriced_ms > UNPRICED_MS_MIN.max(total_ms / 100);
+    if is_significant && !key.pool.is_empty() {
+        findings.push(finding(
+            format!("{} omits {} of VMs without a price", name(&key), text::duration(unpriced_ms)),
+            format!(
+                "a VM keeps the price of its order, so give pool {} all its prices, and replace \
+                 older VMs with `yard machine rm`; this warning ends with the budget's period",
+                key.pool
+            ),
+        ));
+    }
+    let is_overdue = budget.undelivered_wall_ms.is_some_and(|ms| ms + OVERDUE_MS < now_wall_ms);
+    if is_overdue || !budget.delivery_failure.is_empty() {
+        let why = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
+        findings.push(finding(
+            format!("an alert about {} was not delivered: {why}", name(&key)),
+            "check that `yard portal` runs and is up to date, and see its log",
+        ));
+    }
+    findings
+}
+
+/// That a budget is exhausted, and what follows from that.
+pub fn exhausted(budget: &v1::Budget) -> String {
+    format!(
+        "{} ({}) is exhausted, so no VM is ordered and no job starts on a paid VM until {}",
+        name(&budget.key.clone().unwrap_or_default()),
+        text::price(limit_micros(budget)),
+        text::moment(budget.period_end_wall_ms)
+    )
+}
+
+/// How to get VMs despite an exhausted budget.
+pub fn raise_hint(key: &v1::BudgetKey) -> String {
+    format!("an operator can raise the limit with `{}`", raise(key))
+}
+
+/// The text of an event or a webhook about a budget that has reached another level.
+pub fn change(change: &v1::BudgetChanged) -> String {
+    let state = match change.level() {
+        BudgetLevel::Ok | BudgetLevel::Unspecified => "is below its warning threshold",
+        BudgetLevel::Warning => "is above its warning threshold",
+        BudgetLevel::Exhausted => "is exhausted",
+    };
+    format!(
+        "{} {state}: {} of {} spent",
+        name(&change.key.clone().unwrap_or_default()),
+        text::cost(change.spent_micros),
+        text::price(change.limit_micros)
+    )
+}
+
+/// The same as JSON.
+pub fn change_value(change: &v1::BudgetChanged) -> Value {
+    let key = change.key.clone().unwrap_or_default();
+    json!({
+        "period": period_name(key.period()),
+        "pool": (!key.pool.is_empty()).then_some(&key.pool),
+        "workspace": (!key.workspace.is_empty()).then_some(&key.workspace),
+        "state": text::budget_level(change.level),
+        "spent_micros": change.spent_micros,
+        "limit_micros": change.limit_micros,
+    })
+}
+
+/// `the daily budget of pool gpu`.
+pub fn name(key: &v1::BudgetKey) -> String {
+    let adjective = if key.period() == BudgetPeriod::Day { "daily" } else { "monthly" };
+    format!("the {adjective} budget of {}", scope(key))
+}
+
+/// `pool gpu`, or `workspace vision`.
+pub fn scope(key: &v1::BudgetKey) -> String {
+    if key.pool.is_empty() {
+        format!("workspace {}", key.workspace)
+    } else {
+        format!("pool {}", key.pool)
+    }
+}
+
+fn raise(key: &v1::BudgetKey) -> String {
+    format!("yard budget set --{} AMOUNT/{}", scope(key), period_name(key.period()))
+}
+
+fn period_name(period: BudgetPeriod) -> &'static str {
+    if period == BudgetPeriod::Day { "day" } else { "month" }
+}
+
+fn spent_micros(budget: &v1::Budget) -> u64 {
+    budget.spent.map_or(0, |spent| spent.cost_micros)
+}
+
+fn limit_micros(budget: &v1::Budget) -> u64 {
+    budget.settings.as_ref().map_or(0, |settings| settings.limit_micros)
+}
+
+/// Rounded down, so that 100% means exhausted. A limit of 0 always is.
+fn percent(spent_micros: u64, limit_micros: u64) -> u128 {
+    (u128::from(spent_micros) * 100).checked_div(limit_micros.into()).unwrap_or(100)
+}

@@ -1,0 +1,160 @@
+//! Sets budgets, judges them against the costs, and stops the work that an exhausted one forbids.
+
+use crate::apply::Context;
+use crate::apply::reclaim::Unstarted;
+use crate::apply::validation::{at_most_bytes, between, legal_name};
+use crate::command::{Object, Rejection, Reply};
+use crate::detail;
+use crate::event::Event;
+use crate::limits::{BUDGET_ALERTS_MAX, REASON_BYTES_MAX};
+use crate::provision::{
+    Budget, BudgetAlert, BudgetChange, BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope,
+    BudgetSettings,
+};
+use crate::state::State;
+use yard_common::ExitCause;
+use yard_common::id::AllocationId;
+
+impl State {
+    pub(super) fn set_budget(
+        &mut self,
+        context: &mut Context,
+        key: BudgetKey,
+        settings: Option<&BudgetSettings>,
+    ) -> Result<Reply, Rejection> {
+        self.check_budget_scope(key.scope)?;
+        let old_level = self.spending.budgets.get(&key).map(|budget| budget.level);
+        if let Some(settings) = settings {
+            between("warn_percent", settings.warn_percent, 1, 100)?;
+            if let Some(webhook) = &settings.webhook {
+                legal_name(self.feature_level, "webhook", webhook)?;
+            }
+            let level = old_level.unwrap_or(BudgetLevel::Ok);
+            let budget = Budget { settings: settings.clone(), level, delivery_failure: None };
+            self.spending.budgets.insert(key, budget);
+        } else if old_level.is_some() {
+            self.remove_budget(key);
+        } else {
+            return Err(Rejection::NotFound(Object::Definition));
+        }
+        context.changed(key.scope.object());
+        self.review_spending(context);
+        Ok(Reply::Done)
+    }
+
+    /// Removes the budgets of a pool or a workspace that is being removed.
+    pub(in crate::apply) fn remove_budgets(&mut self, scope: BudgetScope) {
+        for period in BudgetPeriod::ALL {
+            self.remove_budget(BudgetKey { scope, period });
+        }
+    }
+
+    /// The portal has sent an alert, or has stopped trying.
+    pub(super) fn acknowledge_alert(
+        &mut self,
+        number: u64,
+        failure: Option<&str>,
+    ) -> Result<Reply, Rejection> {
+        at_most_bytes("failure", failure.unwrap_or_default().as_bytes(), REASON_BYTES_MAX)?;
+        if let Some(alert) = self.spending.alerts.remove(&number)
+            && let Some(budget) = self.spending.budgets.get_mut(&alert.change.key)
+        {
+            budget.delivery_failure = failure.map(Box::from);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Updates the level of each budget. All meters have just been read.
+    pub(super) fn review_budgets(&mut self, context: &mut Context) {
+        if self.spending.budgets.is_empty() {
+            return;
+        }
+        for (key, spent) in self.spent_by_budget(&self.spending.costs, context.wall_ms) {
+            let Some(budget) = self.spending.budgets.get(&key) else { continue };
+            let level = budget.settings.level_at(spent.cost_micros);
+            let stops_jobs = budget.settings.stops_jobs;
+            if level != budget.level {
+                let change = BudgetChange {
+                    key,
+                    level,
+                    spent_micros: spent.cost_micros,
+                    limit_micros: budget.settings.limit_micros,
+                };
+                self.change_level(context, change);
+            }
+            if level == BudgetLevel::Exhausted {
+                self.enforce(context, key.scope, stops_jobs);
+            }
+        }
+    }
+
+    fn check_budget_scope(&self, scope: BudgetScope) -> Result<(), Rejection> {
+        match scope {
+            BudgetScope::Pool(id) if self.managed_pools.contains(&id) => Ok(()),
+            BudgetScope::Workspace(id) if self.workspaces.get(id).is_some() => Ok(()),
+            BudgetScope::Pool(id) if self.pools.get(id).is_some() => {
+                Err(Rejection::WrongState(Object::Pool(id), detail::budget_needs_provider()))
+            }
+            BudgetScope::Pool(_) | BudgetScope::Workspace(_) => {
+                Err(Rejection::NotFound(scope.object()))
+            }
+        }
+    }
+
+    fn remove_budget(&mut self, key: BudgetKey) {
+        if self.spending.budgets.remove(&key).is_none() {
+            return;
+        }
+        let alerts = &mut self.spending.alerts;
+        let own = alerts.iter().filter(|(_, alert)| alert.change.key == key);
+        for number in own.map(|(number, _)| *number).collect::<Vec<_>>() {
+            alerts.remove(&number);
+        }
+    }
+
+    fn change_level(&mut self, context: &mut Context, change: BudgetChange) {
+        context.events.push(Event::Budget(change));
+        let spending = &mut self.spending;
+        let Some(budget) = spending.budgets.get_mut(&change.key) else { return };
+        let has_risen = change.level > budget.level;
+        budget.level = change.level;
+        let Some(webhook) = budget.settings.webhook.clone().filter(|_| has_risen) else { return };
+        spending.alert_last += 1;
+        let alert = BudgetAlert { change, webhook, wall_ms: context.wall_ms };
+        spending.alerts.insert(spending.alert_last, alert);
+        if spending.alerts.len() > BUDGET_ALERTS_MAX
+            && let Some(oldest) = spending.alerts.first().map(|(number, _)| *number)
+        {
+            spending.alerts.remove(&oldest);
+        }
+    }
+
+    /// Recalls the array tasks that wait on paid machines, and stops the jobs if that is set.
+    fn enforce(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
+        for id in self.allocations_under(scope) {
+            if stops_jobs {
+                self.begin_stop(context, id, ExitCause::Requeued);
+            } else {
+                self.reclaim(context, id, Unstarted::Behind);
+            }
+        }
+    }
+
+    /// The attempts that spend a budget, and are not stopping.
+    fn allocations_under(&self, scope: BudgetScope) -> Vec<AllocationId> {
+        let running = self.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
+        let spending = running.filter(|(_, allocation)| {
+            // All shares of a gang are in one pool.
+            let node = allocation.shares.iter().find_map(|share| self.nodes.get(share.node));
+            let Some(pool) = node.map(|node| node.pool) else { return false };
+            match scope {
+                BudgetScope::Pool(id) => pool == id,
+                BudgetScope::Workspace(id) => {
+                    self.jobs[allocation.job].workspace == id
+                        && self.managed_pools.get(&pool).is_some_and(|one| one.settings.is_priced())
+                }
+            }
+        });
+        spending.map(|(id, _)| id).collect()
+    }
+}

@@ -1,0 +1,322 @@
+//! Counts what a pool spends without getting work done, and opens its circuit breaker.
+//!
+//! A new machine is on **probation** until it does work: an attempt on it finishes or saves a
+//! checkpoint, or it runs jobs or serves the pool's minimum for [`PROBATION_MS`]. Only the end of a
+//! probation clears the pool's record, so that neither healthy machines that wait nor old machines
+//! that work can hide a loop. Early losses are cleared only by a **survivor**: a newer machine that
+//! has done work, and then lasts for [`PROBATION_MS`] or until the pool no longer needs it.
+
+use super::failures::doubled;
+use crate::apply::Context;
+use crate::command::Object;
+use crate::launch::exports;
+use crate::limits::{
+    AVOIDED_MS, BREAKER_MS, BREAKER_MS_MAX, EARLY_LOSSES_MAX, PROBATION_MS, WASTE_MEMORY_MS,
+};
+use crate::mutant;
+use crate::provision::{Machine, MachinePhase, ManagedPool, Offering, OrderId, Reason, WasteCause};
+use crate::state::{Share, State};
+use std::collections::BTreeSet;
+use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
+use yard_common::state::{AssignmentState, NodeState};
+
+/// After this many early losses, a pool with a fallback tries that next, even if it has further
+/// shapes and zones. Otherwise its circuit breaker would open first.
+const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
+
+/// What a pool's machines are doing at a review.
+#[derive(Default)]
+struct Survey {
+    runs_jobs: bool,
+    /// Whether one of them has been running jobs for the length of a probation.
+    runs_long_job: bool,
+    /// The healthy machines that wait for jobs.
+    idle: Vec<MachineId>,
+    /// Whether there are machines that boot, are broken or are being removed.
+    has_unusable: bool,
+    /// The machines that have been running jobs for long enough to pass their probation.
+    passed: Vec<MachineId>,
+    /// The healthy machines that have been ready for the length of a probation.
+    mature: BTreeSet<MachineId>,
+}
+
+impl State {
+    /// An attempt has finished or saved a checkpoint, so its machines have done work.
+    pub(in crate::apply) fn note_work(&mut self, context: &mut Context, id: AllocationId) {
+        if self.machine_index.live.is_empty() {
+            return;
+        }
+        let nodes = self.allocations.get(id).into_iter().flat_map(|one| one.nodes());
+        let machines = nodes.filter_map(|node| self.nodes.get(node)?.machine);
+        for machine in machines.collect::<Vec<_>>() {
+            // A machine that is already lost would clear the loss that it has just caused.
+            if self.machines[machine].counts_toward_min() {
+                self.note_running_job(context, self.machines[machine].pool);
+                self.end_probation(context, machine);
+            }
+        }
+    }
+
+    /// A machine is about to be drained or deleted. If it is lost soon after its boot, the pool
+    /// prefers other offerings, and repeated losses open the circuit breaker.
+    pub(super) fn note_early_loss(&mut self, context: &mut Context, id: MachineId, why: &Reason) {
+        if *why == Reason::Idle {
+            self.note_survivor(context, id);
+        }
+        let machine = &self.machines[id];
+        if !is_early_loss(machine, why, context.now_ms) || mutant!("waste_ignored") {
+            return;
+        }
+        let pool_id = machine.pool;
+        let offering = machine.offering.clone();
+        let order = machine.order;
+        let newest = OrderId(MachineId(self.machine_last));
+        let pool = self.pool_of(id);
+        let losses_max = pool.settings.early_losses_max();
+        let Some(waste) = &mut pool.waste else { return };
+        // Machines that the cloud takes together say no more about it than one.
+        let is_new = waste.counted.is_none_or(|counted| counted < order);
+        if is_new {
+            if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
+                waste.avoided.clear();
+            }
+            waste.early_losses = waste.early_losses.saturating_add(1);
+            waste.counted = Some(newest);
+        }
+        let losses = waste.early_losses;
+        if is_new && losses >= losses_max {
+            pool.open_breaker(WasteCause::EarlyLosses(why.clone()), context.now_ms);
+            context.changed(Object::Pool(pool_id));
+        }
+        let from_ms = pool.paused_until_ms.max(context.now_ms);
+        pool.avoid(&offering, from_ms);
+        if losses >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback.is_some() {
+            let primary = pool.settings.offerings().filter(|one| one.fallback.is_none());
+            for offering in primary.collect::<Vec<_>>() {
+                pool.avoid(&offering, from_ms);
+            }
+        }
+    }
+
+    /// A machine is gone. If it never did work, its cost was wasted.
+    pub(super) fn note_wasted_cost(&mut self, context: &Context, id: MachineId) {
+        let machine = &self.machines[id];
+        let is_paid = machine.created_ms.is_some();
+        let Some(meter) = machine.meter.as_ref().filter(|meter| is_paid && !meter.has_worked)
+        else {
+            return;
+        };
+        let cost_micros = meter.time.cost_micros;
+        let job = machine.gang;
+        let Some(waste) = &mut self.pool_of(id).waste else { return };
+        waste.machines = waste.machines.saturating_add(1);
+        waste.cost_micros = waste.cost_micros.saturating_add(cost_micros);
+        waste.active_ms = context.now_ms;
+        if let Some(gang) = waste.gangs.iter_mut().find(|gang| Some(gang.job) == job) {
+            gang.cost_micros = gang.cost_micros.saturating_add(cost_micros);
+        }
+    }
+
+    /// Ends probations, and counts the time in which pools paid for machines and ran no job.
+    /// This limits all waste that has no rule of its own.
+    pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
+        let file_servers: Vec<NodeId> = exports(self).into_keys().collect();
+        let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
+        for id in pools {
+            self.forget_finished_gangs(id);
+            let survey = self.survey(id, &file_servers, context.now_ms);
+            let settings = &self.managed_pools[id].settings;
+            let is_within_min = survey.idle.len() <= settings.min as usize;
+            // Without a provider nothing can be deleted, and that has an alarm of its own.
+            let has_provider = self.services[settings.provider].active.is_some();
+            if survey.runs_long_job {
+                self.note_running_job(context, id);
+            }
+            // What the minimum keeps of a failed gang order must not clear that failure.
+            let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
+            let serving = survey.idle.iter().filter(|machine| {
+                is_within_min && !has_failed_gang && survey.mature.contains(machine)
+            });
+            for machine in serving.chain(&survey.passed) {
+                self.end_probation(context, *machine);
+            }
+            for machine in &survey.mature {
+                self.note_survivor(context, *machine);
+            }
+            let is_wasting = !survey.runs_jobs && (survey.has_unusable || !is_within_min);
+            if !is_wasting {
+                self.forget_old_waste(context, id);
+            } else if has_provider {
+                self.count_jobless_time(context, id, elapsed_ms);
+            }
+        }
+    }
+
+    /// Surveys the machines of a pool, except those that are kept on purpose or have an alarm of
+    /// their own: file servers, holders of an only copy, and VMs that the provider is deleting.
+    fn survey(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> Survey {
+        let is_kept = |id: NodeId, machine: &Machine| {
+            let node = &self.nodes[id];
+            let is_drained_by_operator = machine.counts_toward_min() && node.drain.is_some();
+            (machine.unsaved.is_some() && node.state == NodeState::Up)
+                || is_drained_by_operator
+                || node.is_away(now_ms)
+                || file_servers.contains(&id)
+                || self.reservations_of(id).next().is_some()
+        };
+        let mut survey = Survey::default();
+        for (id, machine) in self.machines_of(pool) {
+            if machine.created_ms.is_none() || machine.phase == MachinePhase::Deleting {
+                continue;
+            }
+            let is_healthy = machine.ready_ms.is_some() && machine.unhealthy_since_ms.is_none();
+            let is_old = machine.ready_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
+            if is_healthy && is_old && machine.counts_toward_min() {
+                survey.mature.insert(id);
+            }
+            if machine.node.is_some_and(|node| self.runs_job(node)) {
+                survey.runs_jobs = true;
+                if machine.busy_since_ms.is_some_and(|since_ms| since_ms + PROBATION_MS <= now_ms) {
+                    survey.runs_long_job = true;
+                    survey.passed.push(id);
+                }
+            } else if machine.node.is_some_and(|node| is_kept(node, machine)) {
+                continue;
+            } else if is_healthy && machine.counts_toward_min() {
+                survey.idle.push(id);
+            } else {
+                survey.has_unusable = true;
+            }
+        }
+        survey
+    }
+
+    /// Whether a node prepares or runs a job. Holding resources is not enough: the rest of a gang
+    /// holds them while it waits for an unreachable node.
+    fn runs_job(&self, id: NodeId) -> bool {
+        let node = &self.nodes[id];
+        let mut shares =
+            node.allocations.iter().flat_map(|(one, ())| &self.allocations[*one].shares);
+        let is_active = |share: &Share| {
+            share.node == id
+                && matches!(share.state, AssignmentState::Preparing | AssignmentState::Running)
+        };
+        node.state == NodeState::Up && shares.any(is_active)
+    }
+
+    fn count_jobless_time(&mut self, context: &mut Context, id: PoolId, elapsed_ms: u64) {
+        let pool = &mut self.managed_pools[id];
+        let Some(waste) = &mut pool.waste else { return };
+        waste.active_ms = context.now_ms;
+        waste.jobless_ms += elapsed_ms;
+        if waste.jobless_ms >= pool.settings.jobless_ms_max() && !mutant!("waste_ignored") {
+            waste.jobless_ms = 0;
+            // An open breaker already names a more specific cause.
+            let cause = waste.alarm.clone().unwrap_or(WasteCause::NoJobs);
+            pool.open_breaker(cause, context.now_ms);
+            context.changed(Object::Pool(id));
+        }
+    }
+
+    /// Clears the record of a pool that has not tried to spend for long, unless it has stopped.
+    fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
+        let pool = &self.managed_pools[id];
+        let Some(waste) = pool.waste.as_ref().filter(|waste| waste.active_ms > 0) else { return };
+        let gang_pauses = waste.gangs.iter().map(|gang| gang.paused_until_ms);
+        let quiet_ms = gang_pauses.fold(waste.active_ms.max(pool.paused_until_ms), u64::max);
+        if !pool.is_stopped() && quiet_ms + WASTE_MEMORY_MS <= context.now_ms {
+            self.clear_waste(context, id);
+        }
+    }
+
+    /// A pool runs a job, which refutes an alarm that it runs none.
+    fn note_running_job(&mut self, context: &mut Context, id: PoolId) {
+        let Some(waste) = &self.managed_pools[id].waste else { return };
+        if waste.alarm == Some(WasteCause::NoJobs) {
+            self.clear_waste(context, id);
+        } else if waste.jobless_ms > 0
+            && let Some(waste) = &mut self.managed_pools[id].waste
+        {
+            waste.jobless_ms = 0;
+        }
+    }
+
+    fn end_probation(&mut self, context: &mut Context, id: MachineId) {
+        if self.machines[id].meter.as_ref().is_none_or(|meter| meter.has_worked) {
+            return;
+        }
+        let machine = &mut self.machines[id];
+        machine.meter.iter_mut().for_each(|meter| meter.has_worked = true);
+        let pool = machine.pool;
+        let job = machine.gang;
+        let Some(waste) = &mut self.managed_pools[pool].waste else { return };
+        waste.gangs.retain(|gang| Some(gang.job) != job);
+        // A VM may finish short tasks, and still be lost seconds after its boot.
+        if waste.early_losses == 0 {
+            self.clear_waste(context, pool);
+        }
+    }
+
+    /// A machine was not lost early. If it has done work, and was ordered after the last early
+    /// loss, those losses are over.
+    fn note_survivor(&mut self, context: &mut Context, id: MachineId) {
+        let machine = &self.machines[id];
+        let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_worked);
+        let waste = self.managed_pools[machine.pool].waste.as_ref();
+        let last_loss = waste.and_then(|waste| waste.counted);
+        if has_worked && last_loss.is_some_and(|order| order < machine.order) {
+            self.clear_waste(context, machine.pool);
+        }
+    }
+
+    fn clear_waste(&mut self, context: &mut Context, id: PoolId) {
+        let pool = &mut self.managed_pools[id];
+        if pool.is_failing() {
+            pool.failures = 0;
+            pool.paused_until_ms = 0;
+            context.changed(Object::Pool(id));
+        }
+        pool.waste.iter_mut().for_each(|waste| waste.clear());
+    }
+}
+
+impl ManagedPool {
+    /// Pauses all orders, for twice as long as the last time.
+    fn open_breaker(&mut self, cause: WasteCause, now_ms: u64) {
+        let is_open = self.is_paused(now_ms);
+        let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
+        self.paused_until_ms = now_ms + doubled(BREAKER_MS, waste.pauses, BREAKER_MS_MAX);
+        waste.pauses = waste.pauses.saturating_add(1);
+        waste.alarm = Some(cause);
+    }
+
+    /// Prefers other offerings for a while after `from_ms`, as well as those already avoided.
+    pub(super) fn avoid(&mut self, offering: &Offering, from_ms: u64) {
+        let is_offered = self.settings.offerings().any(|one| one == *offering);
+        let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
+        if !waste.avoided.contains(offering) {
+            waste.avoided.push(offering.clone());
+        }
+        waste.avoided_until_ms = waste.avoided_until_ms.max(from_ms + AVOIDED_MS);
+    }
+}
+
+/// Whether the cloud took a machine, or the machine broke, soon after its boot. Machines
+/// that never became ready by their own fault count as failures instead.
+fn is_early_loss(machine: &Machine, reason: &Reason, now_ms: u64) -> bool {
+    let is_lost = match reason {
+        Reason::Reclaimed | Reason::Stopped => true,
+        Reason::Unhealthy | Reason::Unreachable | Reason::SetupFailed => machine.ready_ms.is_some(),
+        Reason::Idle
+        | Reason::Resized
+        | Reason::Operator
+        | Reason::OrderIncomplete
+        | Reason::CreateFailed(_)
+        | Reason::NotJoined
+        | Reason::KeptTooLong => false,
+    };
+    let lost_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
+    is_lost
+        && machine.meter.is_some()
+        && machine.ready_ms.is_none_or(|ready_ms| lost_ms < ready_ms + PROBATION_MS)
+}

@@ -1,0 +1,189 @@
+//! Budgets: limits on what a pool or a workspace spends per day or month (docs/adr/0082).
+
+use super::{Costs, DAY_MS, day_of};
+use crate::command::{Object, Stamp};
+use crate::table::Ordered;
+use minicbor::{Decode, Encode};
+use std::ops::Range;
+use yard_common::id::{PoolId, WorkspaceId};
+use yard_common::spec::time::month_of_day;
+
+/// Costs and budgets of all managed pools.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Spending {
+    /// What machines have cost, up to the last reading of each one's meter.
+    #[n(0)]
+    pub costs: Costs,
+    /// The budgets.
+    #[n(1)]
+    pub budgets: Ordered<BudgetKey, Budget>,
+    /// When meters, budgets and waste were last reviewed.
+    #[n(2)]
+    pub reviewed: Stamp,
+    /// When they are reviewed next, in `cluster_ms`; none: there is nothing to review.
+    #[n(3)]
+    pub next_review_ms: Option<u64>,
+    /// Alerts that the portal has yet to send to a webhook, by number.
+    #[n(4)]
+    pub alerts: Ordered<u64, BudgetAlert>,
+    /// The number of the last alert.
+    #[n(5)]
+    pub alert_last: u64,
+}
+
+/// Identifies a budget. A scope can have one for each period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct BudgetKey {
+    /// Whose spending it limits.
+    #[n(0)]
+    pub scope: BudgetScope,
+    /// When it starts again.
+    #[n(1)]
+    pub period: BudgetPeriod,
+}
+
+/// Whose spending a budget limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum BudgetScope {
+    /// All machines of a managed pool.
+    #[n(0)]
+    Pool(#[n(0)] PoolId),
+    /// What a workspace's jobs cause in all managed pools.
+    #[n(1)]
+    Workspace(#[n(0)] WorkspaceId),
+}
+
+/// A calendar period in UTC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum BudgetPeriod {
+    /// A day.
+    #[n(0)]
+    Day,
+    /// A month.
+    #[n(1)]
+    Month,
+}
+
+/// What an operator sets for a budget.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BudgetSettings {
+    /// The limit, in millionths of the operator's currency.
+    #[n(0)]
+    pub limit_micros: u64,
+    /// The part of the limit at which a warning is raised, from 1 to 100.
+    #[n(1)]
+    pub warn_percent: u32,
+    /// Whether running jobs are stopped and requeued at the limit. Otherwise they continue.
+    #[n(2)]
+    pub stops_jobs: bool,
+    /// The portal's webhook that receives alerts.
+    #[n(3)]
+    pub webhook: Option<Box<str>>,
+}
+
+/// A budget and its status.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Budget {
+    /// The operator's settings.
+    #[n(0)]
+    pub settings: BudgetSettings,
+    /// How much of it was spent at the last review.
+    #[n(1)]
+    pub level: BudgetLevel,
+    /// Why its last alert was not delivered.
+    #[n(2)]
+    pub delivery_failure: Option<Box<str>>,
+}
+
+/// How much of a budget is spent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum BudgetLevel {
+    /// Less than the warning threshold.
+    #[n(0)]
+    Ok,
+    /// At least the warning threshold.
+    #[n(1)]
+    Warning,
+    /// All of it: no VM is ordered, and no job starts on a paid one.
+    #[n(2)]
+    Exhausted,
+}
+
+/// A budget has reached another level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BudgetChange {
+    /// The budget.
+    #[n(0)]
+    pub key: BudgetKey,
+    /// Its new level.
+    #[n(1)]
+    pub level: BudgetLevel,
+    /// What was spent in the period, in millionths.
+    #[n(2)]
+    pub spent_micros: u64,
+    /// Its limit.
+    #[n(3)]
+    pub limit_micros: u64,
+}
+
+/// A change that awaits delivery to a webhook.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BudgetAlert {
+    /// The change.
+    #[n(0)]
+    pub change: BudgetChange,
+    /// The name of the webhook.
+    #[n(1)]
+    pub webhook: Box<str>,
+    /// When it happened, in milliseconds since 1970.
+    #[n(2)]
+    pub wall_ms: u64,
+}
+
+impl BudgetScope {
+    /// The pool or the workspace.
+    #[must_use]
+    pub fn object(self) -> Object {
+        match self {
+            BudgetScope::Pool(id) => Object::Pool(id),
+            BudgetScope::Workspace(id) => Object::Workspace(id),
+        }
+    }
+}
+
+impl BudgetPeriod {
+    /// All periods.
+    pub const ALL: [BudgetPeriod; 2] = [BudgetPeriod::Day, BudgetPeriod::Month];
+
+    /// The days since 1970 of the period that contains a day.
+    #[must_use]
+    pub fn days(self, day: u32) -> Range<u32> {
+        match self {
+            BudgetPeriod::Day => day..day.saturating_add(1),
+            BudgetPeriod::Month => month_of_day(day),
+        }
+    }
+
+    /// The end of the period that contains a time, in milliseconds since 1970.
+    #[must_use]
+    pub fn end_wall_ms(self, wall_ms: u64) -> u64 {
+        u64::from(self.days(day_of(wall_ms)).end) * DAY_MS
+    }
+}
+
+impl BudgetSettings {
+    /// The level at which so much is spent.
+    #[must_use]
+    pub fn level_at(&self, spent_micros: u64) -> BudgetLevel {
+        let threshold = u128::from(self.limit_micros) * u128::from(self.warn_percent);
+        if spent_micros >= self.limit_micros {
+            BudgetLevel::Exhausted
+        } else if u128::from(spent_micros) * 100 >= threshold {
+            BudgetLevel::Warning
+        } else {
+            BudgetLevel::Ok
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! What a pool has spent without getting work done, and when it stops (docs/adr/0081).
+//!
+//! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
+//! job is bounded. Failed boots, early losses and time without a job each open the pool's circuit
+//! breaker, which raises an alarm. Only a machine that does work closes it for good, and after
+//! [`BREAKER_PAUSES_MAX`] pauses the pool orders nothing until an operator resets it.
+
+use super::{ManagedPool, Offering, OrderId, Provisioning, Reason};
+use crate::limits::{
+    BREAKER_FAILURES, BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, GANG_BOOT_TIMEOUTS_MAX, PROBATION_MS,
+};
+use crate::mutant;
+use minicbor::{Decode, Encode};
+use yard_common::id::JobId;
+
+/// The setbacks of a pool since one of its new machines last did work. Times are in `cluster_ms`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Waste {
+    /// The VMs that were deleted without having done work.
+    #[n(0)]
+    pub machines: u32,
+    /// Their cost, in millionths.
+    #[n(1)]
+    pub cost_micros: u64,
+    /// How often machines were lost early. Machines that existed at the same time count once.
+    #[n(2)]
+    pub early_losses: u32,
+    /// The newest order at the last of those losses.
+    #[n(3)]
+    pub counted: Option<OrderId>,
+    /// How long the pool has paid for machines while it ran no job, in milliseconds.
+    #[n(4)]
+    pub jobless_ms: u64,
+    /// How often the circuit breaker has opened after machines were paid for.
+    #[n(5)]
+    pub pauses: u32,
+    /// Why the circuit breaker is open or half-open; none: it is closed.
+    #[n(6)]
+    pub alarm: Option<WasteCause>,
+    /// Offerings whose machines were lost early. They are ordered only if no other one can be.
+    #[n(7)]
+    pub avoided: Vec<Offering>,
+    /// Until when they are avoided.
+    #[n(8)]
+    pub avoided_until_ms: u64,
+    /// When the pool last ordered machines, or paid for machines while it ran no job.
+    #[n(9)]
+    pub active_ms: u64,
+    /// The gangs whose machines did not all arrive, oldest first.
+    #[n(10)]
+    pub gangs: Vec<GangFailures>,
+}
+
+/// Why a pool's circuit breaker has opened.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum WasteCause {
+    /// Machines failed in a row, the last one for this reason.
+    #[n(0)]
+    Failures(#[n(0)] Reason),
+    /// Machines were lost soon after their creation, the last one for this reason.
+    #[n(1)]
+    EarlyLosses(#[n(0)] Reason),
+    /// The pool had machines for a long time, and ran no job.
+    #[n(2)]
+    NoJobs,
+}
+
+/// The failed orders of one gang. They pause the orders for jobs like it, not the whole pool.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct GangFailures {
+    /// The job.
+    #[n(0)]
+    pub job: JobId,
+    /// Why its last machine failed.
+    #[n(1)]
+    pub reason: Reason,
+    /// Its VMs that were created, and failed before the gang started.
+    #[n(2)]
+    pub failed_machines: u32,
+    /// How often its healthy machines were released.
+    #[n(3)]
+    pub releases: u32,
+    /// The newest order at the last release.
+    #[n(4)]
+    pub counted: Option<OrderId>,
+    /// The cost of its failed and released machines, in millionths.
+    #[n(5)]
+    pub cost_micros: u64,
+    /// How often its orders were paused.
+    #[n(6)]
+    pub pauses: u32,
+    /// When the last pause ends, in `cluster_ms`.
+    #[n(7)]
+    pub paused_until_ms: u64,
+}
+
+impl Waste {
+    /// Forgets the pool's setbacks. Those of gangs, and the avoided offerings, expire separately.
+    pub(crate) fn clear(&mut self) {
+        *self = Waste {
+            avoided: std::mem::take(&mut self.avoided),
+            avoided_until_ms: self.avoided_until_ms,
+            gangs: std::mem::take(&mut self.gangs),
+            ..Waste::default()
+        };
+    }
+}
+
+impl GangFailures {
+    /// Whether nothing is ordered for the gang until an operator resets the pool.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.pauses >= BREAKER_PAUSES_MAX && !mutant!("pool_never_stops")
+    }
+
+    /// Whether nothing is ordered for the gang at `now_ms`.
+    #[must_use]
+    pub fn is_paused(&self, now_ms: u64) -> bool {
+        self.is_stopped() || now_ms < self.paused_until_ms
+    }
+}
+
+impl ManagedPool {
+    /// Whether the pool orders nothing until an operator resets it.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        let is_stopped =
+            |waste: &Waste| waste.alarm.is_some() && waste.pauses >= BREAKER_PAUSES_MAX;
+        self.waste.as_ref().is_some_and(is_stopped) && !mutant!("pool_never_stops")
+    }
+
+    /// Whether the circuit breaker is open at `now_ms`: the pool orders nothing.
+    #[must_use]
+    pub fn is_paused(&self, now_ms: u64) -> bool {
+        self.is_stopped() || now_ms < self.paused_until_ms
+    }
+
+    /// Whether the circuit breaker is open or half-open. It is an alarm.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.failures >= BREAKER_FAILURES
+            || self.waste.as_ref().is_some_and(|waste| waste.alarm.is_some())
+    }
+
+    /// Whether the pool has setbacks on record that will expire.
+    pub(crate) fn has_expiring_waste(&self) -> bool {
+        let will_expire = |waste: &Waste| waste.active_ms > 0 && !self.is_stopped();
+        self.waste.as_ref().is_some_and(will_expire) || !self.failed_gangs().is_empty()
+    }
+
+    /// The offerings that are ordered only as a last resort at `now_ms`.
+    #[must_use]
+    pub fn avoided(&self, now_ms: u64) -> &[Offering] {
+        match &self.waste {
+            Some(waste) if now_ms < waste.avoided_until_ms => &waste.avoided,
+            Some(_) | None => &[],
+        }
+    }
+
+    /// The gangs whose machines did not all arrive.
+    #[must_use]
+    pub fn failed_gangs(&self) -> &[GangFailures] {
+        self.waste.as_ref().map_or(&[], |waste| &waste.gangs)
+    }
+}
+
+impl Provisioning {
+    /// The early losses that open the circuit breaker: enough to try every offering first.
+    #[must_use]
+    pub fn early_losses_max(&self) -> u32 {
+        let offerings = u32::try_from(self.offerings().count()).unwrap_or(u32::MAX);
+        offerings.saturating_add(BREAKER_FAILURES - 1).min(EARLY_LOSSES_MAX)
+    }
+
+    /// How long the healthy machines of a gang wait for replacements, from their own order.
+    #[must_use]
+    pub fn gang_wait_ms_max(&self) -> u64 {
+        GANG_BOOT_TIMEOUTS_MAX * self.boot_timeout_ms
+    }
+
+    /// The time without a job that opens the circuit breaker. It is longer than any machine waits
+    /// in normal operation: for the rest of its gang, for its next job, and for its removal.
+    #[must_use]
+    pub fn jobless_ms_max(&self) -> u64 {
+        self.gang_wait_ms_max() + self.idle_ms + PROBATION_MS
+    }
+}

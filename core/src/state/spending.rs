@@ -1,0 +1,93 @@
+//! Queries about costs and budgets.
+
+use super::State;
+use crate::command::Stamp;
+use crate::mutant;
+use crate::provision::{
+    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, Cost, CostKey, Costs, Machine, MachineTime,
+    Meter, day_of, split_by_day,
+};
+use std::collections::BTreeMap;
+use yard_common::id::{PoolId, WorkspaceId};
+
+impl State {
+    /// The costs up to `now`, including the time since each meter was last read.
+    #[must_use]
+    pub fn costs_at(&self, now: Stamp) -> Costs {
+        let mut costs = self.spending.costs.clone();
+        for ((_, id), ()) in self.machine_index.live.iter() {
+            let machine = &self.machines[*id];
+            let Some(mut meter) = machine.meter.clone() else { continue };
+            let for_ms = now.cluster_ms.saturating_sub(meter.read_ms);
+            for (key, time) in self.advance_meter(machine, &mut meter, for_ms, now.wall_ms) {
+                costs.add(key, Cost { time, outage_ms: 0 });
+            }
+        }
+        costs
+    }
+
+    /// What the scope of each budget has spent in the period that contains `wall_ms`.
+    #[must_use]
+    pub fn spent_by_budget(&self, costs: &Costs, wall_ms: u64) -> BTreeMap<BudgetKey, MachineTime> {
+        let keys = self.spending.budgets.iter().map(|(key, _)| *key);
+        let mut spent: BTreeMap<_, _> = keys.map(|key| (key, MachineTime::default())).collect();
+        for period in BudgetPeriod::ALL {
+            let days = period.days(day_of(wall_ms));
+            for (row, cost) in costs.since(days.start).take_while(|(row, _)| row.day < days.end) {
+                let pool = self.pools.find(&row.pool).map(BudgetScope::Pool);
+                let workspace = self.workspaces.find(&row.workspace).map(BudgetScope::Workspace);
+                for scope in pool.into_iter().chain(workspace) {
+                    if let Some(sum) = spent.get_mut(&BudgetKey { scope, period }) {
+                        *sum = sum.plus(cost.time);
+                    }
+                }
+            }
+        }
+        spent
+    }
+
+    /// The exhausted budget that keeps a pool from spending, or from spending for a workspace. Of
+    /// several, it is the one that lasts longest. A workspace may always use pools without a price.
+    #[must_use]
+    pub fn exhausted_budget(
+        &self,
+        pool: PoolId,
+        workspace: Option<WorkspaceId>,
+    ) -> Option<BudgetKey> {
+        let budgets = &self.spending.budgets;
+        if budgets.is_empty() || mutant!("budget_ignored") {
+            return None;
+        }
+        let is_priced = self.managed_pools.get(&pool)?.settings.is_priced();
+        let workspace = workspace.filter(|_| is_priced).map(BudgetScope::Workspace);
+        let scopes = [Some(BudgetScope::Pool(pool)), workspace].into_iter().flatten();
+        scopes
+            .flat_map(|scope| BudgetPeriod::ALL.map(|period| BudgetKey { scope, period }))
+            .filter(|key| budgets.get(key).is_some_and(|one| one.level == BudgetLevel::Exhausted))
+            .max_by_key(|key| key.period)
+    }
+
+    /// Advances a machine's meter by the `for_ms` milliseconds that end at `end_wall_ms`, and
+    /// returns what that adds to each row.
+    pub(crate) fn advance_meter(
+        &self,
+        machine: &Machine,
+        meter: &mut Meter,
+        for_ms: u64,
+        end_wall_ms: u64,
+    ) -> Vec<(CostKey, MachineTime)> {
+        let pool = &self.pools[machine.pool].name;
+        let mut rows = Vec::new();
+        for (day, part_ms) in split_by_day(for_ms, end_wall_ms) {
+            let increase = meter.advance(machine.price_micros, part_ms);
+            for (payer, time) in meter.divide(increase) {
+                let workspace = payer.and_then(|id| self.workspaces.get(id));
+                let workspace = workspace.map(|one| one.name.clone()).unwrap_or_default();
+                if time != MachineTime::default() {
+                    rows.push((CostKey { day, pool: pool.clone(), workspace }, time));
+                }
+            }
+        }
+        rows
+    }
+}
