@@ -147,7 +147,10 @@ pub(super) fn fate(jobs: &[u64], running: v1::RunningJobs) -> String {
             "will get a checkpoint request, and be stopped and requeued"
         }
         v1::RunningJobs::Wait => "will finish first",
-        v1::RunningJobs::Terminate => "will get a checkpoint request, and be cancelled",
+        v1::RunningJobs::Terminate => {
+            "will get a checkpoint request, and be cancelled; of an array, only the tasks on these \
+             machines"
+        }
     };
     format!("{} {what}", vm::jobs(jobs))
 }
@@ -221,7 +224,7 @@ fn dead_end(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(String, S
     let rejected = rejected.map(|error| {
         (format!("the provider rejects the pool's settings: {}", vm::provider_error(error)), show)
     });
-    managed_pool::circuit_breaker(name, pool).or(rejected)
+    managed_pool::pause(name, pool).or(rejected)
 }
 
 /// Prints a line whenever it changes, and enforces `--timeout`.

@@ -28,12 +28,13 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         life_ms: args.life.ms(),
         ..Default::default()
     };
+    let previous = super::users::get(session, name).await?;
     let answer = match session.client.link_sso(request).await {
         // An older coordinator would link any other user by name.
         Err(ClientError::Refused(refusal))
             if refusal.status == UNIMPLEMENTED
                 && args.subject.is_none()
-                && super::users::get(session, name).await?.sso() != v1::Sso::Unspecified =>
+                && previous.sso() != v1::Sso::Unspecified =>
         {
             set(session, name, sso).await?;
             say(&format!("{name} has single sign-on, and {roles}"));
@@ -55,6 +56,11 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         if args.subject.is_none() {
             say(&format!(
                 "note: for a link to another account, first run: yard user sso {name} --off"
+            ));
+        } else if !previous.sso_subject.is_empty() && previous.sso_subject != answer.sso_subject {
+            say(&format!(
+                "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
+                view::sso::account(&previous.sso_subject)
             ));
         }
     }

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_present::text;
-use yard_present::view::managed_pool;
 use yard_present::view::teardown::{Outlook, PreviousSize, Survey};
+use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
 
 /// The time between two requests to the coordinators.
@@ -92,7 +92,13 @@ fn announce(args: &StopPoolsArgs, pools: &[v1::Pool], machines: &[v1::Machine]) 
         machines.iter().filter_map(machines::loss).for_each(|loss| say(&loss));
         say("all other data on their disks will be lost too, including that of file servers");
     } else {
-        let jobs: BTreeSet<u64> = machines.iter().flat_map(|one| &one.job_ids).copied().collect();
+        let (kept, leaving): (Vec<_>, Vec<_>) = machines.iter().partition(|one| vm::is_kept(one));
+        for v1::Machine { name, .. } in kept {
+            say(&format!(
+                "warning: machine {name} is kept for its data, and runs jobs until it has saved it"
+            ));
+        }
+        let jobs: BTreeSet<u64> = leaving.iter().flat_map(|one| &one.job_ids).copied().collect();
         if !jobs.is_empty() {
             say(&scale::fate(&Vec::from_iter(jobs), provisioning::running(args.running)));
         }
@@ -139,6 +145,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
     let mut last_progress = started;
     let mut interval = POLL_INTERVAL;
     let mut shown = String::new();
+    let mut reported = BTreeSet::new();
     loop {
         let is_late = started.elapsed() >= timeout;
         if args.force {
@@ -150,7 +157,17 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
             let providers = pools.iter().filter_map(settings_of).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
             let lists = unknown_vms::list(session, providers).await?;
-            survey.add_listed(&lists, |vm| args.all || vm.unknown || args.pools.contains(&vm.pool));
+            survey.add_listed(&lists, |vm| is_selected(args, vm));
+            if lists.is_empty() {
+                say("warning: the cluster has no provider, so no cloud was checked for VMs");
+            }
+            let vms = lists.iter().flat_map(|list| &list.vms);
+            for other in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
+                if reported.insert(other.name.clone()) {
+                    let name = text::harmless(&other.name);
+                    say(&format!("warning: unknown VM {name} of another pool still exists"));
+                }
+            }
             interval = CLOUD_INTERVAL_MAX.min(interval * 2);
         } else {
             interval = POLL_INTERVAL;
@@ -175,6 +192,22 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
     }
 }
 
+/// Whether the command is about a VM. An unknown VM has no pool, but is named after one.
+fn is_selected(args: &StopPoolsArgs, vm: &v1::Vm) -> bool {
+    let is_of_pool = |pool: &String| *pool == vm.pool || (vm.unknown && is_named_after(vm, pool));
+    args.all || args.pools.iter().any(is_of_pool)
+}
+
+/// Whether a VM's name may derive from a pool's. That drops punctuation, and may add a prefix to
+/// the pool's name or shorten it.
+fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
+    let letters =
+        |name: &str| name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");
+    let stem = letters(vm.name.rsplit_once('-').map_or("", |(stem, _)| stem));
+    let pool = letters(pool);
+    pool.starts_with(&stem) || stem.strip_prefix("vm").is_some_and(|rest| pool.starts_with(rest))
+}
+
 /// Deletes the machines without draining them.
 async fn delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), Failure> {
     let (pools, machines) = current(session, args).await?;
@@ -192,4 +225,22 @@ async fn delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), 
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_vm_belongs_to_the_pool_that_it_is_named_after() {
+        for (name, pool, expected) in [
+            ("gpu-a100-99d5xt4jnexte", "GPU_a100", true),
+            ("vm-8x-99d5xt4jnexte", "8x", true),
+            ("once-99d5xt4jnexte", "gpu", false),
+            ("gpu-a100-99d5xt4jnexte", "gpu", false),
+        ] {
+            let vm = v1::Vm { name: name.into(), ..Default::default() };
+            assert_eq!(is_named_after(&vm, pool), expected, "{name} in {pool}");
+        }
+    }
 }

@@ -91,8 +91,7 @@ impl Survey {
                     list.provider,
                     one_line(&list.error)
                 );
-                let fix = "fix that cause (see `yard service ls`), or search the cloud for VMs \
-                           with the tag yard-cluster";
+                let fix = "fix that cause, or search the cloud for VMs with the tag yard-cluster";
                 self.problems.push((Outlook::Doubtful, finding(problem, fix)));
             }
         }
@@ -195,7 +194,10 @@ fn of_machine(machine: &v1::Machine, has_provider: bool) -> Remaining {
         ("Running", Outlook::Doubtful, finding(problem, fix))
     } else if has_provider {
         let error = machine.retrying.as_ref().map(vm::provider_error).unwrap_or_default();
-        ("Deleting", Outlook::InProgress, deletion(name, &error))
+        let is_refused = machine.retrying.as_ref().map(v1::ProviderError::kind)
+            == Some(v1::ProviderErrorKind::Invalid);
+        let outlook = if is_refused { Outlook::Doubtful } else { Outlook::InProgress };
+        ("Deleting", outlook, deletion(name, &error))
     } else {
         let problem = format!("cannot delete VM {name}: provider {provider} is not connected");
         let fix = format!(
@@ -252,7 +254,7 @@ fn of_listed(listed: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
 fn deletion(name: &str, error: &str) -> Finding {
     if error.is_empty() {
         let problem = format!("the deletion of VM {name} is not confirmed yet");
-        return finding(problem, "wait, and keep the provider running");
+        return finding(problem, "wait; if `yard provider` is not running, start it");
     }
     let fix = "the provider keeps retrying; fix the cause, or delete the VM with the cloud's tools";
     finding(format!("cannot delete VM {name}: {error}"), fix)

@@ -17,7 +17,11 @@ fn machine(state: MachineState) -> v1::Machine {
 #[test]
 fn only_an_obstacle_that_can_disappear_is_waited_for() {
     let kept = v1::Machine { unsaved: Some(Default::default()), ..machine(MachineState::Idle) };
+    let kind = v1::ProviderErrorKind::Invalid.into();
+    let retrying = Some(v1::ProviderError { kind, message: "credentials expired".into() });
+    let refused = v1::Machine { retrying, ..machine(MachineState::Deleting) };
     let cases = [
+        (refused, true, Outlook::Doubtful, "fix the cause"),
         (kept, true, Outlook::Blocked, "--force"),
         (machine(MachineState::Idle), true, Outlook::Doubtful, "yard fileserver ls"),
         (machine(MachineState::Draining), false, Outlook::InProgress, "--force"),
