@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 35] = [
+const PAGES: [&str; 36] = [
     "README.md",
     "docs/README.md",
     "docs/batch-scoring.md",
@@ -43,6 +43,7 @@ const PAGES: [&str; 35] = [
     "docs/metrics.md",
     "docs/nccl.md",
     "docs/operating/autoscaling.md",
+    "docs/operating/budgets.md",
     "docs/operating/teams.md",
     "docs/operating/usage.md",
     "docs/outputs.md",
@@ -209,6 +210,7 @@ macro_rules! guides {
 
 guides! {
     autoscaling: "docs/operating/autoscaling.md",
+    budgets: "docs/operating/budgets.md",
     checkpoints: "docs/checkpoints.md",
     code: "docs/code.md",
     concepts: "docs/concepts.md",

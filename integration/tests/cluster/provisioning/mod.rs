@@ -1,5 +1,6 @@
 //! Managed pools: services, providers and their machines.
 
+mod budgets;
 mod crashes;
 mod demand;
 mod evacuation;
@@ -10,6 +11,7 @@ mod providers;
 mod services;
 mod stock_image;
 mod teardown;
+mod waste;
 
 use crate::world::process::{self, Process};
 use crate::world::{Cluster, await_some};

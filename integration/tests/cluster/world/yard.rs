@@ -253,6 +253,15 @@ impl Ran {
         }
         self
     }
+
+    /// Checks that the standard output has all of these.
+    #[track_caller]
+    pub(crate) fn prints(&self, parts: &[&str]) -> &Ran {
+        for part in parts {
+            assert!(self.out.contains(part), "{part:?} is not on the standard output of {self}");
+        }
+        self
+    }
 }
 
 impl fmt::Display for Ran {
