@@ -1,4 +1,4 @@
-//! An entry of the cache, as programs of a job's user fill and use it.
+//! A locked cache entry, as filled and used by programs that run as the job's user.
 
 use crate::tree::{Removed, remove};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -8,17 +8,17 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Says that an entry is whole.
+/// The marker file of a complete entry. Its modification time is the entry's last use.
 pub const WHOLE: &str = "whole";
 
-/// Between two looks at a lock that is not waited for without end.
-const LOOK: Duration = Duration::from_millis(200);
+/// How often a lock is polled while waiting for it with a deadline.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a lock is taken: at once if it is free, and else as soon as it is.
-type Lock<'a> = (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
+/// The non-blocking and the blocking function that acquire one kind of lock.
+type LockFns<'a> = (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
 
-/// An entry that this process has a lock of, with all that it starts: whoever dies lets it go once
-/// nothing is left that might still write.
+/// An entry that this process has locked. Child processes inherit the lock, so after a crash it is
+/// released only when no process remains that could still write.
 #[derive(Debug)]
 pub struct Entry {
     path: PathBuf,
@@ -26,35 +26,36 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Takes an entry for this process alone, and makes it if it is not there. `waits` is called if
-    /// somebody else has it.
-    pub fn take(directory: &Path, key: &str, waits: impl FnMut()) -> io::Result<Entry> {
-        Entry::open(directory, key, (File::try_lock, &File::lock), waits)
+    /// Locks an entry exclusively, and creates it if it is missing. `on_wait` is called if another
+    /// process holds the lock.
+    pub fn take(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<Entry> {
+        Entry::open(directory, key, (File::try_lock, &File::lock), on_wait)
     }
 
-    /// The same, for whom it is of no use later than that: the error is `TimedOut`.
+    /// Like [`Entry::take`], but fails with `TimedOut` if the lock is still held at `deadline`.
     pub fn take_until(
         directory: &Path,
         key: &str,
-        until: Instant,
-        waits: impl FnMut(),
+        deadline: Instant,
+        on_wait: impl FnMut(),
     ) -> io::Result<Entry> {
         let lock = |file: &File| {
             loop {
                 match file.try_lock() {
                     Ok(()) => return Ok(()),
                     Err(fs::TryLockError::Error(error)) => return Err(error),
-                    Err(fs::TryLockError::WouldBlock) if Instant::now() >= until => {
+                    Err(fs::TryLockError::WouldBlock) if Instant::now() >= deadline => {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
-                    Err(fs::TryLockError::WouldBlock) => std::thread::sleep(LOOK),
+                    Err(fs::TryLockError::WouldBlock) => std::thread::sleep(LOCK_POLL_INTERVAL),
                 }
             }
         };
-        Entry::open(directory, key, (File::try_lock, &lock), waits)
+        Entry::open(directory, key, (File::try_lock, &lock), on_wait)
     }
 
-    /// The same for one that several may fill at a time.
+    /// Like [`Entry::take`], but with a shared lock, for entries that several processes may fill
+    /// concurrently.
     pub fn share(directory: &Path, key: &str) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock_shared, &File::lock_shared), || {})
     }
@@ -62,8 +63,8 @@ impl Entry {
     fn open(
         directory: &Path,
         key: &str,
-        (try_lock, lock): Lock<'_>,
-        mut waits: impl FnMut(),
+        (try_lock, lock): LockFns<'_>,
+        mut on_wait: impl FnMut(),
     ) -> io::Result<Entry> {
         let path = directory.join(key);
         loop {
@@ -72,21 +73,21 @@ impl Entry {
                 _ => {}
             }
             let file = match File::open(&path) {
-                // The agent was quicker.
+                // The agent has just evicted the entry.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
             if let Err(error) = try_lock(&file) {
                 match error {
-                    fs::TryLockError::WouldBlock => waits(),
+                    fs::TryLockError::WouldBlock => on_wait(),
                     fs::TryLockError::Error(error) => return Err(error),
                 }
                 lock(&file)?;
             }
             fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
-            // The agent may have removed it while this waited.
-            let own = file.metadata()?.ino();
-            if fs::symlink_metadata(&path).is_ok_and(|now| now.ino() == own) {
+            // The agent may have evicted the entry while this process waited for the lock.
+            let locked_inode = file.metadata()?.ino();
+            if fs::symlink_metadata(&path).is_ok_and(|current| current.ino() == locked_inode) {
                 return Ok(Entry { path, lock: file });
             }
         }
@@ -102,22 +103,23 @@ impl Entry {
         self.path.join(WHOLE).exists()
     }
 
-    /// Notes that it is used now: it stays for longer than others.
+    /// Records a use of the entry, which postpones its eviction. Also creates the completion
+    /// marker.
     pub fn touch(&self) -> io::Result<()> {
         File::create(self.path.join(WHOLE))?.set_modified(SystemTime::now())
     }
 
-    /// Removes what is there of it.
+    /// Removes the contents of the entry.
     pub fn clear(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.path)? {
-            if let Removed::Refused(why) = remove(&entry?.path(), &mut || true) {
-                return Err(io::Error::other(why));
+            if let Removed::Refused(reason) = remove(&entry?.path(), &mut || true) {
+                return Err(io::Error::other(reason));
             }
         }
         Ok(())
     }
 
-    /// All of it is there, also after a power cut.
+    /// Flushes the contents to disk, and then durably marks the entry as complete.
     pub fn finish(&self) -> io::Result<()> {
         nix::unistd::syncfs(&self.lock)?;
         File::create(self.path.join(WHOLE))?.sync_all()?;
@@ -131,18 +133,19 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn one_at_a_time_fills_it_and_only_the_last_step_makes_it_whole() {
-        let place = tempfile::tempdir().unwrap();
-        let first = Entry::take(place.path(), "a", || panic!("nobody has it")).unwrap();
+    fn the_lock_is_exclusive_and_only_finish_completes_an_entry() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = Entry::take(directory.path(), "a", || panic!("nobody has it")).unwrap();
         fs::create_dir(first.path().join("env")).unwrap();
         assert!(!first.is_whole());
-        let (tell, told) = mpsc::channel();
+        let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let second = scope.spawn(|| {
-                let second = Entry::take(place.path(), "a", || tell.send(()).unwrap()).unwrap();
+                let second =
+                    Entry::take(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
                 second.is_whole()
             });
-            told.recv().unwrap();
+            waiting_rx.recv().unwrap();
             first.finish().unwrap();
             drop(first);
             assert!(second.join().unwrap());
@@ -150,42 +153,42 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_longer_than_it_is_of_use() {
-        let place = tempfile::tempdir().unwrap();
-        let until = Instant::now();
-        let first = Entry::take_until(place.path(), "a", until, || {}).unwrap();
-        let second = Entry::take_until(place.path(), "a", until, || {});
+    fn waiting_for_the_lock_times_out_at_the_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let deadline = Instant::now();
+        let first = Entry::take_until(directory.path(), "a", deadline, || {}).unwrap();
+        let second = Entry::take_until(directory.path(), "a", deadline, || {});
         assert_eq!(second.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
-        assert!(Entry::take_until(place.path(), "a", until, || {}).is_ok());
+        assert!(Entry::take_until(directory.path(), "a", deadline, || {}).is_ok());
     }
 
     #[test]
-    fn what_is_half_done_is_begun_anew() {
-        let place = tempfile::tempdir().unwrap();
-        let entry = Entry::take(place.path(), "a", || {}).unwrap();
+    fn an_incomplete_entry_can_be_cleared() {
+        let directory = tempfile::tempdir().unwrap();
+        let entry = Entry::take(directory.path(), "a", || {}).unwrap();
         fs::create_dir_all(entry.path().join("env/lib")).unwrap();
         drop(entry);
-        let entry = Entry::take(place.path(), "a", || {}).unwrap();
+        let entry = Entry::take(directory.path(), "a", || {}).unwrap();
         assert!(!entry.is_whole());
         entry.clear().unwrap();
         assert_eq!(fs::read_dir(entry.path()).unwrap().count(), 0);
     }
 
-    /// Whoever waits for one that is removed meanwhile gets a new one.
     #[test]
-    fn an_entry_that_goes_while_somebody_waits_is_made_again() {
-        let place = tempfile::tempdir().unwrap();
-        let first = Entry::take(place.path(), "a", || {}).unwrap();
+    fn an_entry_evicted_during_the_wait_for_its_lock_is_created_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = Entry::take(directory.path(), "a", || {}).unwrap();
         first.finish().unwrap();
-        let (tell, told) = mpsc::channel();
+        let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let second = scope.spawn(|| {
-                let second = Entry::take(place.path(), "a", || tell.send(()).unwrap()).unwrap();
+                let second =
+                    Entry::take(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
                 (second.is_whole(), second.path().exists())
             });
-            told.recv().unwrap();
-            fs::rename(first.path(), place.path().join("trash")).unwrap();
+            waiting_rx.recv().unwrap();
+            fs::rename(first.path(), directory.path().join("trash")).unwrap();
             drop(first);
             assert_eq!(second.join().unwrap(), (false, true));
         });

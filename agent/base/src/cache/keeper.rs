@@ -1,5 +1,5 @@
-//! The agent's part of the cache: what was used longest ago goes, beyond a budget and where the
-//! disk is needed for jobs.
+//! Cache eviction by the agent. The least recently used entries are removed when the cache exceeds
+//! its budget, or when the disk is low on space for jobs.
 
 use super::entry::WHOLE;
 use super::order::in_use;
@@ -27,36 +27,37 @@ use yard_runtime::shutdown::CancellationToken;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::cache::keeper";
 
-/// Between two looks at the free space.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two looks at what there is.
-const COUNT: Duration = Duration::from_secs(30);
+/// How often the free disk space is checked.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the entries are scanned.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the node keeps.
+/// Tracks the node's cache, reports its contents, and evicts entries.
 #[derive(Debug)]
 pub struct Keeper {
     paths: Paths,
-    /// The budget; none: a part of the disk.
+    /// The budget in bytes; `None` means `CACHE_DISK_PERCENT` of the disk.
     bytes_max: Option<u64>,
     state: Mutex<State>,
-    /// What the leader is told of it.
+    /// The cache contents that are reported to the leader.
     kept: watch::Sender<Vec<Kept>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Bytes of entries, by their path and what tells that they have changed.
+    /// Cached entry sizes by path, as `((inode, last use), bytes)`. A size is measured again when
+    /// the inode or the time differs. The time is 0 for immutable entries.
     sizes: BTreeMap<PathBuf, ((u64, i64), u64)>,
-    counted: Option<Instant>,
-    /// When something was noted last.
-    noted: Option<SystemTime>,
+    last_scan_at: Option<Instant>,
+    /// The modification time of the locality directory at the last scan.
+    last_locality_mtime: Option<SystemTime>,
 }
 
-/// An entry that there is.
+/// A cache entry found by a scan. Entries sort in eviction order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ScannedEntry {
-    /// When it was used last, in seconds since 1970; 0: it is not whole.
-    used_s: i64,
+    /// The time of the last use, in seconds since 1970; 0 if the entry is incomplete.
+    last_used_s: i64,
     path: PathBuf,
     bytes: u64,
 }
@@ -67,114 +68,125 @@ pub async fn enforce_budget(
     spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
 ) {
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(SPACE_CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = looks.tick() => {}
+            _ = ticks.tick() => {}
         }
-        let (keeper, spared, stop) = (keeper.clone(), spared.clone(), stop.clone());
-        let tended = move || keeper.enforce_budget(&spared, &|| !stop.is_cancelled());
-        if let Err(error) = tokio::task::spawn_blocking(tended).await {
+        let keeper = keeper.clone();
+        let spared = spared.clone();
+        let stop = stop.clone();
+        let enforce = move || keeper.enforce_budget(&spared, &|| !stop.is_cancelled());
+        if let Err(error) = tokio::task::spawn_blocking(enforce).await {
             tracing::error!(target: LOG_TARGET, %error, "cannot enforce the cache size limit");
         }
     }
 }
 
 impl Keeper {
-    /// The cache of an agent, with its budget in bytes; none: a share of the disk.
+    /// Creates the keeper. Without `bytes_max`, the budget is a percentage of the disk.
     pub fn new(paths: &Paths, bytes_max: Option<u64>) -> Keeper {
-        let (state, kept) = (Mutex::default(), watch::Sender::default());
+        let state = Mutex::default();
+        let kept = watch::Sender::default();
         Keeper { paths: paths.clone(), bytes_max, state, kept }
     }
 
-    /// What the node keeps for jobs to come, as the leader is told it.
+    /// Subscribes to the cache contents that are reported to the leader.
     pub fn kept(&self) -> watch::Receiver<Vec<Kept>> {
         self.kept.subscribe()
     }
 
-    /// What an entry takes of the disk. Blocks.
+    /// The disk usage of an entry, in bytes. Blocks.
     pub fn bytes_of(&self, path: &Path) -> u64 {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.scan_entry(path.into()).map_or(0, |found| found.bytes)
+        state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
-    /// Removes what is too much and not `spared`, as long as `goes_on`. Blocks.
-    fn enforce_budget(&self, spared: &dyn Fn() -> Vec<PathBuf>, goes_on: &dyn Fn() -> bool) {
+    /// Evicts entries other than the `spared` ones while the cache exceeds its budget or the disk
+    /// is low on space. Stops early if `should_continue` returns false. Blocks.
+    fn enforce_budget(
+        &self,
+        spared: &dyn Fn() -> Vec<PathBuf>,
+        should_continue: &dyn Fn() -> bool,
+    ) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        // It may be a disk of its own.
+        // The cache may be on a separate disk.
         let cache = self.paths.cache();
-        let is_short = || disk::is_short_of(&cache, CACHE_SPARED_PERCENT);
-        let noted_at =
-            || fs::metadata(self.paths.locality()).and_then(|found| found.modified()).ok();
-        let is_due =
-            state.counted.is_none_or(|at| at.elapsed() >= COUNT) || state.noted != noted_at();
-        if !(is_due || cache.exists() && is_short()) {
+        let is_low_on_space = || disk::is_short_of(&cache, CACHE_SPARED_PERCENT);
+        let locality_mtime =
+            || fs::metadata(self.paths.locality()).and_then(|metadata| metadata.modified()).ok();
+        let is_due = state.last_scan_at.is_none_or(|time| time.elapsed() >= SCAN_INTERVAL)
+            || state.last_locality_mtime != locality_mtime();
+        if !(is_due || cache.exists() && is_low_on_space()) {
             return;
         }
-        state.counted = Some(Instant::now());
-        // Before the entries: what is noted later may be of one that was not seen.
-        let noted = locality::noted(&self.paths);
-        let found = state.list(&cache);
-        self.publish_locality(noted, &found);
-        state.noted = noted_at();
-        if found.is_empty() {
+        state.last_scan_at = Some(Instant::now());
+        // Read the keys before the entries: a key recorded later may refer to an entry that the
+        // scan missed, and would be discarded.
+        let recorded_keys = locality::noted(&self.paths);
+        let entries = state.list(&cache);
+        self.publish_locality(recorded_keys, &entries);
+        state.last_locality_mtime = locality_mtime();
+        if entries.is_empty() {
             return;
         }
-        let share = || disk::share(&cache, CACHE_DISK_PERCENT);
-        let bytes_max = self.bytes_max.unwrap_or_else(share);
+        let default_budget = || disk::share(&cache, CACHE_DISK_PERCENT);
+        let bytes_max = self.bytes_max.unwrap_or_else(default_budget);
         let spared = spared();
-        let (stay, found): (Vec<_>, _) =
-            found.into_iter().partition(|it| spared.contains(&it.path));
-        let bytes_max = bytes_max.saturating_sub(stay.iter().map(|one| one.bytes).sum());
-        self.shrink(found, &|bytes| bytes > bytes_max || is_short(), goes_on);
+        let (spared_entries, entries): (Vec<_>, _) =
+            entries.into_iter().partition(|entry| spared.contains(&entry.path));
+        let bytes_max =
+            bytes_max.saturating_sub(spared_entries.iter().map(|entry| entry.bytes).sum());
+        self.shrink(entries, &|bytes| bytes > bytes_max || is_low_on_space(), should_continue);
     }
 
-    /// Tells what there is, with the code of jobs.
-    fn publish_locality(&self, noted: locality::Noted, found: &[ScannedEntry]) {
-        let whole = found.iter().filter(|one| one.used_s > 0);
-        let bytes = whole.map(|one| (&*one.path, one.bytes)).collect();
-        let bounds = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
-        let mut kept = locality::largest_entries(&self.paths, noted, &bytes, bounds);
-        // Those of this boot lie in a directory of their own.
+    /// Publishes the locality keys of the largest cache entries and code bundles.
+    fn publish_locality(&self, recorded_keys: locality::Noted, entries: &[ScannedEntry]) {
+        let complete = entries.iter().filter(|entry| entry.last_used_s > 0);
+        let bytes = complete.map(|entry| (&*entry.path, entry.bytes)).collect();
+        let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
+        let mut kept = locality::largest_entries(&self.paths, recorded_keys, &bytes, limits);
+        // Code bundles are stored in one directory per boot.
         let trees = list(&self.paths.trees()).into_iter().flat_map(|boot| list(&boot));
         let trees = trees.filter_map(|path| {
             let name = path.file_name()?.to_str()?;
-            // Others are not whole.
+            // A bundle with any other name is incomplete.
             let digits = Some(name).filter(|name| name.len() == 64)?;
             Some(Kept { key: LocalityKey::of_code(digits)?, bytes: path.metadata().ok()?.len() })
         });
         let large = trees.filter(|tree| tree.bytes >= LOCALITY_BYTES_MIN);
         kept.extend(large.take(LOCALITY_KEPT_MAX - kept.len()));
         kept.sort_unstable_by_key(|kept| kept.key);
-        self.kept.send_if_modified(|told| {
-            let is_new = *told != kept;
-            *told = kept;
-            is_new
+        self.kept.send_if_modified(|published| {
+            let changed = *published != kept;
+            *published = kept;
+            changed
         });
     }
 
-    /// Removes what was used longest ago and is not in use, while these bytes are too much.
+    /// Evicts unused entries, least recently used first, while `must_evict` holds for the remaining
+    /// bytes.
     fn shrink(
         &self,
-        mut found: Vec<ScannedEntry>,
-        is_too_much: &dyn Fn(u64) -> bool,
-        goes_on: &dyn Fn() -> bool,
+        mut entries: Vec<ScannedEntry>,
+        must_evict: &dyn Fn(u64) -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) {
-        found.sort();
-        let mut bytes = found.iter().fold(0, |sum: u64, one| sum.saturating_add(one.bytes));
-        for one in found {
-            if !goes_on() || !is_too_much(bytes) {
+        entries.sort();
+        let mut bytes = entries.iter().fold(0, |sum: u64, entry| sum.saturating_add(entry.bytes));
+        for entry in entries {
+            if !should_continue() || !must_evict(bytes) {
                 return;
             }
-            match self.evict(&one.path, goes_on) {
+            match self.evict(&entry.path, should_continue) {
                 Ok(true) => {
-                    bytes -= one.bytes;
+                    bytes -= entry.bytes;
                     tracing::info!(
                         target: LOG_TARGET,
-                        path = %one.path.display(),
-                        bytes = one.bytes,
+                        path = %entry.path.display(),
+                        bytes = entry.bytes,
                         "evicted a cache entry"
                     );
                 }
@@ -182,7 +194,7 @@ impl Keeper {
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET,
-                        path = %one.path.display(),
+                        path = %entry.path.display(),
                         %error,
                         "cannot evict a cache entry"
                     );
@@ -191,8 +203,8 @@ impl Keeper {
         }
     }
 
-    /// Removes an entry, unless somebody uses it. Returns whether it did.
-    pub fn evict(&self, path: &Path, goes_on: &dyn Fn() -> bool) -> io::Result<bool> {
+    /// Removes an entry, unless it is locked or in use. Returns whether the entry was evicted.
+    pub fn evict(&self, path: &Path, should_continue: &dyn Fn() -> bool) -> io::Result<bool> {
         let entry = enter(path)?;
         if flock(&entry, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);
@@ -201,27 +213,29 @@ impl Keeper {
         if in_use(&self.paths)?.contains(&*name) {
             return Ok(false);
         }
-        // Its place is free at once, and the agent after this one removes what is left.
+        // Renaming frees the path immediately. If the removal is interrupted, the next agent
+        // finishes it.
         let unique = format!("{:016x}", rand::random::<u64>());
         let mut trash = self.paths.trash().join(&unique);
         if let Err(error) = fs::rename(path, &trash) {
             if error.kind() != io::ErrorKind::CrossesDevices {
                 return Err(error);
             }
-            // On a disk of its own, what is left there counts as an entry, and goes as one.
-            let own = self.paths.cache().join("trash/0");
-            fs::create_dir_all(&own)?;
-            trash = own.join(unique);
+            // The cache is on a separate disk. Leftovers in this trash directory are scanned and
+            // evicted like entries.
+            let cache_trash = self.paths.cache().join("trash/0");
+            fs::create_dir_all(&cache_trash)?;
+            trash = cache_trash.join(unique);
             fs::rename(path, &trash)?;
         }
         drop(entry);
-        remove(&trash, &mut || goes_on());
+        remove(&trash, &mut || should_continue());
         Ok(true)
     }
 }
 
 impl State {
-    /// All entries of all accounts.
+    /// Scans the entries of all accounts.
     fn list(&mut self, cache: &Path) -> Vec<ScannedEntry> {
         let accounts = list(cache).into_iter().flat_map(|kind| list(&kind));
         let paths: Vec<PathBuf> = accounts.flat_map(|account| list(&account)).collect();
@@ -231,44 +245,48 @@ impl State {
 
     fn scan_entry(&mut self, path: PathBuf) -> Option<ScannedEntry> {
         let entry = enter(&path).ok()?;
-        let whole = statx(&entry, WHOLE, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
-        let used_s = whole.map_or(0, |whole| whole.stx_mtime.tv_sec);
+        let marker = statx(&entry, WHOLE, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
+        let last_used_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
         let inode = fstat(&entry).ok()?.st_ino;
-        // One that is whole does not change, unless it grows with each use.
-        let is_fixed = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
-        let mark = (inode, if is_fixed { 0 } else { used_s });
-        let known = self.sizes.get(&path).filter(|(of, _)| *of == mark && used_s > 0);
-        let bytes = known.map_or_else(|| size(entry), |(_, bytes)| *bytes);
-        if used_s > 0 {
-            self.sizes.insert(path.clone(), (mark, bytes));
+        // A complete entry that is named by a key is immutable. Others may grow with each use.
+        let is_immutable = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
+        let version = (inode, if is_immutable { 0 } else { last_used_s });
+        let cached = self
+            .sizes
+            .get(&path)
+            .filter(|(cached_version, _)| *cached_version == version && last_used_s > 0);
+        let bytes = cached.map_or_else(|| size(entry), |(_, bytes)| *bytes);
+        if last_used_s > 0 {
+            self.sizes.insert(path.clone(), (version, bytes));
         }
-        Some(ScannedEntry { used_s, path, bytes })
+        Some(ScannedEntry { last_used_s, path, bytes })
     }
 }
 
-/// What is in a directory; nothing if it is none.
-fn list(at: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(at).into_iter().flatten().flatten();
+/// The paths in a directory; empty if it cannot be listed.
+fn list(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }
 
-/// Opens an entry by its name: in the directory of an account there may be anything.
+/// Opens an entry without following symlinks, since users can put anything in their account's
+/// directory.
 fn enter(path: &Path) -> io::Result<OwnedFd> {
     Ok(Root::of(path).and_then(|root| root.entry().enter())?)
 }
 
-/// What a tree takes of the disk. A file with several names counts once for all of them: most of
-/// an environment may be that of the next one too.
+/// The disk usage of an entry. A file's size is divided among its hard links, since virtual
+/// environments may share most of their files.
 fn size(entry: OwnedFd) -> u64 {
     let mut sum = 0u64;
-    let wanted = StatxFlags::BLOCKS | StatxFlags::NLINK;
-    let _ = walk(entry, DISK_DEPTH_MAX, &mut |entry, met| {
-        if matches!(met, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(found) = stat_at(entry.above, entry.name, wanted)
+    let fields = StatxFlags::BLOCKS | StatxFlags::NLINK;
+    let _ = walk(entry, DISK_DEPTH_MAX, &mut |entry, event| {
+        if matches!(event, WalkEvent::Directory | WalkEvent::Other)
+            && let Ok(stat) = stat_at(entry.above, entry.name, fields)
         {
-            let names = if met == WalkEvent::Other { found.stx_nlink.max(1) } else { 1 };
-            let taken = found.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES);
-            sum = sum.saturating_add(taken / u64::from(names));
+            let link_count = if event == WalkEvent::Other { stat.stx_nlink.max(1) } else { 1 };
+            let file_bytes = stat.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES);
+            sum = sum.saturating_add(file_bytes / u64::from(link_count));
         }
         ControlFlow::Continue(())
     });
@@ -284,9 +302,9 @@ mod tests {
     use std::time::SystemTime;
 
     #[test]
-    fn what_was_used_longest_ago_goes_first_and_nothing_that_is_in_use() {
-        let place = tempfile::tempdir().unwrap();
-        let paths = Paths::new(place.path());
+    fn eviction_is_least_recently_used_first_and_skips_entries_in_use() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let paths = Paths::new(temp_dir.path());
         let account = paths.cache().join("packages/1000");
         for directory in [&account, &paths.trash(), &paths.shims().join("57-0")] {
             fs::create_dir_all(directory).unwrap();
@@ -296,42 +314,46 @@ mod tests {
             let entry = Entry::take(&account, key, || {}).unwrap();
             fs::write(entry.path().join("file"), vec![1; 100_000]).unwrap();
             entry.finish().unwrap();
-            let used = SystemTime::now() - Duration::from_secs(100 - age as u64);
-            let whole = fs::File::options().write(true).open(entry.path().join(WHOLE)).unwrap();
-            whole.set_modified(used).unwrap();
+            let last_used = SystemTime::now() - Duration::from_secs(100 - age as u64);
+            let marker = fs::File::options().write(true).open(entry.path().join(WHOLE)).unwrap();
+            marker.set_modified(last_used).unwrap();
         }
-        // The first is an assignment's, and somebody begins to use the second.
-        let mut used = ask(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
-        used.rewind().unwrap();
-        used.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
+        // An assignment uses the first entry, and another process has locked the second.
+        let mut response_file = ask(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
+        response_file.rewind().unwrap();
+        response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
         let second = Entry::take(&account, &keys[1], || {}).unwrap();
-        let is_there = || keys.each_ref().map(|key| account.join(key).exists());
+        let existing = || keys.each_ref().map(|key| account.join(key).exists());
         let keeper = Keeper::new(&paths, None);
         let shrink = |bytes_max| {
-            let found = keeper.state.lock().unwrap().list(&paths.cache());
-            assert!(found.iter().all(|one| (100_000..110_000).contains(&one.bytes)), "{found:?}");
-            keeper.shrink(found, &|bytes| bytes > bytes_max, &|| true);
+            let entries = keeper.state.lock().unwrap().list(&paths.cache());
+            assert!(
+                entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
+                "{entries:?}"
+            );
+            keeper.shrink(entries, &|bytes| bytes > bytes_max, &|| true);
         };
         shrink(350_000);
-        assert_eq!(is_there(), [true, true, false, true]);
+        assert_eq!(existing(), [true, true, false, true]);
         shrink(0);
-        assert_eq!(is_there(), [true, true, false, false]);
+        assert_eq!(existing(), [true, true, false, false]);
         drop((second, fs::remove_dir_all(paths.shims())));
         shrink(0);
-        assert_eq!(is_there(), [false; 4]);
+        assert_eq!(existing(), [false; 4]);
         assert_eq!(fs::read_dir(paths.trash()).unwrap().count(), 0);
     }
 
     #[test]
-    fn an_entry_that_was_seen_while_it_grew_counts_whole_and_stays_if_it_is_spared() {
-        let place = tempfile::tempdir().unwrap();
-        let paths = Paths::new(place.path());
+    fn an_entry_scanned_while_incomplete_is_measured_again_and_can_be_spared() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let paths = Paths::new(temp_dir.path());
         let account = paths.cache().join("packages/1000");
         for directory in [&account, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
         let entry = Entry::take(&account, &key([&b"a"[..]]), || {}).unwrap();
-        let (path, keeper) = (entry.path().to_path_buf(), Keeper::new(&paths, Some(0)));
+        let path = entry.path().to_path_buf();
+        let keeper = Keeper::new(&paths, Some(0));
         assert!(keeper.bytes_of(&path) < 100_000);
         fs::write(path.join("file"), vec![1; 100_000]).unwrap();
         entry.finish().unwrap();
@@ -344,9 +366,9 @@ mod tests {
     }
 
     #[test]
-    fn large_code_is_told_where_nothing_else_is_kept() {
-        let place = tempfile::tempdir().unwrap();
-        let paths = Paths::new(place.path());
+    fn a_large_code_bundle_is_reported_even_if_the_cache_is_empty() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let paths = Paths::new(temp_dir.path());
         let boot = paths.trees().join("boot");
         fs::create_dir_all(&boot).unwrap();
         for (name, bytes) in [("ab".repeat(32), LOCALITY_BYTES_MIN), ("cd".repeat(32), 7)] {
@@ -359,27 +381,30 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_while_nobody_knows_what_is_in_use() {
-        let place = tempfile::tempdir().unwrap();
-        let paths = Paths::new(place.path());
+    fn nothing_is_evicted_if_the_entries_in_use_cannot_be_read() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let paths = Paths::new(temp_dir.path());
         let account = paths.cache().join("packages/1000");
         for directory in [&account, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
         let key = key([&b"a"[..]]);
         drop(Entry::take(&account, &key, || {}).unwrap());
-        let (at, keeper) = (account.join(&key), Keeper::new(&paths, None));
-        // A directory opens, and cannot be read as a file.
+        let path = account.join(&key);
+        let keeper = Keeper::new(&paths, None);
+        // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim(id(57)).join(Kind::Packages.name())).unwrap();
-        assert!(keeper.evict(&at, &|| true).is_err() && at.exists());
+        assert!(keeper.evict(&path, &|| true).is_err() && path.exists());
         fs::remove_dir_all(paths.shims()).unwrap();
-        assert!(keeper.evict(&at, &|| true).unwrap() && !at.exists());
+        assert!(keeper.evict(&path, &|| true).unwrap() && !path.exists());
     }
 
     #[test]
-    fn a_disk_of_its_own_is_cleaned_too() {
-        let (place, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm"));
-        let (paths, disk) = (Paths::new(place.path()), disk.unwrap());
+    fn eviction_works_for_a_cache_on_a_separate_disk() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let disk = tempfile::tempdir_in("/dev/shm");
+        let paths = Paths::new(temp_dir.path());
+        let disk = disk.unwrap();
         std::os::unix::fs::symlink(disk.path(), paths.cache()).unwrap();
         let account = paths.cache().join("packages/1000");
         for directory in [&account, &paths.trash()] {
@@ -387,8 +412,8 @@ mod tests {
         }
         let key = key([&b"a"[..]]);
         drop(Entry::take(&account, &key, || {}).unwrap());
-        let at = account.join(&key);
-        assert!(Keeper::new(&paths, None).evict(&at, &|| true).unwrap() && !at.exists());
+        let path = account.join(&key);
+        assert!(Keeper::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
         assert_eq!(fs::read_dir(disk.path().join("trash/0")).unwrap().count(), 0);
     }
 

@@ -1,23 +1,24 @@
-//! What stays on the disk of a node for the next jobs of an account: virtual environments of Python
-//! packages, and copies of inputs; and for all accounts, layers of images.
+//! The node's cache of data for later jobs. Python virtual environments and input copies are cached
+//! per account; image layers are shared by all accounts.
 //!
 //! ```text
-//! cache/packages/1000/   of that account: nobody else gets into it
-//!   <key>/               an entry; whoever fills it or begins to use it holds its lock
-//!     whole              made last; its time is that of the last use
-//! cache/public/65533/    copies for all accounts, which a user without any rights makes
+//! cache/packages/1000/   private to the account with this UID
+//!   <key>/               an entry; locked while a process fills it or starts to use it
+//!     whole              completion marker; its modification time is the last use
+//! cache/public/65533/    input copies for all accounts, created by an unprivileged user
 //! cache/images/0/        see `yard_agent_images`
 //! ```
 //!
-//! - `entry` is how programs of a job use it, which run as the job's user.
-//! - `order` is how a step tells its program what to do, and hears which entries it uses.
-//! - `keeper` is the agent, which removes what was used longest ago.
-//! - `locality` tells the leader what there is.
+//! - `entry`: locking and filling an entry, for programs that run as the job's user.
+//! - `order`: a prepare step's request to its program, and the response that lists the entries in
+//!   use.
+//! - `keeper`: the agent's eviction of the least recently used entries.
+//! - `locality`: the keys by which the cache contents are reported to the leader.
 //!
-//! **Invariants:** which entries an assignment uses stands in the directory of its shim before it
-//! uses them, and is written down under their lock. So nothing goes that is in use, and nothing is
-//! taken for whole that is not. Root opens nothing in the directory of an account but entries, each
-//! by its name, and no link.
+//! **Invariants:** before an assignment uses an entry, it records the key in its shim's directory
+//! while holding the entry's lock. So no entry in use is evicted, and no incomplete entry is
+//! treated as complete. In an account's directory, root opens only entries, each by its name, and
+//! follows no symlinks.
 
 mod entry;
 mod keeper;
@@ -36,7 +37,8 @@ use crate::task_files::make_dir;
 use std::path::PathBuf;
 use yard_runtime::digest::Sha256;
 
-/// What is kept: a directory of the cache, and the file of a shim that names its entries.
+/// A category of cached data. Each has a directory in the cache, and a file in a shim's directory
+/// that lists the entries in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Virtual environments.
@@ -45,7 +47,7 @@ pub enum Kind {
     Inputs,
     /// Copies of inputs for all accounts.
     Public,
-    /// Layers and documents of images.
+    /// Image layers and metadata.
     Images,
 }
 
@@ -62,42 +64,42 @@ impl Kind {
         }
     }
 
-    /// Who gets into the directory of an account.
+    /// The permissions of an account's directory.
     fn mode(self) -> u32 {
         match self {
             Kind::Packages | Kind::Inputs | Kind::Images => 0o700,
-            // Whoever knows the name of an entry.
+            // Any user who knows an entry's name can reach it.
             Kind::Public => 0o711,
         }
     }
 }
 
-/// Characters of a key.
+/// The length of a key, in hex digits.
 const KEY_LEN: usize = 20;
 
-/// The name of an entry whose content follows from all of these.
+/// Hashes everything that determines an entry's content into the entry's key.
 pub fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
     let mut hash = Sha256::default();
     for part in parts {
-        // Where one ends and the next begins counts.
+        // The length prefix makes the boundaries between parts unambiguous.
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }
     hash.finish()[..KEY_LEN / 2].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Whether a line of an answer names an entry.
+/// Whether a text has the format of an entry's key.
 pub fn is_key(text: &str) -> bool {
-    // Those of images are whole digests: nobody must find two layers with one key.
+    // Image keys are full digests, so that an attacker cannot find two layers with the same key.
     [KEY_LEN, 64].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Makes the directory of an account, in which nobody else writes.
+/// Creates an account's cache directory, which only that account can write to.
 pub fn directory_of(paths: &Paths, kind: Kind, account: &Account) -> Result<PathBuf, PrepareError> {
-    let above = paths.cache().join(kind.name());
-    make_dir(&above, 0o711)?;
-    let directory = above.join(account.uid.to_string());
+    let parent = paths.cache().join(kind.name());
+    make_dir(&parent, 0o711)?;
+    let directory = parent.join(account.uid.to_string());
     make_dir(&directory, kind.mode())?;
     account.give(&directory)?;
     Ok(directory)

@@ -1,5 +1,6 @@
-//! What a step tells its program, and what the program answers: a file of the shim's directory,
-//! which the program has as its standard input. The job finds it by no other way.
+//! The request (order) of a prepare step to its program, and the program's response (answer). Both
+//! use one file in the shim's directory, which the program receives as its standard input. The job
+//! has no other access to that file.
 
 use super::{Kind, is_key};
 use crate::paths::Paths;
@@ -12,12 +13,12 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Bytes of an answer: far more than it takes to name an entry for each input.
+/// The most bytes that are read of a response: far more than one key per input needs.
 const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
-/// Writes an order into the directory of a shim. Returns what the program gets as its input.
-pub fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {
-    let path = home.join(kind.name());
+/// Writes a request into a shim's directory. Returns the file for the program's standard input.
+pub fn ask(shim_dir: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, PrepareError> {
+    let path = shim_dir.join(kind.name());
     let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
@@ -25,7 +26,7 @@ pub fn ask(home: &Path, kind: Kind, order: &impl Encode<()>) -> Result<File, Pre
     written.map_err(|source| PrepareError::Scratch { path, source })
 }
 
-/// What this program is to do, and where it answers.
+/// Reads this program's request from standard input. Also returns the writer for the response.
 pub fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)> {
     let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut bytes = Vec::new();
@@ -35,7 +36,7 @@ pub fn take_order<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, Answer)> {
     Ok((order, Answer { file, is_empty: true }))
 }
 
-/// What a program answers, line by line.
+/// Writes a program's response, line by line. The first line overwrites the request.
 #[derive(Debug)]
 pub struct Answer {
     file: File,
@@ -43,8 +44,8 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Answers one thing more. An entry that is named, by its key, is left alone by the agent from
-    /// now on: its lock is held meanwhile.
+    /// Appends a line. If the line is an entry's key, the agent no longer evicts that entry. The
+    /// caller must hold the entry's lock during this call.
     pub fn add(&mut self, line: &str) -> io::Result<()> {
         if std::mem::take(&mut self.is_empty) {
             self.file.set_len(0)?;
@@ -54,41 +55,41 @@ impl Answer {
     }
 }
 
-/// What a program has answered: it ran as the job's user, who may have written anything.
-pub fn answers(home: &Path, kind: Kind) -> Vec<String> {
-    read(home, kind).unwrap_or_default()
+/// The lines of a program's response. They are untrusted, since the program ran as the job's user.
+pub fn answers(shim_dir: &Path, kind: Kind) -> Vec<String> {
+    read(shim_dir, kind).unwrap_or_default()
 }
 
-fn read(home: &Path, kind: Kind) -> io::Result<Vec<String>> {
+fn read(shim_dir: &Path, kind: Kind) -> io::Result<Vec<String>> {
     let mut text = Vec::new();
-    match File::open(home.join(kind.name())) {
+    match File::open(shim_dir.join(kind.name())) {
         Ok(file) => drop(file.take(ANSWER_BYTES_MAX).read_to_end(&mut text)?),
-        Err(error) if is_none(&error) => {}
+        Err(error) if is_missing(&error) => {}
         Err(error) => return Err(error),
     }
-    // An order is no text.
+    // The file may still contain the binary request.
     let text = String::from_utf8(text).unwrap_or_default();
     Ok(text.lines().map(str::to_string).collect())
 }
 
-/// All entries that assignments of this node use. Whatever cannot be read may name any of them.
+/// The keys of all entries that assignments on this node use. Fails if a response cannot be read,
+/// since it could list any entry.
 pub fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
-    let mut named = BTreeSet::new();
-    let homes = match std::fs::read_dir(paths.shims()) {
-        Err(error) if is_none(&error) => return Ok(named),
-        homes => homes?,
+    let mut keys = BTreeSet::new();
+    let shim_dirs = match std::fs::read_dir(paths.shims()) {
+        Err(error) if is_missing(&error) => return Ok(keys),
+        shim_dirs => shim_dirs?,
     };
-    for home in homes {
-        let home = home?.path();
+    for shim_dir in shim_dirs {
+        let shim_dir = shim_dir?.path();
         for kind in Kind::ALL {
-            named.extend(read(&home, kind)?.into_iter().filter(|line| is_key(line)));
+            keys.extend(read(&shim_dir, kind)?.into_iter().filter(|line| is_key(line)));
         }
     }
-    Ok(named)
+    Ok(keys)
 }
 
-/// Whether there is nothing to read.
-fn is_none(error: &io::Error) -> bool {
+fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
@@ -97,17 +98,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_no_answer() {
-        let home = tempfile::tempdir().unwrap();
+    fn a_request_is_not_mistaken_for_a_response() {
+        let shim_dir = tempfile::tempdir().unwrap();
         let order = ("/cache/packages/1000", vec![200u8; 32]);
-        let file = ask(home.path(), Kind::Packages, &order).unwrap();
-        assert!(!answers(home.path(), Kind::Packages).iter().any(|line| is_key(line)));
+        let file = ask(shim_dir.path(), Kind::Packages, &order).unwrap();
+        assert!(!answers(shim_dir.path(), Kind::Packages).iter().any(|line| is_key(line)));
         let mut answer = Answer { file, is_empty: true };
         let key = super::super::key([&b"a"[..]]);
         answer.add(&key).unwrap();
         answer.add("../../../etc").unwrap();
-        assert_eq!(answers(home.path(), Kind::Packages), [&*key, "../../../etc"]);
+        assert_eq!(answers(shim_dir.path(), Kind::Packages), [&*key, "../../../etc"]);
         assert!(is_key(&key) && !is_key("../../../etc"));
-        assert_eq!(answers(home.path(), Kind::Inputs), [""; 0]);
+        assert_eq!(answers(shim_dir.path(), Kind::Inputs), [""; 0]);
     }
 }
