@@ -1,7 +1,7 @@
-//! Exclusive CPUs of jobs.
+//! Selects exclusive CPUs for jobs.
 //!
-//! A choice keeps what it takes together: in one NUMA node if one has room, and there in the node
-//! with the least room left over; whole cores before halves of them.
+//! If one NUMA node has enough free CPUs, all are taken from the node with the tightest fit. Whole
+//! cores are preferred to single hardware threads.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,34 +9,34 @@ use std::path::Path;
 use std::str::FromStr;
 use yard_common::limits::NODE_CPU_MILLI_MAX;
 
-/// CPUs by the numbers of the kernel; as text `0-3,8`.
+/// A set of CPUs, by their kernel numbers. The text form is `0-3,8`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuList(BTreeSet<u32>);
 
-/// A text that is no list of CPUs.
+/// The text is not a valid CPU list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a CPU list such as 0-3,8")]
 pub struct CpuListError;
 
 impl CpuList {
-    /// How many.
+    /// The number of CPUs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Whether the list has no CPUs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each of them.
+    /// The CPU numbers, in ascending order.
     pub fn numbers(&self) -> impl Iterator<Item = u32> {
         self.0.iter().copied()
     }
 
-    /// Adds those of another list.
+    /// Adds the CPUs of another list.
     pub fn add(&mut self, other: &CpuList) {
         self.0.extend(&other.0);
     }
@@ -46,8 +46,8 @@ impl CpuList {
         use nix::sched::{CpuSet, sched_getaffinity};
         let set =
             sched_getaffinity(nix::unistd::Pid::from_raw(0)).unwrap_or_else(|_| CpuSet::new());
-        let is_in = |cpu: &u32| set.is_set(*cpu as usize).unwrap_or(false);
-        CpuList((0..CpuSet::count() as u32).filter(is_in).collect())
+        let is_allowed = |cpu: &u32| set.is_set(*cpu as usize).unwrap_or(false);
+        CpuList((0..CpuSet::count() as u32).filter(is_allowed).collect())
     }
 }
 
@@ -59,7 +59,8 @@ impl FromStr for CpuList {
         let number = |text: &str| text.parse::<u32>().map_err(|_| CpuListError);
         for part in text.trim().split(',').filter(|part| !part.is_empty()) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             if u64::from(last) >= NODE_CPU_MILLI_MAX / 1_000 {
                 return Err(CpuListError);
             }
@@ -72,23 +73,24 @@ impl FromStr for CpuList {
 impl fmt::Display for CpuList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut cpus = self.0.iter().copied().peekable();
-        let mut comma = "";
+        let mut separator = "";
         while let Some(first) = cpus.next() {
             let mut last = first;
             while let Some(next) = cpus.next_if(|next| *next == last + 1) {
                 last = next;
             }
-            match first == last {
-                true => write!(f, "{comma}{first}")?,
-                false => write!(f, "{comma}{first}-{last}")?,
+            if first == last {
+                write!(f, "{separator}{first}")?;
+            } else {
+                write!(f, "{separator}{first}-{last}")?;
             }
-            comma = ",";
+            separator = ",";
         }
         Ok(())
     }
 }
 
-/// How the CPUs of a machine belong together.
+/// How a machine's CPUs are grouped into NUMA nodes and cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
     /// The CPUs of each NUMA node.
@@ -98,7 +100,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// As the kernel shows it below `/sys`, of the CPUs that may be used.
+    /// Reads the topology of the `usable` CPUs from `devices`, normally `/sys/devices/system`.
     pub fn read(devices: &Path, usable: &CpuList) -> Topology {
         let list = |path: &Path| -> Option<CpuList> {
             let list: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
@@ -106,13 +108,14 @@ impl Topology {
         };
         let online = std::fs::read_to_string(devices.join("node/online")).unwrap_or_default();
         let online: CpuList = online.parse().unwrap_or_default();
-        let of_node = |node: &u32| list(&devices.join(format!("node/node{node}/cpulist")));
-        let nodes = online.0.iter().filter_map(of_node);
+        let cpus_of_node = |node: &u32| list(&devices.join(format!("node/node{node}/cpulist")));
+        let nodes = online.0.iter().filter_map(cpus_of_node);
         let mut nodes: Vec<CpuList> = nodes.filter(|cpus| !cpus.is_empty()).collect();
         if nodes.is_empty() {
             nodes.push(usable.clone());
         }
-        let (mut cores, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut cores = Vec::new();
+        let mut seen = BTreeSet::new();
         for cpu in &usable.0 {
             let path = devices.join(format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
             let core = list(&path).unwrap_or_else(|| CpuList(BTreeSet::from([*cpu])));
@@ -123,36 +126,38 @@ impl Topology {
         Topology { nodes, cores }
     }
 
-    /// So many CPUs that nobody has taken; none if there are not enough.
+    /// Selects `count` CPUs that are not `taken`; `None` if too few are free or `count` is 0.
     pub fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
-        let free = |of: &CpuList| -> BTreeSet<u32> { &of.0 - &taken.0 };
-        let rooms: Vec<BTreeSet<u32>> = self.nodes.iter().map(free).collect();
-        let fitting = rooms.iter().filter(|room| room.len() >= count);
-        let room = match fitting.min_by_key(|room| room.len()) {
-            Some(room) => room.clone(),
-            None => rooms.iter().flatten().copied().collect(),
+        let free = |node: &CpuList| -> BTreeSet<u32> { &node.0 - &taken.0 };
+        let free_by_node: Vec<BTreeSet<u32>> = self.nodes.iter().map(free).collect();
+        let fitting = free_by_node.iter().filter(|cpus| cpus.len() >= count);
+        let candidates = match fitting.min_by_key(|cpus| cpus.len()) {
+            Some(cpus) => cpus.clone(),
+            None => free_by_node.iter().flatten().copied().collect(),
         };
-        if room.len() < count || count == 0 {
+        if candidates.len() < count || count == 0 {
             return None;
         }
-        // Cores of which nothing is taken first: two jobs on one core slow each other down. Then
-        // what others left of a core, then half a core, if it must be.
-        let is_whole = |core: &&CpuList| core.0.is_subset(&room);
-        let (whole, broken): (Vec<&CpuList>, Vec<&CpuList>) = self.cores.iter().partition(is_whole);
-        let mut order: Vec<u32> = Vec::new();
+        // Prefer entirely free cores, since two jobs on one core slow each other down. Then take
+        // the free threads of partly used cores, and split a free core only as a last resort.
+        let is_whole = |core: &&CpuList| core.0.is_subset(&candidates);
+        let (whole, partial): (Vec<&CpuList>, Vec<&CpuList>) =
+            self.cores.iter().partition(is_whole);
+        let mut chosen: Vec<u32> = Vec::new();
         for core in whole {
-            if order.len() + core.len() <= count {
-                order.extend(&core.0);
+            if chosen.len() + core.len() <= count {
+                chosen.extend(&core.0);
             }
         }
-        let broken = broken.into_iter().flat_map(|core| &core.0).filter(|cpu| room.contains(*cpu));
-        let rest: Vec<u32> = broken.chain(&room).copied().collect();
+        let partial =
+            partial.into_iter().flat_map(|core| &core.0).filter(|cpu| candidates.contains(*cpu));
+        let rest: Vec<u32> = partial.chain(&candidates).copied().collect();
         for cpu in rest {
-            if !order.contains(&cpu) {
-                order.push(cpu);
+            if !chosen.contains(&cpu) {
+                chosen.push(cpu);
             }
         }
-        Some(CpuList(order.into_iter().take(count).collect()))
+        Some(CpuList(chosen.into_iter().take(count).collect()))
     }
 }
 
@@ -165,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_and_written() {
+    fn cpu_lists_are_parsed_and_formatted() {
         for text in ["", "0", "0-3", "0-1,3,8-9"] {
             assert_eq!(list(text).to_string(), text);
         }
@@ -175,7 +180,7 @@ mod tests {
         }
     }
 
-    /// Two nodes of four cores each; the second half of the numbers are second threads.
+    /// Two NUMA nodes with four cores each. CPUs 8 to 15 are the cores' second hardware threads.
     fn machine() -> Topology {
         let cores = (0..8).map(|core| list(&format!("{core},{}", core + 8))).collect();
         Topology { nodes: vec![list("0-3,8-11"), list("4-7,12-15")], cores }
@@ -187,13 +192,13 @@ mod tests {
             ("", 2, "0,8"),
             ("", 3, "0-1,8"),
             ("", 8, "0-3,8-11"),
-            // The node in which less is left over.
+            // The NUMA node with the tightest fit.
             ("0,8", 2, "1,9"),
             ("0,8", 8, "4-7,12-15"),
             // The other half of a core that is in use already.
             ("0", 1, "8"),
             ("0", 3, "1,8-9"),
-            // No node has room: all of them together.
+            // No NUMA node has enough free CPUs, so the choice spans both.
             ("0,4", 9, "1-3,5,8-11,13"),
             ("0-15", 1, "none"),
             ("1-15", 2, "none"),
@@ -207,11 +212,11 @@ mod tests {
     #[test]
     fn this_machine_has_a_topology() {
         let usable = CpuList::of_this_process();
-        let found = Topology::read(Path::new("/sys/devices/system"), &usable);
+        let topology = Topology::read(Path::new("/sys/devices/system"), &usable);
         let sum = |lists: &[CpuList]| lists.iter().map(CpuList::len).sum::<usize>();
-        assert_eq!((sum(&found.nodes), sum(&found.cores)), (usable.len(), usable.len()));
-        assert_eq!(found.choose(&CpuList::default(), usable.len()), Some(usable));
-        let bare = Topology::read(Path::new("/nowhere"), &list("2-3"));
-        assert_eq!(bare.choose(&list("2"), 1), Some(list("3")));
+        assert_eq!((sum(&topology.nodes), sum(&topology.cores)), (usable.len(), usable.len()));
+        assert_eq!(topology.choose(&CpuList::default(), usable.len()), Some(usable));
+        let fallback = Topology::read(Path::new("/nowhere"), &list("2-3"));
+        assert_eq!(fallback.choose(&list("2"), 1), Some(list("3")));
     }
 }

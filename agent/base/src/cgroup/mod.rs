@@ -1,8 +1,9 @@
-//! Control groups: what the machine offers, and one group per assignment.
+//! Detects the node's cgroup support, and manages one cgroup per assignment.
 //!
-//! Version 2 is used wherever it is mounted, with or without controllers: it can kill a group at
-//! once and says when it is empty. Limits come from its controllers, or from those of version 1.
-//! Without either, ranks are found as descendants of their shim, which is their subreaper.
+//! Cgroup v2 is used wherever it is mounted, even without controllers: it can kill all processes of
+//! a cgroup in one step, and reports when the cgroup is empty. Limits use the v2 controllers, or
+//! else those of v1. Without cgroups, ranks are found as descendants of their shim, which is their
+//! subreaper.
 
 mod cpus;
 mod devices;
@@ -25,74 +26,74 @@ use yard_agent_sys::Entrance;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::cgroup";
 
-/// Controllers that are used, of whichever version has them.
+/// The controllers that are used, from whichever cgroup version has them.
 const CONTROLLERS: [&str; 4] = ["memory", "pids", "cpu", "cpuset"];
-/// What keeps GPUs apart where version 2 cannot.
+/// The v1 controller that isolates GPUs where cgroup v2 cannot.
 const DEVICES: &str = "devices";
-/// What gives CPUs to a job for itself.
+/// The controller that gives a job exclusive CPUs.
 const CPUSET: &str = "cpuset";
 
-/// What went wrong with a group.
+/// A failed cgroup operation.
 #[derive(Debug, Error)]
 #[error("cgroup {path}: cannot {what}")]
 pub struct CgroupError {
-    /// Which file or directory.
+    /// The file or directory.
     pub path: PathBuf,
-    /// What was tried.
+    /// The operation that failed.
     pub what: &'static str,
-    /// The system's answer.
+    /// The underlying OS error.
     #[source]
     pub source: io::Error,
 }
 
-/// What the machine offers to this agent.
+/// The cgroup features that this agent can use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Support {
-    /// Where groups of version 2 are made.
+    /// The parent directory of this agent's v2 cgroups.
     pub v2: Option<PathBuf>,
-    /// Controllers of version 2 that the groups get.
+    /// The v2 controllers that are enabled for those cgroups.
     pub controllers: Vec<String>,
-    /// Controllers of version 1, and where their groups are made.
+    /// The v1 controllers, each with the parent directory of this agent's cgroups.
     pub v1: Vec<(String, PathBuf)>,
-    /// Whether groups of version 2 may have programs that keep GPUs apart.
+    /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
     pub programs: bool,
-    /// Whether jobs are kept from the addresses that they shall not reach.
+    /// Whether the address blocklist is enforced. Also true if the list is empty.
     pub refuses: bool,
 }
 
-/// The group of one assignment's ranks.
+/// The cgroup of one assignment's ranks, in all hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     v2: Option<PathBuf>,
     v1: Vec<(String, PathBuf)>,
 }
 
-/// What the processes of a group use.
+/// The resource usage of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// CPU time in microseconds.
     pub cpu_us: u64,
-    /// Memory now, with the page cache that counts for it; none: nobody counts it.
+    /// Current memory use, including page cache; `None` without a memory controller.
     pub memory_bytes: Option<u64>,
-    /// The most that it ever was.
+    /// Peak memory use.
     pub memory_peak_bytes: Option<u64>,
-    /// Read from disks.
+    /// Bytes read from disks.
     pub read_bytes: Option<u64>,
-    /// Written to disks.
+    /// Bytes written to disks.
     pub written_bytes: Option<u64>,
-    /// How many they are.
+    /// The number of processes.
     pub processes: u32,
 }
 
 impl Support {
-    /// Nothing is used: processes are found through `/proc`.
+    /// No cgroups are used: processes are found through `/proc`.
     #[must_use]
     pub fn none() -> Support {
         Support::default()
     }
 
-    /// Looks at what is mounted and may be written. `name` tells the groups of this agent from
-    /// those of others on the machine.
+    /// Detects the mounted, writable cgroup hierarchies, and creates a parent cgroup in each. Its
+    /// `name` separates this agent's cgroups from those of other agents on the machine.
     #[must_use]
     pub fn detect(name: &str) -> Support {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -103,18 +104,20 @@ impl Support {
         let mut support = Support::default();
         for line in mounts.lines() {
             let Some((left, right)) = line.split_once(" - ") else { continue };
-            let (mut left, mut right) = (left.split(' '), right.split(' '));
-            let (Some(at), Some(kind)) = (left.nth(4), right.next()) else { continue };
-            let group = Path::new(at).join(name);
-            if kind == "cgroup2" && support.v2.is_none() && usable(&group) {
-                support.controllers = enable_controllers(Path::new(at), &group);
+            let mut left = left.split(' ');
+            let mut right = right.split(' ');
+            let (Some(mount_point), Some(kind)) = (left.nth(4), right.next()) else { continue };
+            let group = Path::new(mount_point).join(name);
+            if kind == "cgroup2" && support.v2.is_none() && create_if_writable(&group) {
+                support.controllers = enable_controllers(Path::new(mount_point), &group);
                 support.v2 = Some(group);
             } else if kind == "cgroup" {
                 let options: Vec<&str> = right.nth(1).unwrap_or_default().split(',').collect();
                 let mut wanted = CONTROLLERS.iter().chain([&DEVICES]);
                 let wanted = wanted.find(|controller| options.contains(*controller));
-                if let Some(controller) = wanted.filter(|_| usable(&group))
-                    && (*controller != CPUSET || open_cpuset(Path::new(at), &group).is_ok())
+                if let Some(controller) = wanted.filter(|_| create_if_writable(&group))
+                    && (*controller != CPUSET
+                        || init_cpuset(Path::new(mount_point), &group).is_ok())
                 {
                     support.v1.push(((*controller).to_string(), group));
                 }
@@ -122,33 +125,33 @@ impl Support {
         }
         support.programs = support.v2.is_some() && sys::can_filter_devices();
         if support.programs {
-            support.forget(DEVICES);
+            support.disable_v1_controller(DEVICES);
         }
         support
     }
 
-    /// CPUs are a weight here, and no bound.
+    /// Disables cpusets, so that jobs get a CPU weight and no exclusive CPUs.
     pub fn forget_cpus(&mut self) {
         self.controllers.retain(|name| name != CPUSET);
-        self.forget(CPUSET);
+        self.disable_v1_controller(CPUSET);
     }
 
-    fn forget(&mut self, controller: &str) {
-        let gone = self.v1.extract_if(.., |(name, _)| name == controller);
-        // If it is in use, it is another agent's too.
-        gone.for_each(|(_, group)| drop(fs::remove_dir(group)));
+    fn disable_v1_controller(&mut self, controller: &str) {
+        let disabled = self.v1.extract_if(.., |(name, _)| name == controller);
+        // Removal fails if the cgroup is in use, which means that another agent shares it.
+        disabled.for_each(|(_, group)| drop(fs::remove_dir(group)));
     }
 
-    /// Keeps all groups of this agent from these addresses, and from no others.
+    /// Blocks these addresses for all cgroups of this agent. Replaces any earlier blocklist.
     pub fn refuse(&mut self, addresses: &[IpAddr]) {
-        let refused = match &self.v2 {
-            Some(at) => fs::File::open(at).and_then(|group| {
-                // Those of version 1 have nothing of the kind.
+        let result = match &self.v2 {
+            Some(path) => fs::File::open(path).and_then(|group| {
+                // Cgroup v1 has no equivalent.
                 sys::refuse_addresses(group.as_fd(), addresses)
             }),
             None => Err(io::ErrorKind::Unsupported.into()),
         };
-        if let Err(error) = &refused
+        if let Err(error) = &result
             && !addresses.is_empty()
         {
             tracing::warn!(
@@ -158,21 +161,21 @@ impl Support {
                 "cannot block jobs from reaching these addresses"
             );
         }
-        self.refuses = refused.is_ok() || addresses.is_empty();
+        self.refuses = result.is_ok() || addresses.is_empty();
     }
 
-    /// Whether a job can have CPUs for itself.
+    /// Whether a job can get exclusive CPUs.
     pub fn has_cpusets(&self) -> bool {
         let v2 = self.controllers.iter().any(|name| name == CPUSET);
         v2 || self.v1.iter().any(|(name, _)| name == CPUSET)
     }
 
-    /// Whether a job can be kept from the GPUs of others.
+    /// Whether a job can be denied access to other jobs' GPUs.
     pub fn keeps_gpus_apart(&self) -> bool {
         self.programs || self.v1.iter().any(|(name, _)| name == DEVICES)
     }
 
-    /// What is used, for people.
+    /// A human-readable summary of the features in use.
     #[must_use]
     pub fn describe(&self) -> String {
         let gpus = if self.keeps_gpus_apart() { "" } else { "; GPUs not isolated" };
@@ -195,7 +198,7 @@ impl Support {
         }
     }
 
-    /// Removes all groups of this agent, which are empty: the machine leaves its cluster.
+    /// Removes this agent's empty cgroups and their parents, when the node leaves its cluster.
     pub fn remove(&self) {
         self.remove_empty(|_| true);
         for root in self.roots() {
@@ -203,7 +206,7 @@ impl Support {
         }
     }
 
-    /// Whether there are any: without them, processes are found in another way.
+    /// Whether any cgroup hierarchy is in use. If not, processes are found through `/proc`.
     pub fn is_there(&self) -> bool {
         self.roots().next().is_some()
     }
@@ -214,50 +217,51 @@ impl Support {
 
     /// The names of this agent's cgroups in its first hierarchy.
     pub fn names(&self) -> impl Iterator<Item = String> {
-        let inner = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
-        let groups = inner.filter(|entry| entry.path().is_dir());
+        let entries = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
+        let groups = entries.filter(|entry| entry.path().is_dir());
         groups.map(|entry| entry.file_name().to_string_lossy().into_owned())
     }
 
-    /// Every process in a group of this agent, its shims too.
+    /// The processes in all cgroups of this agent, including shims.
     pub fn members(&self) -> Vec<i32> {
         self.names().flat_map(|name| self.find(&name).members()).collect()
     }
 
-    /// Makes the group of an assignment, or finds it.
+    /// Creates an assignment's cgroup if it is missing, and applies the limits.
     ///
     /// # Errors
-    /// If a directory cannot be made or a limit not be set.
+    /// If a directory cannot be created or a limit cannot be set.
     pub fn group(&self, tag: &str, limits: &GroupLimits) -> Result<Group, CgroupError> {
         let group = self.find(tag);
         for path in group.v2.iter().chain(group.v1.iter().map(|(_, path)| path)) {
-            make(path)?;
+            create_cgroup(path)?;
         }
         group.limit(limits)?;
         Ok(group)
     }
 
-    /// Makes groups of version 1 alone, without limits.
+    /// Creates only the v1 cgroups, without limits.
     ///
     /// # Errors
-    /// If a directory cannot be made.
+    /// If a directory cannot be created.
     pub fn group_v1(&self, tag: &str) -> Result<Group, CgroupError> {
         let group = self.find(tag);
-        group.v1().try_for_each(|path| make(path))?;
+        group.v1().try_for_each(|path| create_cgroup(path))?;
         Ok(group)
     }
 
-    /// Removes the groups that are called so and are empty.
-    pub fn remove_empty(&self, is_called: impl Fn(&str) -> bool) {
+    /// Removes the empty cgroups whose names match.
+    pub fn remove_empty(&self, name_matches: impl Fn(&str) -> bool) {
         for root in self.roots() {
-            let inner = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
-            let called = inner.filter(|entry| is_called(&entry.file_name().to_string_lossy()));
-            // What is no group cannot be removed.
-            called.for_each(|entry| drop(fs::remove_dir(entry.path())));
+            let entries = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
+            let matching =
+                entries.filter(|entry| name_matches(&entry.file_name().to_string_lossy()));
+            // Removal fails harmlessly for control files and for cgroups that have processes.
+            matching.for_each(|entry| drop(fs::remove_dir(entry.path())));
         }
     }
 
-    /// The group of an assignment, whether or not it exists.
+    /// The cgroup of an assignment, whether or not it exists.
     #[must_use]
     pub fn find(&self, tag: &str) -> Group {
         Group {
@@ -267,54 +271,54 @@ impl Support {
     }
 }
 
-/// Makes a directory and says whether processes could be put into it.
-fn usable(group: &Path) -> bool {
-    let there = fs::create_dir_all(group).is_ok();
-    there && fs::OpenOptions::new().write(true).open(group.join("cgroup.procs")).is_ok()
+/// Creates a cgroup, and returns whether this process may move processes into it.
+fn create_if_writable(group: &Path) -> bool {
+    let exists = fs::create_dir_all(group).is_ok();
+    exists && fs::OpenOptions::new().write(true).open(group.join("cgroup.procs")).is_ok()
 }
 
-/// Hands controllers down to the groups of assignments, as far as the system lets us.
+/// Enables controllers for the cgroups of assignments, where permitted. Returns the enabled ones.
 fn enable_controllers(root: &Path, group: &Path) -> Vec<String> {
-    let enable = |at: &Path| {
+    let enable = |path: &Path| {
         for controller in CONTROLLERS {
-            let _ = fs::write(at.join("cgroup.subtree_control"), format!("+{controller}"));
+            let _ = fs::write(path.join("cgroup.subtree_control"), format!("+{controller}"));
         }
     };
     enable(root);
     enable(group);
-    let there = fs::read_to_string(group.join("cgroup.subtree_control")).unwrap_or_default();
-    let there: Vec<&str> = there.split_whitespace().collect();
-    let there = CONTROLLERS.iter().filter(|name| there.contains(*name));
-    there.map(|name| (*name).to_string()).collect()
+    let enabled = fs::read_to_string(group.join("cgroup.subtree_control")).unwrap_or_default();
+    let enabled: Vec<&str> = enabled.split_whitespace().collect();
+    let enabled = CONTROLLERS.iter().filter(|name| enabled.contains(*name));
+    enabled.map(|name| (*name).to_string()).collect()
 }
 
-/// Gives the group of a cpuset of version 1 what its parent has, and has those in it do the same:
-/// no process may enter one without CPUs.
-fn open_cpuset(root: &Path, group: &Path) -> io::Result<()> {
+/// Copies the parent's CPUs and memory nodes to a v1 cpuset, and makes its children inherit them.
+/// No process can enter a cpuset without CPUs.
+fn init_cpuset(root: &Path, group: &Path) -> io::Result<()> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
         fs::write(group.join(file), fs::read_to_string(root.join(file))?)?;
     }
     fs::write(group.join("cgroup.clone_children"), "1")
 }
 
-/// A number behind a name at the beginning of a line.
+/// The number after `name` on the first line that starts with `name`.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
 
-/// The sum of the numbers behind a name, wherever it stands.
+/// The sum of the numbers in all fields that start with `name`, such as `rbytes=10`.
 fn sum_of(text: &str, name: &str) -> u64 {
-    let words = text.split_whitespace().filter_map(|word| word.strip_prefix(name));
-    words.filter_map(|number| number.parse::<u64>().ok()).sum()
+    let values = text.split_whitespace().filter_map(|word| word.strip_prefix(name));
+    values.filter_map(|number| number.parse::<u64>().ok()).sum()
 }
 
-/// Moves this process into a group.
-pub fn enter(at: &Path) -> Result<(), CgroupError> {
-    let path = at.join("cgroup.procs");
+/// Moves this process into a cgroup.
+pub fn enter(cgroup: &Path) -> Result<(), CgroupError> {
+    let path = cgroup.join("cgroup.procs");
     fs::write(&path, "0").map_err(|source| CgroupError { path, what: "enter", source })
 }
 
-fn make(path: &Path) -> Result<(), CgroupError> {
+fn create_cgroup(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
             Err(CgroupError { path: path.into(), what: "create", source })
@@ -324,22 +328,21 @@ fn make(path: &Path) -> Result<(), CgroupError> {
 }
 
 impl Group {
-    /// The groups of version 1, which a shim enters for all that it will start: they inherit them
-    /// for nothing, while each move costs milliseconds.
+    /// The v1 cgroup directories. The shim enters them itself, because its children inherit them at
+    /// no cost, while moving each child would take milliseconds.
     pub fn v1(&self) -> impl Iterator<Item = &PathBuf> {
-        self.v1.iter().map(|(_, at)| at)
+        self.v1.iter().map(|(_, path)| path)
     }
 
-    /// The group of version 2.
+    /// The v2 cgroup directory.
     pub fn v2(&self) -> Option<&PathBuf> {
         self.v2.as_ref()
     }
 
-    /// Gives the groups of version 1 the name of another assignment. Those of version 2 keep theirs
-    /// for life.
+    /// Renames the v1 cgroups to those of another assignment. A v2 cgroup cannot be renamed.
     ///
     /// # Errors
-    /// If one cannot be renamed; those before it have the new name.
+    /// If a rename fails. Earlier renames are not undone.
     pub fn rename_v1(&self, to: &Group) -> Result<(), CgroupError> {
         self.v1.iter().zip(&to.v1).try_for_each(|((_, from), (_, to))| {
             let failed = |source| CgroupError { path: from.clone(), what: "rename", source };
@@ -347,23 +350,23 @@ impl Group {
         })
     }
 
-    /// Moves this process into the group of version 2, unless that is one that it has entered.
+    /// Moves this process into the v2 cgroup, unless that is listed in `entered`.
     ///
     /// # Errors
-    /// If it cannot be entered.
+    /// If the cgroup cannot be entered.
     pub fn enter_v2(&self, entered: &[PathBuf]) -> Result<(), CgroupError> {
-        self.v2.iter().filter(|at| !entered.contains(at)).try_for_each(|at| enter(at))
+        self.v2.iter().filter(|path| !entered.contains(path)).try_for_each(|path| enter(path))
     }
 
-    /// The group of version 2, in which processes are started.
+    /// Opens the v2 cgroup, so that processes can be started in it.
     ///
     /// # Errors
-    /// If it cannot be opened.
+    /// If the cgroup cannot be opened.
     pub fn open_v2(&self) -> Result<Option<Entrance>, CgroupError> {
-        let Some(at) = &self.v2 else { return Ok(None) };
+        let Some(path) = &self.v2 else { return Ok(None) };
         let failed = |path: PathBuf| move |source| CgroupError { path, what: "open", source };
-        let procs = at.join("cgroup.procs");
-        let directory = Some(fs::File::open(at).map_err(failed(at.clone()))?.into());
+        let procs = path.join("cgroup.procs");
+        let directory = Some(fs::File::open(path).map_err(failed(path.clone()))?.into());
         let opened = fs::OpenOptions::new().write(true).open(&procs);
         Ok(Some(Entrance { directory, procs: opened.map_err(failed(procs))?.into() }))
     }
@@ -372,50 +375,55 @@ impl Group {
         self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
     }
 
-    /// Processes in the group; zombies left out where the kernel does so.
+    /// The processes in the cgroup, except this one. Whether zombies are listed depends on the
+    /// kernel.
     #[must_use]
     pub fn members(&self) -> Vec<i32> {
-        let Some(at) = self.directories().next() else { return Vec::new() };
-        let text = crate::process::read_kernel_file(at.join("cgroup.procs")).unwrap_or_default();
-        // A shim is in the groups of version 1 itself.
-        let own = std::process::id() as i32;
-        text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != own).collect()
+        let Some(path) = self.directories().next() else { return Vec::new() };
+        let text = crate::process::read_kernel_file(path.join("cgroup.procs")).unwrap_or_default();
+        // A shim is itself a member of the v1 cgroups.
+        let own_pid = std::process::id() as i32;
+        text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != own_pid).collect()
     }
 
-    /// Kills every process of the group, once. Those that fork meanwhile need another call.
+    /// Kills every process in the cgroup. Processes that are forked meanwhile may need another
+    /// call.
     pub fn kill(&self) {
         self.kill_but(None);
     }
 
-    /// As [`Group::kill`], and spares a shim, which is in the groups of version 1 of its ranks.
+    /// Like [`Group::kill`], but spares the shim, which shares the v1 cgroups of its ranks.
     pub fn kill_but(&self, shim: Option<i32>) {
-        let at_once = self.v2.as_ref().map(|at| fs::write(at.join("cgroup.kill"), "1"));
-        if !matches!(at_once, Some(Ok(()))) {
+        let kill_result = self.v2.as_ref().map(|path| fs::write(path.join("cgroup.kill"), "1"));
+        if !matches!(kill_result, Some(Ok(()))) {
             let mut members = self.members();
             members.retain(|pid| Some(*pid) != shim);
             crate::process::kill_all(&members);
         }
     }
 
-    /// Whether it is a group at all: without any, its processes are found in another way.
+    /// Whether the cgroup has a directory in any hierarchy. If not, its processes are found through
+    /// `/proc`.
     pub fn is_there(&self) -> bool {
         self.directories().next().is_some()
     }
 
-    /// What these processes of it use, as far as the kernel counts it. CPU time of processes that
-    /// are gone counts where there are groups of version 2.
+    /// The usage of the cgroup, whose processes are `members`, as far as the kernel accounts for
+    /// it. With cgroup v2, the CPU time includes processes that have exited.
     #[must_use]
     pub fn usage(&self, members: &[i32]) -> Usage {
         let v1 = |name: &str| self.v1.iter().find(|(v1, _)| v1 == name).map(|(_, path)| path);
-        let read = |at: Option<&PathBuf>, file: &str| fs::read_to_string(at?.join(file)).ok();
-        let number = |at: Option<&PathBuf>, file: &str| read(at, file)?.trim().parse::<u64>().ok();
-        let (v2, memory) = (self.v2.as_ref(), v1("memory"));
-        let counted = read(v2, "cpu.stat").and_then(|text| field(&text, "usage_usec "));
-        let disks = read(v2, "io.stat");
-        let disk = |name: &str| disks.as_deref().map(|text| sum_of(text, name));
+        let read = |path: Option<&PathBuf>, file: &str| fs::read_to_string(path?.join(file)).ok();
+        let number =
+            |path: Option<&PathBuf>, file: &str| read(path, file)?.trim().parse::<u64>().ok();
+        let v2 = self.v2.as_ref();
+        let memory = v1("memory");
+        let cgroup_cpu_us = read(v2, "cpu.stat").and_then(|text| field(&text, "usage_usec "));
+        let io_stat = read(v2, "io.stat");
+        let disk = |name: &str| io_stat.as_deref().map(|text| sum_of(text, name));
         Usage {
-            cpu_us: counted
-                .unwrap_or_else(|| members.iter().map(|p| crate::process::cpu_us(*p)).sum()),
+            cpu_us: cgroup_cpu_us
+                .unwrap_or_else(|| members.iter().map(|pid| crate::process::cpu_us(*pid)).sum()),
             memory_bytes: number(v2, "memory.current")
                 .or_else(|| number(memory, "memory.usage_in_bytes")),
             memory_peak_bytes: number(v2, "memory.peak")
@@ -426,12 +434,15 @@ impl Group {
         }
     }
 
-    /// Removes the group. Whether nothing of it is left: what holds a process stays.
+    /// Removes the cgroup, and returns whether all its directories are gone. A directory that still
+    /// has processes remains.
     pub fn remove(&self) -> bool {
-        let gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
-        // Each is tried, whatever became of those before.
-        let left = self.directories().filter(|at| !fs::remove_dir(at).map_or_else(gone, |()| true));
-        left.count() == 0
+        let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        // Try every directory, even if an earlier one fails.
+        let remaining = self
+            .directories()
+            .filter(|path| !fs::remove_dir(path).map_or_else(is_missing, |()| true));
+        remaining.count() == 0
     }
 }
 
@@ -440,7 +451,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_is_said() {
+    fn the_description_lists_the_features_in_use() {
         let v1 = vec![("memory".to_string(), PathBuf::from("/m")), ("pids".into(), "/p".into())];
         let cases = [
             (
@@ -478,11 +489,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_group_uses_is_counted() {
+    fn usage_is_read_from_the_control_files() {
         let directory = tempfile::tempdir().unwrap();
         let support = Support { v2: Some(directory.path().into()), ..Support::none() };
-        let at = directory.path().join("57-0");
-        fs::create_dir(&at).unwrap();
+        let cgroup = directory.path().join("57-0");
+        fs::create_dir(&cgroup).unwrap();
         let io = "8:0 rbytes=10 wbytes=20 rios=1\n8:16 rbytes=5 wbytes=0 rios=1\n";
         let files = [
             ("cpu.stat", "usage_usec 1500\nuser_usec 1000\n"),
@@ -492,9 +503,9 @@ mod tests {
             ("cgroup.procs", "1\n2\n"),
         ];
         for (file, text) in files {
-            fs::write(at.join(file), text).unwrap();
+            fs::write(cgroup.join(file), text).unwrap();
         }
-        let used = Usage {
+        let expected = Usage {
             cpu_us: 1_500,
             memory_bytes: Some(4_096),
             memory_peak_bytes: Some(8_192),
@@ -503,7 +514,7 @@ mod tests {
             processes: 2,
         };
         let group = support.find("57-0");
-        assert_eq!(group.usage(&group.members()), used);
+        assert_eq!(group.usage(&group.members()), expected);
         assert_eq!(Support::none().find("57-0").usage(&[]), Usage::default());
     }
 }
