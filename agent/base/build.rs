@@ -1,5 +1,5 @@
-//! Builds the helper that jobs call inside of images, `src/helper/main.rs`: a program that needs no
-//! library there. The agent has it within itself, so that `yard` stays one file.
+//! Builds `src/helper/main.rs`, the statically linked helper that jobs call inside images. The
+//! agent embeds the helper, so that `yard` remains a single file.
 
 use std::env::var;
 use std::error::Error;
@@ -18,16 +18,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         "-Cstrip=symbols",
     ]);
     rustc.args(var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}")));
-    let built = rustc.arg("-o").arg(&program).output()?;
-    let errors = String::from_utf8_lossy(&built.stderr);
-    match built.status.success() {
-        true => {}
-        // Some distributions have the static C library in a package of its own.
-        false if errors.contains("linking with") => {
-            println!("cargo::warning=no static C library (glibc-static): this yard runs no images");
-            std::fs::write(program, "")?;
-        }
-        false => return Err(errors.into()),
+    let output = rustc.arg("-o").arg(&program).output()?;
+    if output.status.success() {
+        return Ok(());
     }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    if !errors.contains("linking with") {
+        return Err(errors.into());
+    }
+    // Some distributions ship the static C library in a separate package.
+    println!("cargo::warning=no static C library (glibc-static): this yard runs no images");
+    std::fs::write(program, "")?;
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! Asks the shim of this node, which is found through `YARD_SOCKET`. The messages are those of
-//! `shim::message`, written by hand: this file is a program without any library too.
+//! The client for this node's shim, whose socket is named by `YARD_SOCKET`. The messages of
+//! `helper::message` are encoded by hand, because this file is also compiled into the standalone
+//! helper, which uses only the standard library.
 
 use super::record;
 use std::fs::OpenOptions;
@@ -10,47 +11,47 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Of Linux, on all machines that it runs on here.
+/// Linux's `O_PATH`, which has this value on all supported architectures.
 const O_PATH: i32 = 0o10_000_000;
-/// Bytes of a reply.
+/// The most bytes that are read of a reply.
 const REPLY_BYTES_MAX: u64 = 1 << 20;
-/// Kinds of items of CBOR, and its three words.
+/// CBOR major types, and the encodings of `false` and `null`.
 const NUMBER: u8 = 0;
 const TEXT: u8 = 3;
 const LIST: u8 = 4;
 const FALSE: u8 = 0xf4;
 const NULL: u8 = 0xf6;
 
-/// What a job says of itself.
+/// A job's checkpoint report.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
-    /// A checkpoint that is whole, as a URI or a path from `YARD_CHECKPOINT_DIR`, and its step.
+    /// A complete checkpoint, as a URI or a path relative to `YARD_CHECKPOINT_DIR`, and its step.
     pub checkpoint: Option<(&'a str, u64)>,
-    /// Whether it gets on with one that it writes.
+    /// Whether the job is making progress on a checkpoint that it is still writing.
     pub progress: bool,
     /// Whether to wait until the checkpoint is published.
     pub waits: bool,
 }
 
-/// Why a report was not taken.
+/// Why a report was not accepted.
 #[derive(Debug)]
 pub struct Refusal {
-    /// The exit code, as `yard` has them.
+    /// The exit code, with the same meanings as those of `yard`.
     pub exit: u8,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
-    /// What to do.
+    /// The suggested fix; may be empty.
     pub hint: &'static str,
 }
 
 impl Refusal {
     /// The command line is wrong.
     pub const USAGE: u8 = 64;
-    /// What it names is not there.
+    /// The checkpoint does not exist.
     pub const NOT_FOUND: u8 = 66;
     /// The shim does not answer.
     pub const UNREACHABLE: u8 = 69;
-    /// The shim does not take it.
+    /// The shim rejected the report.
     pub const REFUSED: u8 = 1;
 
     pub(super) fn unreachable(socket: &Path, error: &io::Error) -> Refusal {
@@ -63,8 +64,8 @@ impl Refusal {
     }
 }
 
-/// Stands in for `ssh`, with the arguments `HOST WORD...`, and ends as the program on the other
-/// node does.
+/// A replacement for `ssh`, with the arguments `HOST ARG...`. Returns the exit code of the remote
+/// program.
 #[must_use]
 pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(host) = arguments.next() else {
@@ -74,7 +75,7 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let request = dial_request(&host, &arguments.collect::<Vec<_>>());
     let socket = std::env::var_os("YARD_SOCKET");
     let socket = socket.ok_or_else(|| io::Error::other("YARD_SOCKET is not set"));
-    match socket.and_then(|socket| ask(Path::new(&socket), &request)) {
+    match socket.and_then(|socket| send_request(Path::new(&socket), &request)) {
         Ok((code, problem)) => {
             problem.iter().for_each(|problem| eprintln!("{host}: {problem}"));
             ExitCode::from(code)
@@ -86,10 +87,10 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Gives a report to the shim.
+/// Sends a report to the shim.
 ///
 /// # Errors
-/// If it is not taken.
+/// If the report is invalid or rejected, or the shim is unreachable.
 pub fn report(report: Report<'_>) -> Result<(), Refusal> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let Some((socket, directory)) = variable("YARD_SOCKET").zip(variable("YARD_CHECKPOINT_DIR"))
@@ -102,9 +103,9 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
             hint: "call it in the command of a job that has checkpoint: { dir: /path }",
         });
     };
-    let uri = report.checkpoint.map(|(uri, _)| located(uri, &directory)).transpose()?;
+    let uri = report.checkpoint.map(|(uri, _)| resolve_checkpoint(uri, &directory)).transpose()?;
     let checkpoint = uri.as_deref().zip(report.checkpoint.map(|(_, step)| step));
-    match ask(&socket, &report_request(Report { checkpoint, ..report })) {
+    match send_request(&socket, &report_request(Report { checkpoint, ..report })) {
         Ok((_, None)) => {
             let add = |(uri, step): (&str, u64)| {
                 record::add(&directory, (uri.into(), step), |name| std::env::var(name).ok())
@@ -122,9 +123,9 @@ pub fn report(report: Report<'_>) -> Result<(), Refusal> {
     }
 }
 
-/// What the next attempt is told: a URI as it is, a path as an absolute one. That must be there,
-/// or a slip of the pen would show only when the checkpoint is needed.
-fn located(uri: &str, directory: &Path) -> Result<String, Refusal> {
+/// The checkpoint location for the next attempt: a URI is unchanged, and a path is made absolute.
+/// The path must exist, or a typo would be noticed only when the checkpoint is needed.
+fn resolve_checkpoint(uri: &str, directory: &Path) -> Result<String, Refusal> {
     if uri.contains("://") || uri.is_empty() {
         return Ok(uri.into());
     }
@@ -140,7 +141,7 @@ fn located(uri: &str, directory: &Path) -> Result<String, Refusal> {
     }
 }
 
-/// The head of an item, in its longest form.
+/// Encodes the head of a CBOR item, in its 8-byte form.
 fn head(kind: u8, number: u64) -> Vec<u8> {
     [&[kind << 5 | 27][..], &number.to_be_bytes()].concat()
 }
@@ -153,8 +154,8 @@ fn list(items: &[Vec<u8>]) -> Vec<u8> {
     [head(LIST, items.len() as u64), items.concat()].concat()
 }
 
-pub(crate) fn dial_request(host: &str, words: &[String]) -> Vec<u8> {
-    list(&[text(host), list(&words.iter().map(|word| text(word)).collect::<Vec<_>>())])
+pub(crate) fn dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
+    list(&[text(host), list(&arguments.iter().map(|argument| text(argument)).collect::<Vec<_>>())])
 }
 
 pub(crate) fn report_request(Report { checkpoint, progress, waits }: Report<'_>) -> Vec<u8> {
@@ -164,8 +165,8 @@ pub(crate) fn report_request(Report { checkpoint, progress, waits }: Report<'_>)
     list(&[vec![NULL], list(&[]), report])
 }
 
-/// Takes the head of an item from the beginning: its kind and its number.
-fn take(bytes: &mut &[u8]) -> Option<(u8, u64)> {
+/// Consumes the head of a CBOR item, and returns its major type and its argument.
+fn take_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
     let (first, rest) = bytes.split_first()?;
     let len = match first & 31 {
         short @ 0..24 => {
@@ -179,16 +180,19 @@ fn take(bytes: &mut &[u8]) -> Option<(u8, u64)> {
     Some((first >> 5, number.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))))
 }
 
-/// The exit code of a reply, and its problem.
-fn reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
-    take(&mut bytes).filter(|(kind, _)| *kind == LIST)?;
-    let (kind, code) = take(&mut bytes)?;
+/// Decodes a reply into its exit code and error message.
+fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
+    take_head(&mut bytes).filter(|(kind, _)| *kind == LIST)?;
+    let (kind, code) = take_head(&mut bytes)?;
     let code = u8::try_from(code).ok().filter(|_| kind == NUMBER).unwrap_or(255);
-    let len = take(&mut bytes).filter(|(kind, _)| *kind == TEXT).map(|(_, len)| len as usize);
-    Some((code, len.and_then(|len| bytes.get(..len)).map(|it| String::from_utf8_lossy(it).into())))
+    let len = take_head(&mut bytes).filter(|(kind, _)| *kind == TEXT).map(|(_, len)| len as usize);
+    Some((
+        code,
+        len.and_then(|len| bytes.get(..len)).map(|message| String::from_utf8_lossy(message).into()),
+    ))
 }
 
-fn ask(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
+fn send_request(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
     exchange(connect(path)?, request)
 }
 
@@ -197,21 +201,23 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::other("not a valid socket path"));
     };
-    // An address holds 108 bytes; a directory may be deeper.
-    // The job's user may pass through it, and not read it.
+    // A socket address holds only 108 bytes, so refer to the directory by a descriptor. `O_PATH` is
+    // needed because the job's user may traverse the directory but not read it.
     let directory = OpenOptions::new().read(true).custom_flags(O_PATH).open(directory)?;
-    let short = format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), name.display());
-    UnixStream::connect(short)
+    let short_path = format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), name.display());
+    UnixStream::connect(short_path)
 }
 
 pub(crate) fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<(u8, Option<String>)> {
     let len = u32::try_from(request.len()).unwrap_or(u32::MAX);
     let sent = stream.write_all(&[&len.to_le_bytes(), request].concat());
-    // A shim that refuses a request says so before it has read all of it, and closes.
-    let (mut len, mut body) = ([0; 4], Vec::new());
+    // A shim may reject a request and close the socket before it has read everything. So read the
+    // reply even if the write failed.
+    let mut len = [0; 4];
+    let mut body = Vec::new();
     let read = stream.read_exact(&mut len).and_then(|()| {
         stream.take(REPLY_BYTES_MAX.min(u32::from_le_bytes(len).into())).read_to_end(&mut body)
     });
     read.map_err(|error| sent.err().unwrap_or(error))?;
-    reply(&body).ok_or_else(|| ErrorKind::InvalidData.into())
+    decode_reply(&body).ok_or_else(|| ErrorKind::InvalidData.into())
 }

@@ -1,4 +1,5 @@
-//! `yard` as jobs find it in an image. `build.rs` builds it; it is no module of the agent.
+//! The standalone `yard` that jobs run inside an image. `build.rs` compiles this file; it is not a
+//! module of the crate.
 
 mod batch;
 mod call;
@@ -12,11 +13,12 @@ const USAGE: &str = "yard report [NAME=VALUE...] [--step N] [--total-steps N] \
                      [--checkpoint URI | --progress] [--wait]";
 
 fn main() -> ExitCode {
-    let mut words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let reported = match words.next().as_deref() {
-        Some("shim-dial") => return call::dial(words),
-        Some("run-batches") => return batch::main(words),
-        Some("report") => report(words),
+    let mut arguments =
+        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+    let reported = match arguments.next().as_deref() {
+        Some("shim-dial") => return call::dial(arguments),
+        Some("run-batches") => return batch::main(arguments),
+        Some("report") => report(arguments),
         _ => Err(usage("inside an image, the only available command is yard report".into())),
     };
     let Err(Refusal { exit, message, hint }) = reported else { return ExitCode::SUCCESS };
@@ -31,13 +33,18 @@ fn usage(message: String) -> Refusal {
     Refusal { exit: Refusal::USAGE, message, hint: USAGE }
 }
 
-fn report(mut words: impl Iterator<Item = String>) -> Result<(), Refusal> {
-    let (mut uri, mut step, mut progress, mut waits) = (None, None, false, false);
-    let (mut values, mut total_steps) = (Vec::new(), None);
-    while let Some(word) = words.next() {
-        let (flag, joined) = word.split_once('=').map_or((&*word, None), |(f, v)| (f, Some(v)));
+fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), Refusal> {
+    let mut uri = None;
+    let mut step = None;
+    let mut progress = false;
+    let mut waits = false;
+    let mut values = Vec::new();
+    let mut total_steps = None;
+    while let Some(argument) = arguments.next() {
+        let (flag, inline_value) =
+            argument.split_once('=').map_or((&*argument, None), |(name, text)| (name, Some(text)));
         let mut value = || {
-            let value = joined.map(str::to_string).or_else(|| words.next());
+            let value = inline_value.map(str::to_string).or_else(|| arguments.next());
             value.ok_or_else(|| usage(format!("{flag} requires a value")))
         };
         let number = |text: String| {
@@ -49,19 +56,19 @@ fn report(mut words: impl Iterator<Item = String>) -> Result<(), Refusal> {
             "--total-steps" => total_steps = Some(number(value()?)?),
             "--progress" => progress = true,
             "--wait" => waits = true,
-            _ if !word.starts_with('-') => values.push(word.clone()),
-            _ => return Err(usage(format!("unknown argument {word} for yard report"))),
+            _ if !argument.starts_with('-') => values.push(argument.clone()),
+            _ => return Err(usage(format!("unknown argument {argument} for yard report"))),
         }
     }
     let checkpoint = uri.as_deref().zip(step);
     let has_metrics = !values.is_empty() || total_steps.is_some();
-    let has_news = uri.is_some() || progress;
-    if uri.is_some() && (progress || step.is_none()) || !has_news && !has_metrics {
+    let has_checkpoint_report = uri.is_some() || progress;
+    if uri.is_some() && (progress || step.is_none()) || !has_checkpoint_report && !has_metrics {
         return Err(usage("pass NAME=VALUE, --checkpoint with --step, or --progress".into()));
     }
     // A rejected value must not cost the job its checkpoint.
     let reported = if has_metrics { metrics::report(&values, step, total_steps) } else { Ok(()) };
-    if has_news {
+    if has_checkpoint_report {
         call::report(Report { checkpoint, progress, waits })?;
     }
     reported

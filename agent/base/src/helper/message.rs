@@ -2,41 +2,42 @@
 
 use minicbor::{Decode, Encode};
 
-/// What a process of the job asks for: a program on a node of the gang, or to take a report.
+/// A request from a job's process: either to run a program on a node of the gang, or to accept a
+/// report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RshRequest {
-    /// The node; none: the one that is asked.
+    /// The node to run the program on; `None` means the node that receives the request.
     #[n(0)]
     pub host: Option<String>,
-    /// The words.
+    /// The command and its arguments.
     #[n(1)]
     pub words: Vec<String>,
-    /// In place of a program.
+    /// A report, sent instead of a command.
     #[n(2)]
     pub report: Option<JobReport>,
 }
 
-/// What a job reports of itself.
+/// A job's checkpoint report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JobReport {
-    /// Where a checkpoint is that is whole, and its step.
+    /// The location and the step of a complete checkpoint.
     #[n(0)]
     pub checkpoint: Option<(Box<str>, u64)>,
-    /// Whether it gets on with one that it writes.
+    /// Whether the job is making progress on a checkpoint that it is still writing.
     #[n(1)]
     pub progress: bool,
-    /// Whether the answer comes only once the checkpoint is published.
+    /// Whether to delay the reply until the checkpoint is published.
     #[n(2)]
     pub waits: bool,
 }
 
-/// How the program ended, or why there was none.
+/// The program's exit code, or the reason why the request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RshReply {
-    /// Its exit code; 255 as with `ssh` when it did not run.
+    /// The exit code; 255, as with `ssh`, if the program did not run.
     #[n(0)]
     pub code: i32,
-    /// For people.
+    /// A human-readable error message.
     #[n(1)]
     pub problem: Option<String>,
 }

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Bytes that are read of a record: more than two checkpoints take.
+/// The most bytes that are read of a record: enough for two checkpoints.
 const RECORD_BYTES_MAX: u64 = 8 * 1024;
 
 /// The path or URI of a checkpoint, and its step.
@@ -39,26 +39,26 @@ impl Record {
         Some(Record { last: lines.next()??, previous: lines.next().flatten() })
     }
 
-    /// Writes the record to a temporary file next to `path`, and has `publish` give it that name.
-    /// `writer` distinguishes the nodes that may write at the same time.
+    /// Writes the record to a temporary file next to `path`, and calls `publish` to move it to
+    /// `path`. `writer` distinguishes the nodes that may write concurrently.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If a file operation fails.
     pub fn write(
         &self,
         path: &Path,
         writer: &str,
         publish: impl FnOnce(&Path, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        let all = std::iter::once(&self.last).chain(&self.previous);
-        let text: String = all.map(|(uri, step)| format!("{step} {uri}\n")).collect();
-        let new = path.with_file_name(format!(".yard-new-{writer}-{}", std::process::id()));
-        let written = File::create(&new).and_then(|mut file| {
+        let checkpoints = std::iter::once(&self.last).chain(&self.previous);
+        let text: String = checkpoints.map(|(uri, step)| format!("{step} {uri}\n")).collect();
+        let temporary = path.with_file_name(format!(".yard-new-{writer}-{}", std::process::id()));
+        let written = File::create(&temporary).and_then(|mut file| {
             file.write_all(text.as_bytes())?;
             file.sync_all()
         });
-        let published = written.and_then(|()| publish(&new, path));
-        let _ = fs::remove_file(new);
+        let published = written.and_then(|()| publish(&temporary, path));
+        let _ = fs::remove_file(temporary);
         published
     }
 }
@@ -67,12 +67,12 @@ impl Record {
 /// to one attempt.
 #[must_use]
 pub fn directory<'a>(checkpoint_dir: &'a Path, attempt: &str) -> &'a Path {
-    let is_own = checkpoint_dir.ends_with(format!("attempt-{attempt}"));
-    checkpoint_dir.parent().filter(|_| is_own).unwrap_or(checkpoint_dir)
+    let is_per_attempt = checkpoint_dir.ends_with(format!("attempt-{attempt}"));
+    checkpoint_dir.parent().filter(|_| is_per_attempt).unwrap_or(checkpoint_dir)
 }
 
-/// How the names of the records of a task, `JOB.INDEX`, begin. The id of the attempt's allocation
-/// follows, which rises even across restores.
+/// The file name prefix of the records of a task, `JOB.INDEX`. The id of the attempt's allocation
+/// follows, which increases even across restores.
 #[must_use]
 pub fn prefix(task: &str) -> String {
     format!(".yard-report-{task}-")
@@ -81,14 +81,14 @@ pub fn prefix(task: &str) -> String {
 /// Records a checkpoint that the shim has accepted. `variable` reads the environment of the rank.
 ///
 /// # Errors
-/// Those of the file system, unless the directory does not exist: a job that reports URIs may never
-/// create it.
+/// If a file operation fails. A missing directory is not an error: a job that reports URIs may
+/// never create it.
 pub fn add(
     checkpoint_dir: &Path,
     last: Location,
     variable: impl Fn(&str) -> Option<String>,
 ) -> io::Result<()> {
-    let place = || -> Option<(PathBuf, String)> {
+    let path_and_writer = || -> Option<(PathBuf, String)> {
         let assignment = variable("YARD_ASSIGNMENT")?;
         let (allocation, _) = assignment.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", variable("YARD_JOB_ID")?, variable("YARD_TASK_INDEX")?);
@@ -96,8 +96,9 @@ pub fn add(
         let writer = format!("{allocation}-{}", variable("YARD_NODE_RANK")?);
         Some((directory.join(prefix(&task) + allocation), writer))
     };
-    // The process that reports for `checkpoint.format` is no rank. That directory needs no record.
-    let Some((path, writer)) = place() else { return Ok(()) };
+    // The process that reports for `checkpoint.format` is not a rank and lacks these variables. Its
+    // checkpoints need no record.
+    let Some((path, writer)) = path_and_writer() else { return Ok(()) };
     let previous = match Record::read(&path) {
         // Another node of the gang was faster.
         Some(old) if old.last.1 > last.1 => return Ok(()),

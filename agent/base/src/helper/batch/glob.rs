@@ -17,7 +17,8 @@ pub(super) struct Glob<'a> {
     pub(super) excluded: PathBuf,
     /// The hidden entries, special files and symlinks to directories that were left out.
     pub(super) skipped: u64,
-    pub(super) found: &'a mut dyn FnMut(&Path) -> io::Result<()>,
+    /// Called with each matching file.
+    pub(super) on_match: &'a mut dyn FnMut(&Path) -> io::Result<()>,
 }
 
 impl Glob<'_> {
@@ -28,27 +29,30 @@ impl Glob<'_> {
         directory: &Path,
         mut positions: BTreeSet<usize>,
     ) -> io::Result<()> {
-        for (at, part) in self.pattern.iter().enumerate() {
-            if *part == "**" && positions.contains(&at) {
-                positions.insert(at + 1);
+        for (position, part) in self.pattern.iter().enumerate() {
+            if *part == "**" && positions.contains(&position) {
+                positions.insert(position + 1);
             }
         }
-        let read = fs::read_dir(Path::new(".").join(directory)).and_then(|entries| {
+        let listing = fs::read_dir(Path::new(".").join(directory)).and_then(|entries| {
             entries
-                .map(|entry| entry.and_then(|it| Ok((it.file_name(), it.file_type()?))))
+                .map(|entry| entry.and_then(|entry| Ok((entry.file_name(), entry.file_type()?))))
                 .collect()
         });
-        let mut entries: Vec<_> = read.map_err(cannot("list", directory))?;
+        let mut entries: Vec<_> = listing.map_err(cannot("list", directory))?;
         entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         for (name, kind) in entries {
-            let (path, name) = (directory.join(&name), name.to_string_lossy());
+            let path = directory.join(&name);
+            let name = name.to_string_lossy();
             let is_directory = kind.is_dir() || kind.is_symlink() && path.is_dir();
-            let (mut next, mut is_skipped) = (BTreeSet::new(), false);
-            for &at in &positions {
-                let Some(&part) = self.pattern.get(at).filter(|part| matches(part, &name)) else {
+            let mut next = BTreeSet::new();
+            let mut is_skipped = false;
+            for &position in &positions {
+                let Some(&part) = self.pattern.get(position).filter(|part| matches(part, &name))
+                else {
                     continue;
                 };
-                let after = at + usize::from(part != "**");
+                let after = position + usize::from(part != "**");
                 let is_usable = (!name.starts_with('.') || part.starts_with('.'))
                     && (kind.is_file() || kind.is_dir() || kind.is_symlink() && part != "**");
                 if is_directory == (after < self.pattern.len()) {
@@ -59,7 +63,7 @@ impl Glob<'_> {
             if next.is_empty() {
                 self.skipped += u64::from(is_skipped);
             } else if !is_directory {
-                (self.found)(&path)?;
+                (self.on_match)(&path)?;
             } else if fs::canonicalize(&path)? != self.excluded {
                 self.search(&path, next)?;
             }
@@ -86,13 +90,15 @@ pub(super) fn matches(mut pattern: &str, mut name: &str) -> bool {
     pattern.bytes().all(|byte| byte == b'*')
 }
 
-/// The rest of a pattern whose first element matches a character.
+/// If the first element of a pattern matches `c`, returns the rest of the pattern.
 fn match_one(pattern: &str, c: char) -> Option<&str> {
-    let Some((class, rest)) = pattern.strip_prefix('[').and_then(|it| it.split_once(']')) else {
+    let Some((class, rest)) = pattern.strip_prefix('[').and_then(|tail| tail.split_once(']'))
+    else {
         return pattern.strip_prefix(['?', c]);
     };
     let negated = class.strip_prefix(['!', '^']);
-    let (mut members, mut is_member) = (negated.unwrap_or(class).chars(), false);
+    let mut members = negated.unwrap_or(class).chars();
+    let mut is_member = false;
     while let Some(low) = members.next() {
         let is_range = members.as_str().len() > 1 && members.as_str().starts_with('-');
         is_member |= (low..=if is_range { members.nth(1)? } else { low }).contains(&c);

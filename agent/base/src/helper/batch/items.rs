@@ -13,11 +13,11 @@ type Sink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 /// Passes each item to `add`. The job's own `output` directory has no items.
 pub(super) fn read(source: &str, output: &Path, add: &mut Sink<'_>) -> io::Result<()> {
     let (base, mut pattern) = match (fs::metadata(source), source.find(WILDCARDS)) {
-        (Ok(found), _) if !found.is_dir() => return manifest(Path::new(source), add),
+        (Ok(metadata), _) if !metadata.is_dir() => return read_manifest(Path::new(source), add),
         (Ok(_), _) => (source, vec!["**"]),
-        (Err(_), Some(at)) => {
+        (Err(_), Some(wildcard)) => {
             let (base, pattern) =
-                source.split_at(source[..at].rfind('/').map_or(0, |slash| slash + 1));
+                source.split_at(source[..wildcard].rfind('/').map_or(0, |slash| slash + 1));
             (base, pattern.split('/').filter(|part| !part.is_empty()).collect())
         }
         (Err(cause), None) => {
@@ -30,8 +30,8 @@ pub(super) fn read(source: &str, output: &Path, add: &mut Sink<'_>) -> io::Resul
     if pattern.last() == Some(&"**") {
         pattern.push("*");
     }
-    let found = &mut |path: &Path| add(&json::quote(&path.to_string_lossy()));
-    let mut glob = Glob { pattern, excluded: fs::canonicalize(output)?, skipped: 0, found };
+    let on_match = &mut |path: &Path| add(&json::quote(&path.to_string_lossy()));
+    let mut glob = Glob { pattern, excluded: fs::canonicalize(output)?, skipped: 0, on_match };
     glob.search(Path::new(base), [0].into())?;
     if glob.skipped > 0 {
         let report = format!(
@@ -43,7 +43,7 @@ pub(super) fn read(source: &str, output: &Path, add: &mut Sink<'_>) -> io::Resul
     Ok(())
 }
 
-fn manifest(path: &Path, add: &mut Sink<'_>) -> io::Result<()> {
+fn read_manifest(path: &Path, add: &mut Sink<'_>) -> io::Result<()> {
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let invalid = |problem: String| error(format!("batch.items, {}: {problem}", path.display()));
     if ["csv", "tsv", "json", "parquet", "gz", "zst", "zip"].contains(&&*extension) {

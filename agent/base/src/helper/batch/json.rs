@@ -4,15 +4,16 @@
 const DEPTH_MAX: usize = 128;
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
-/// A member of an object, with its quoted key, or an element of an array, with an empty one.
+/// A member of an object, with its quoted key, or an element of an array, with an empty key.
 pub(super) struct Part<'a> {
     pub(super) key: &'a str,
     pub(super) value: &'a str,
 }
 
-/// The parts of an object or array; a scalar has none. `None`: the text is not valid.
+/// The parts of an object or array; a scalar has none. `None` if the text is not valid JSON.
 pub(super) fn parts(text: &str) -> Option<Vec<Part<'_>>> {
-    let (mut rest, mut parts) = (text, Vec::new());
+    let mut rest = text;
+    let mut parts = Vec::new();
     value(&mut rest, 0, &mut parts)?;
     rest.trim_start_matches(SPACE).is_empty().then_some(parts)
 }
@@ -24,14 +25,14 @@ pub(super) fn has_non_finite(text: &str) -> bool {
             || parts(text).into_iter().flatten().any(|part| has_non_finite(part.value)))
 }
 
-/// A text as a JSON string.
+/// Encodes a text as a JSON string.
 pub(super) fn quote(text: &str) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');
     for c in text.chars() {
         match c {
             '"' | '\\' => json.extend(['\\', c]),
-            // Some readers take the last three for line breaks.
+            // Some readers treat the last three as line breaks.
             '\0'..' ' | '\u{85}' | '\u{2028}' | '\u{2029}' => {
                 json.push_str(&format!("\\u{:04x}", u32::from(c)))
             }
@@ -88,15 +89,19 @@ fn string_len(text: &str) -> Option<usize> {
 }
 
 fn literal_len(text: &str) -> Option<usize> {
-    let len = text.bytes().take_while(|b| b.is_ascii_alphanumeric() || b"+-.".contains(b)).count();
-    let word = &text[..len];
-    let unsigned = word.strip_prefix('-').unwrap_or(word);
+    let len = text
+        .bytes()
+        .take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
+        .count();
+    let literal = &text[..len];
+    let unsigned = literal.strip_prefix('-').unwrap_or(literal);
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let groups = [whole, fraction, exponent.strip_prefix(['+', '-']).unwrap_or(exponent)];
-    let is_number =
-        groups.iter().all(|it| !it.is_empty() && it.bytes().all(|b| b.is_ascii_digit()))
-            && (whole == "0" || !whole.starts_with('0'));
-    (is_number || unsigned == "Infinity" || ["true", "false", "null", "NaN"].contains(&word))
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
+    let groups = [integer, fraction, exponent.strip_prefix(['+', '-']).unwrap_or(exponent)];
+    let is_number = groups
+        .iter()
+        .all(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
+        && (integer == "0" || !integer.starts_with('0'));
+    (is_number || unsigned == "Infinity" || ["true", "false", "null", "NaN"].contains(&literal))
         .then_some(len)
 }

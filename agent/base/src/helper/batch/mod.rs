@@ -36,32 +36,37 @@ struct Settings {
 
 /// Runs the program with the arguments after its name.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let outcome = settings(&mut arguments).and_then(|it| work(&it, arguments.collect()));
+    let outcome =
+        parse_settings(&mut arguments).and_then(|settings| work(&settings, arguments.collect()));
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     log(format_args!("error: {error}"));
     ExitCode::FAILURE
 }
 
-fn settings(words: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
+fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
     Ok(Settings {
-        socket: parse(words.next())?,
-        job: parse(words.next())?,
-        items: parse(words.next())?,
-        output: parse(words.next())?,
-        size: parse(words.next())?,
-        retries: parse(words.next())?,
-        timeout: Duration::from_millis(parse(words.next())?),
+        socket: parse(arguments.next())?,
+        job: parse(arguments.next())?,
+        items: parse(arguments.next())?,
+        output: parse(arguments.next())?,
+        size: parse(arguments.next())?,
+        retries: parse(arguments.next())?,
+        timeout: Duration::from_millis(parse(arguments.next())?),
     })
 }
 
-/// Sends `LISTED FAILED`, and receives `LIST UNIT`, until the unit is `exit`.
+/// The worker's main loop. Sends the shim `LISTED FAILED`, the counts of listed and failed items,
+/// and receives `LIST UNIT`, the list's id and the next unit of work. Returns when the unit is
+/// `exit`.
 fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.socket)?;
     let mut grants = BufReader::new(&shim).lines();
-    // It loads its model while the items are listed.
+    // Start the program first, so that it loads its model while the items are listed.
     let mut program = Program::start(command, settings.timeout)?;
     let mut scorer = Scorer::new(settings.retries, |items: &[String]| program.score(items));
-    let (mut listed, mut failed, mut has_warned) = (0, 0, false);
+    let mut listed = 0;
+    let mut failed = 0;
+    let mut has_warned = false;
     loop {
         let sent = (&shim).write_all(format!("{listed} {failed}\n").as_bytes());
         let line = sent.ok().and_then(|()| grants.next()?.ok()).unwrap_or_default();
@@ -71,7 +76,10 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         let mut score = |batch| {
             let outcomes = scorer.score(&store.items(batch)?, &|| store.samples())?;
             if !has_warned
-                && outcomes.iter().flat_map(|it| &it.result).any(|it| json::has_non_finite(it))
+                && outcomes
+                    .iter()
+                    .flat_map(|outcome| &outcome.result)
+                    .any(|result| json::has_non_finite(result))
             {
                 has_warned = true;
                 warn(
@@ -91,8 +99,8 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     Ok(())
 }
 
-fn parse<T: FromStr>(word: Option<String>) -> io::Result<T> {
-    word.and_then(|word| word.parse().ok()).ok_or_else(|| error("invalid message from the shim"))
+fn parse<T: FromStr>(text: Option<String>) -> io::Result<T> {
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| error("invalid message from the shim"))
 }
 
 fn log(text: impl Display) {
@@ -103,7 +111,8 @@ fn log(text: impl Display) {
 fn warn(text: &str) {
     let socket = std::env::var_os("YARD_METRICS_SOCKET").unwrap_or_default();
     let line = format!("{{\"_warning\":{}}}\n", json::quote(text));
-    if connect(Path::new(&socket)).and_then(|mut it| it.write_all(line.as_bytes())).is_err() {
+    if connect(Path::new(&socket)).and_then(|mut stream| stream.write_all(line.as_bytes())).is_err()
+    {
         log(text);
     }
 }

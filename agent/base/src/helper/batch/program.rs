@@ -10,12 +10,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const REPLY_BYTES_MAX: u64 = 256 << 20;
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the program's last output may take to arrive after its exit.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const HINT_AFTER: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-const FORMAT: &str = r#"print {"id": ID, "results": [...]} as one line of JSON, and flush stdout"#;
+const FORMAT_HINT: &str =
+    r#"print {"id": ID, "results": [...]} as one line of JSON, and flush stdout"#;
 
 /// A result per item, or the reason for a failure. All are JSON.
 pub(super) type Reply = Result<Vec<String>, String>;
@@ -28,7 +29,8 @@ pub(super) struct Program {
     process: Option<Process>,
 }
 
-/// Threads serve its pipes, so that a program that does not read cannot defeat the timeout.
+/// A running instance of the program. Threads serve its pipes, so that a program that does not read
+/// cannot defeat the timeout.
 struct Process {
     child: Child,
     requests: Option<Sender<String>>,
@@ -46,37 +48,40 @@ impl Program {
         self.id += 1;
         let request = format!("{{\"id\":{},\"items\":[{}]}}\n", self.id, items.join(","));
         let _ = process.requests.as_ref().map(|requests| requests.send(request));
-        let (start, mut needs_hint) = (Instant::now(), self.id == 1);
+        let start = Instant::now();
+        let mut needs_hint = self.id == 1;
         let (id, reply) = loop {
             let status = process.child.try_wait()?;
-            let failure =
-                match (process.replies.recv_timeout(status.map_or(10 * POLL, |_| DRAIN)), status) {
-                    (Ok(reply), _) => break reply?,
-                    (_, Some(status)) if status.success() => {
-                        format!("the program exited without a reply; {FORMAT}")
+            let failure = match (
+                process.replies.recv_timeout(status.map_or(10 * POLL_INTERVAL, |_| DRAIN_TIMEOUT)),
+                status,
+            ) {
+                (Ok(reply), _) => break reply?,
+                (_, Some(status)) if status.success() => {
+                    format!("the program exited without a reply; {FORMAT_HINT}")
+                }
+                (_, Some(status)) => format!("the program failed with {status}"),
+                _ if start.elapsed() >= self.timeout => {
+                    "no reply within batch.timeout; raise it, or check that stdout is flushed"
+                        .into()
+                }
+                (Err(cause), None) => {
+                    if start.elapsed() >= HINT_AFTER && std::mem::take(&mut needs_hint) {
+                        warn(&format!(
+                            "batch: no first reply after 30 s; if none comes, {FORMAT_HINT}"
+                        ));
                     }
-                    (_, Some(status)) => format!("the program failed with {status}"),
-                    _ if start.elapsed() >= self.timeout => {
-                        "no reply within batch.timeout; raise it, or check that stdout is flushed"
-                            .into()
+                    if cause == RecvTimeoutError::Disconnected {
+                        thread::sleep(POLL_INTERVAL);
                     }
-                    (Err(cause), None) => {
-                        if start.elapsed() >= HINT_AFTER && std::mem::take(&mut needs_hint) {
-                            warn(&format!(
-                                "batch: no first reply after 30 s; if none comes, {FORMAT}"
-                            ));
-                        }
-                        if cause == RecvTimeoutError::Disconnected {
-                            thread::sleep(POLL);
-                        }
-                        continue;
-                    }
-                };
+                    continue;
+                }
+            };
             return Ok(Err(json::quote(&failure)));
         };
         if id.trim_matches('"').parse() != Ok(self.id as f64) {
             let problem = format!("the reply to request {} has the id {}", self.id, excerpt(&id));
-            return Err(error(format!("{problem}; for each request, {FORMAT}")));
+            return Err(error(format!("{problem}; for each request, {FORMAT_HINT}")));
         }
         self.process = Some(process);
         Ok(reply.and_then(|results| match (results.len(), items.len()) {
@@ -89,7 +94,8 @@ impl Program {
 
     /// Closes the program's stdin, and waits for its exit and its last output.
     pub(super) fn finish(self) {
-        let (Some(mut process), start) = (self.process, Instant::now()) else { return };
+        let start = Instant::now();
+        let Some(mut process) = self.process else { return };
         process.requests = None;
         while matches!(process.child.try_wait(), Ok(None)) {
             if start.elapsed() >= EXIT_TIMEOUT {
@@ -97,9 +103,9 @@ impl Program {
                     "killing the program, which has not exited 30 s after the end of its input",
                 );
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
-        let _ = process.replies.recv_timeout(DRAIN);
+        let _ = process.replies.recv_timeout(DRAIN_TIMEOUT);
     }
 }
 
@@ -111,10 +117,11 @@ impl Process {
         let mut child = command.spawn().map_err(cannot("run", name.as_ref()))?;
         let (mut stdin, stdout) =
             child.stdin.take().zip(child.stdout.take()).expect("both are piped");
-        let ((requests, queue), (sender, replies)) =
-            (mpsc::channel::<String>(), mpsc::sync_channel(1));
-        thread::Builder::new()
-            .spawn(move || queue.iter().try_for_each(|it| stdin.write_all(it.as_bytes())))?;
+        let (requests, queue) = mpsc::channel::<String>();
+        let (sender, replies) = mpsc::sync_channel(1);
+        thread::Builder::new().spawn(move || {
+            queue.iter().try_for_each(|request| stdin.write_all(request.as_bytes()))
+        })?;
         thread::Builder::new().spawn(move || read_replies(stdout, &sender))?;
         Ok(Process { child, requests: Some(requests), replies })
     }
@@ -129,9 +136,10 @@ impl Drop for Process {
     }
 }
 
-/// Sends the replies on, and copies all other output to the job's stdout.
+/// Forwards replies to the channel, and copies all other output to the job's stdout.
 fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Reply)>>) {
-    let (mut reader, mut line) = (BufReader::new(stdout), Vec::new());
+    let mut reader = BufReader::new(stdout);
+    let mut line = Vec::new();
     while let Ok(len @ 1..) = (&mut reader).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line) {
         // A progress bar may have left an unfinished line in front of the reply.
         let start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
@@ -150,22 +158,30 @@ fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Re
 /// The id and the content of a reply; none: the line is a log message.
 fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     let text = String::from_utf8_lossy(line);
-    let invalid = || error(format!("invalid reply {}; {FORMAT}", excerpt(text.trim())));
+    let invalid = || error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
     let Some(members) = str::from_utf8(line).ok().and_then(json::parts) else {
-        let has =
-            |key| [format!("\"{key}\":"), format!("'{key}':")].iter().any(|it| text.contains(it));
+        let has_key = |key| {
+            [format!("\"{key}\":"), format!("'{key}':")]
+                .iter()
+                .any(|pattern| text.contains(pattern))
+        };
         // The second form is a line of indented JSON.
-        let is_meant =
-            has("id") && has("results") || text.trim_start().starts_with("\"results\": [");
-        return is_meant.then(|| Err(invalid()));
+        let is_malformed_reply =
+            has_key("id") && has_key("results") || text.trim_start().starts_with("\"results\": [");
+        return is_malformed_reply.then(|| Err(invalid()));
     };
-    let get =
-        |key| members.iter().find(|it| it.key == key && it.value != "null").map(|it| it.value);
+    let get = |key| {
+        members
+            .iter()
+            .find(|member| member.key == key && member.value != "null")
+            .map(|member| member.value)
+    };
     Some(match (get("\"id\""), get("\"error\""), get("\"results\"")) {
         (Some(id), Some(reason), _) => Ok((id.into(), Err(reason.into()))),
-        (Some(id), None, Some(results)) if results.starts_with('[') => {
-            Ok((id.into(), Ok(json::parts(results)?.iter().map(|it| it.value.into()).collect())))
-        }
+        (Some(id), None, Some(results)) if results.starts_with('[') => Ok((
+            id.into(),
+            Ok(json::parts(results)?.iter().map(|element| element.value.into()).collect()),
+        )),
         (Some(_), None, None) if get("\"result\"").is_some() => Err(invalid()),
         (_, _, Some(_)) => Err(invalid()),
         (_, _, None) => return None,

@@ -1,7 +1,7 @@
 //! Isolates the bad items of a batch by bisection.
 //!
 //! **Invariant:** an item is listed as failed only if the program then scores another one. So a
-//! broken program or node fails its worker, and does not use up the items.
+//! broken program or node fails the worker, instead of marking all items as failed.
 
 use super::program::Reply;
 use super::{error, excerpt, log};
@@ -14,7 +14,7 @@ pub(super) struct Outcome {
     pub(super) result: Result<String, String>,
 }
 
-/// Returns some items from all parts of the list.
+/// Returns sample items from across the whole list.
 type Samples<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<F> {
@@ -29,7 +29,7 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
         Scorer { retries, program, known_good: None }
     }
 
-    /// An outcome per item, in order.
+    /// Scores items, and returns one outcome per item, in order.
     pub(super) fn score(
         &mut self,
         items: &[String],

@@ -37,22 +37,25 @@ pub(super) struct Store {
     /// The directory of its list of items.
     list: PathBuf,
     size: u32,
-    /// The end of all waiting for files.
+    /// The deadline for files from other nodes to appear.
     pub(super) deadline: Instant,
 }
 
 impl Store {
     pub(super) fn new(output: &Path, job: u64, list: &str, size: u32) -> Store {
-        let (root, results) = (output.join(format!(".yard-{job}")), output.join("results.jsonl"));
+        let root = output.join(format!(".yard-{job}"));
+        let results = output.join("results.jsonl");
         Store { results, list: root.join(list), root, size, deadline: Instant::now() + VISIBILITY }
     }
 
     /// Lists the items, and returns their number.
     pub(super) fn list(&self, source: &str) -> io::Result<u32> {
-        self.check_unused()?;
-        // A job of another cluster may have had the same numbers.
+        self.check_no_results()?;
+        // A job of another cluster may have had the same job and list ids.
         let _ = fs::remove_dir_all(&self.list);
-        let (mut offsets, mut end, mut count) = (vec![0], 0, 0);
+        let mut offsets = vec![0];
+        let mut end = 0;
+        let mut count = 0;
         self.write(&self.list.join("items"), |file| {
             items::read(source, &self.results.with_file_name(""), &mut |item| {
                 offsets.extend((count % self.size == 0).then_some(end));
@@ -75,52 +78,56 @@ impl Store {
         }
         offsets[0] = count.into();
         self.write(&self.list.join("index"), |file| {
-            offsets.iter().try_for_each(|it| file.write_all(&it.to_le_bytes()))
+            offsets.iter().try_for_each(|offset| file.write_all(&offset.to_le_bytes()))
         })?;
         Ok(count)
     }
 
     /// The items of a batch.
     pub(super) fn items(&self, batch: u32) -> io::Result<Vec<String>> {
-        let (mut file, len) = (self.open("items")?, self.len(batch, self.count()?));
+        let mut file = self.open("items")?;
+        let len = self.len(batch, self.count()?);
         file.seek(SeekFrom::Start(self.index(batch + 1)?))?;
         let items: Vec<_> = BufReader::new(file).lines().take(len).collect::<io::Result<_>>()?;
         let truncated = || error(format!("the list in {} is truncated", self.list.display()));
         Some(items).filter(|items| items.len() == len).ok_or_else(truncated)
     }
 
-    /// Some items from all parts of the list.
+    /// Sample items from across the whole list.
     pub(super) fn samples(&self) -> io::Result<Vec<String>> {
         let count = self.count()?;
         let positions = (0..count).rev().step_by(count.div_ceil(SAMPLES) as usize);
         positions
-            .map(|at| Ok(self.items(at / self.size)?.swap_remove((at % self.size) as usize)))
+            .map(|position| {
+                Ok(self.items(position / self.size)?.swap_remove((position % self.size) as usize))
+            })
             .collect()
     }
 
     /// Stores the outcomes of a batch. Returns the number of failed items.
     pub(super) fn save(&self, batch: u32, outcomes: &[Outcome]) -> io::Result<u32> {
-        self.write(&self.part(batch), |file| {
+        self.write(&self.batch_path(batch), |file| {
             outcomes.iter().try_for_each(|Outcome { item, result }| match result {
                 Ok(result) => writeln!(file, "{{\"item\":{item},\"result\":{result}}}"),
                 Err(reason) => writeln!(file, "{FAILED}{reason},\"item\":{item}}}"),
             })
         })?;
-        Ok(outcomes.iter().filter(|it| it.result.is_err()).count() as u32)
+        Ok(outcomes.iter().filter(|outcome| outcome.result.is_err()).count() as u32)
     }
 
     /// Writes the final files, and deletes the others. Returns the number of failed items.
     pub(super) fn merge(&self, score: &mut dyn FnMut(u32) -> io::Result<u32>) -> io::Result<u32> {
-        let (marker, index) = (self.list.join("merging"), self.list.join("index"));
+        let marker = self.list.join("merging");
+        let index = self.list.join("index");
         // An earlier attempt may have been lost after its merge.
         let is_merged = self.results.exists() && (marker.exists() || !index.exists());
         if !is_merged {
             let count = self.count()?;
             self.write(&self.results, |file| {
                 for batch in 0..count.div_ceil(self.size) {
-                    file.write_all(&self.read_part(batch, count, score)?)?;
+                    file.write_all(&self.read_batch_results(batch, count, score)?)?;
                 }
-                self.check_unused()?;
+                self.check_no_results()?;
                 fs::write(&marker, "")
             })?;
         }
@@ -138,24 +145,25 @@ impl Store {
             Ok(())
         })?;
         // Some FUSE file systems cannot flush a directory.
-        let _ = File::open(self.results.with_file_name("")).and_then(|it| it.sync_all());
+        let _ =
+            File::open(self.results.with_file_name("")).and_then(|directory| directory.sync_all());
         let _ = fs::remove_file(index);
         let _ = fs::remove_dir_all(&self.root).map_err(cannot("delete", &self.root)).map_err(log);
         Ok(failed)
     }
 
-    fn read_part(
+    fn read_batch_results(
         &self,
         batch: u32,
         count: u32,
         score: &mut dyn FnMut(u32) -> io::Result<u32>,
     ) -> io::Result<Vec<u8>> {
-        let path = self.part(batch);
+        let path = self.batch_path(batch);
         let is_complete = |bytes: &Vec<u8>| {
             bytes.iter().filter(|byte| **byte == b'\n').count() == self.len(batch, count)
                 && !bytes.contains(&0)
         };
-        if let Some(bytes) = self.wait(|| fs::read(&path)).ok().filter(is_complete) {
+        if let Some(bytes) = self.retry_until_visible(|| fs::read(&path)).ok().filter(is_complete) {
             return Ok(bytes);
         }
         log(format_args!("scoring batch {batch} again: its results are missing or incomplete"));
@@ -163,18 +171,19 @@ impl Store {
         fs::read(&path).map_err(cannot("read", &path))
     }
 
-    fn check_unused(&self) -> io::Result<()> {
+    fn check_no_results(&self) -> io::Result<()> {
         let fix = "move it away, or choose another batch.output";
-        match self.results.exists() {
-            true => Err(error(format!("{} already exists; {fix}", self.results.display()))),
-            false => Ok(()),
+        if self.results.exists() {
+            return Err(error(format!("{} already exists; {fix}", self.results.display())));
         }
+        Ok(())
     }
 
-    fn part(&self, batch: u32) -> PathBuf {
+    fn batch_path(&self, batch: u32) -> PathBuf {
         self.list.join(format!("{}/{batch}", batch / 1_000))
     }
 
+    /// The number of items in a batch, if the list has `count` items.
     fn len(&self, batch: u32, count: u32) -> usize {
         self.size.min(count.saturating_sub(batch * self.size)) as usize
     }
@@ -199,12 +208,12 @@ impl Store {
             )));
         }
         let fix = "batch.output must be on a volume or share that all nodes mount";
-        let opened = self.wait(|| File::open(&path)).map_err(cannot("read", &path));
+        let opened = self.retry_until_visible(|| File::open(&path)).map_err(cannot("read", &path));
         opened.map_err(|cause| error(format!("{cause}; {fix}")))
     }
 
     /// Retries while a file does not exist.
-    fn wait<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn retry_until_visible<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match read() {
                 Err(cause)

@@ -1,3 +1,5 @@
+//! Tests of the batch worker: JSON, item lists, bisection, replies and the merge.
+
 use super::scorer::Outcome;
 use super::*;
 use std::fs;
@@ -8,13 +10,14 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
 }
 
 fn list(root: &Path, source: &str) -> Result<String, String> {
-    let (mut found, prefix) = (Vec::new(), format!("{}/", root.display()));
+    let mut listed = Vec::new();
+    let prefix = format!("{}/", root.display());
     fs::create_dir_all(root.join("out")).unwrap();
     let read = items::read(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
-        found.push(item.replace(&prefix, ""));
+        listed.push(item.replace(&prefix, ""));
         Ok(())
     });
-    read.map(|()| found.join(" ")).map_err(|error| error.to_string())
+    read.map(|()| listed.join(" ")).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -29,7 +32,7 @@ fn json_validation_agrees_with_serde() {
         assert_eq!(json::parts(&text).is_some(), expected, "{text}");
     }
     let parts = json::parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
-    assert!(parts.iter().map(|it| it.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
+    assert!(parts.iter().map(|part| part.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
     assert!(json::has_non_finite("[[-Infinity]]") && !json::has_non_finite(r#"[-1, "NaN"]"#));
     assert!(json::parts(&"[".repeat(1_000_000)).is_none());
     let text = "a\"\\\n\u{2028}é";
@@ -58,7 +61,7 @@ fn directories_and_patterns_list_each_file_once() {
 }
 
 #[test]
-fn manifests_are_read_as_people_save_them() {
+fn manifests_accept_common_encodings_and_reject_invalid_lines() {
     let root = tempfile::tempdir().unwrap();
     let read = |name, bytes: &[u8]| {
         fs::write(root.path().join(name), bytes).unwrap();
@@ -77,7 +80,8 @@ fn bad_items_are_isolated_and_retried() {
     let mut flaky = 0;
     let mut scorer = Scorer::new(2, |items: &[String]| {
         flaky += u32::from(items == ["5"]);
-        let is_bad = items.iter().any(|it| it == "0" || it == "7" || it == "5" && flaky < 3);
+        let is_bad =
+            items.iter().any(|item| item == "0" || item == "7" || item == "5" && flaky < 3);
         Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
     });
     let expected = numbers(0..10).into_iter().map(|item| {
@@ -126,12 +130,13 @@ fn replies_are_distinguished_from_logs_and_mistakes() {
 #[test]
 fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     let root = tempfile::tempdir().unwrap();
-    let (source, output) = (root.path().join("in.jsonl"), root.path().join("out"));
+    let source = root.path().join("in.jsonl");
+    let output = root.path().join("out");
     fs::write(&source, numbers(0..5).join("\n")).unwrap();
     let [mut store, mut rival] = [7, 8].map(|job| Store::new(&output, job, "1", 2));
-    for one in [&mut store, &mut rival] {
-        one.deadline = Instant::now();
-        assert_eq!(one.list(source.to_str().unwrap()).unwrap(), 5);
+    for job_store in [&mut store, &mut rival] {
+        job_store.deadline = Instant::now();
+        assert_eq!(job_store.list(source.to_str().unwrap()).unwrap(), 5);
     }
     let score = |store: &Store, batch| {
         let outcome = |item| Outcome {
@@ -142,14 +147,16 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     };
     score(&store, 0).unwrap();
     fs::write(output.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
-    let mut again = Vec::new();
+    let mut rescored = Vec::new();
     for _ in 0..2 {
         assert_eq!(
-            store.merge(&mut |batch| score(&store, batch).inspect(|_| again.push(batch))).unwrap(),
+            store
+                .merge(&mut |batch| score(&store, batch).inspect(|_| rescored.push(batch)))
+                .unwrap(),
             1
         );
     }
-    assert_eq!(again, [1, 2]);
+    assert_eq!(rescored, [1, 2]);
     let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
     let item = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
     assert!(results.lines().map(item).eq(numbers(0..5)));
