@@ -1,47 +1,47 @@
-//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+//! The limits that only this crate enforces. Also re-exports the shared limits of `yard-common`.
 
 pub(crate) use yard_common::limits::*;
 
-// --- Machines --------------------------------------------------------------------------------
+// --- Agent state and disk use ----------------------------------------------------------------
 
-/// Bytes that wait to be sent to one peer of a shim; beyond it the peer is dropped, and finds the
-/// present state when it comes back.
+/// The most bytes queued for one peer of a shim. Beyond that, the peer is disconnected, and
+/// receives the current state when it reconnects.
 pub(crate) const SHIM_BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// One record in a file of the agent or a shim; a longer one is damage.
+/// The size of one record in a file of the agent or a shim. A longer record counts as damage.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
-/// What an agent's log may hold beyond its last compaction before it is written anew.
+/// How much the agent's state log may grow before it is compacted.
 pub(crate) const AGENT_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// What an agent keeps of its disk for its log, twice, beside what is in it: room for the changes
-/// of some hundred assignments, until the log is written anew.
+/// The disk space reserved for growth of the agent's state log, and again for its spare file.
+/// Enough for the changes of a few hundred assignments between compactions.
 pub(crate) const AGENT_RESERVE_BYTES: u64 = 256 * 1024;
-/// What an entry of a directory counts at the least: one without bytes takes room too.
+/// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES: u64 = 512;
-/// How deep the directories of a job may lie that has a bound; a deeper tree is beyond it.
+/// The directory depth up to which disk usage is measured. A deeper tree exceeds any quota.
 pub(crate) const DISK_DEPTH_MAX: usize = 256;
-/// How long that process works on one tree, in milliseconds, until the next one has its turn.
+/// How long the trash sweeper works on one tree before it moves to the next, in milliseconds.
 pub(crate) const SWEEP_TURN_MS: u64 = 60_000;
-/// Trees that do not go of which it says why.
-pub(crate) const SWEEP_TOLD_MAX: usize = 16;
+/// The most removal failures that the trash sweeper reports.
+pub(crate) const SWEEP_REPORTED_MAX: usize = 16;
 
-// --- Output of ranks -------------------------------------------------------------------------
+// --- Logs of ranks ---------------------------------------------------------------------------
 
-/// How much of its disk a node may have used, in percent, before output of ended jobs goes, the
-/// oldest first.
+/// The disk usage, in percent, above which the logs of finished jobs are removed, oldest first.
 pub(crate) const LOG_DISK_PERCENT_MAX: u64 = 80;
-/// What such output may take of the disk in any case, in percent.
+/// The percentage of the disk that those logs may use even when the disk is fuller than that.
 pub(crate) const LOG_SPARED_PERCENT: u64 = 1;
-/// Attempts whose output is chosen at a time to be removed; then the next ones are looked for.
+/// The most attempts that one scan selects for log removal.
 pub(crate) const LOGS_REMOVED_MAX: usize = 4_096;
-/// The least that a file of a rank may hold; what a job asks for below it is not kept to.
-pub(crate) const LOG_BOUND_BYTES_LEAST: u64 = 64 * 1024;
-/// Marks of when bytes of a stream were written; of the older ones some go beyond it.
+/// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
+pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
+/// The most timestamp marks per stream. Beyond that, the older marks are thinned out.
 pub(crate) const LOG_MARKS_MAX: usize = 4_096;
-/// Notes of which stream of an attempt went on when; of the older ones some go beyond it.
+/// The most write-order records per attempt. Beyond that, the older records are thinned out.
 pub(crate) const LOG_TURNS_MAX: usize = 16_384;
 
 // --- Cache -----------------------------------------------------------------------------------
 
-/// What is smaller is not told: to have it anew takes less than a second or two.
+/// Smaller cache entries are not reported to the leader: fetching one takes a second or two at
+/// most.
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_BACKLOG_BYTES_MAX);

@@ -1,13 +1,13 @@
-//! Output of ranks: which streams an attempt has on this node, and bytes from an offset. Files are
-//! only appended to, by the shim that the ranks write to, so an offset stays good for the life of
-//! the file, whatever happens to the agent.
+//! The logs of ranks: lists an attempt's streams on this node, and reads them by offset. The shim,
+//! which receives the ranks' writes, only appends to the files. So an offset stays valid for the
+//! lifetime of the file, even across agent restarts.
 //!
-//! A file is bounded by a hole in its middle, see `size_limit`; what is missing is noted beside it,
-//! see `stream_layout`. Where there are no holes, a stream is in parts, see `parts`. Offsets are
-//! those of the stream, whatever became of the file.
+//! A file's size is limited by punching a hole in its middle (`size_limit`), and a sidecar file
+//! records the missing range (`stream_layout`). On file systems without holes, a stream is split
+//! into segments (`parts`). Offsets always refer to the stream, not to the file.
 //!
-//! **Invariant:** a file is opened by a name that the list gave, in a directory that jobs cannot
-//! write, and without following links.
+//! **Invariant:** a file is opened only by a valid stream name, in a directory that jobs cannot
+//! write, and without following symlinks.
 
 mod export_offset;
 mod hole_support;
@@ -41,17 +41,17 @@ use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
 /// The file of an attempt's findings ([`yard_core::launch::Finding`]). It is not a stream, so users
-/// do not see it: the finding of one node alone may be no reason for a warning.
+/// do not see it: a finding on a single node may not justify a warning.
 pub const FINDINGS: &str = "findings";
 
-/// Who wrote a stream.
+/// The source of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Writer {
-    /// A rank of the gang, by its number in the whole.
+    /// A rank, by its global number in the gang.
     Rank(u32),
     /// The program that started the ranks.
     Launcher,
-    /// The agent, on why the attempt could not be prepared.
+    /// The messages from preparing the attempt, such as why that failed.
     Prepare,
 }
 
@@ -67,11 +67,11 @@ pub enum Kind {
 /// One stream of an attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stream {
-    /// Who wrote it.
+    /// The stream's source.
     pub writer: Writer,
-    /// Which of the two.
+    /// Standard output or standard error.
     pub kind: Kind,
-    /// Bytes so far, those that are not there any more included.
+    /// The bytes written so far, including dropped ones.
     pub size: u64,
 }
 
@@ -82,33 +82,33 @@ impl Stream {
     }
 }
 
-/// What there is at an offset of a stream.
+/// The result of reading a stream at an offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// Bytes; empty at the end.
+    /// Data; empty at the end of the stream.
     Bytes(Vec<u8>),
-    /// Bytes up to this offset are not there any more. The offset may be the one that was asked
-    /// for: then it is not known how many are missing.
+    /// The bytes up to `upto` are missing. If `upto` equals the requested offset, the number of
+    /// missing bytes is unknown.
     Gap {
-        /// Where it goes on.
+        /// The offset at which the stream resumes.
         upto: u64,
-        /// Why, for people.
+        /// A human-readable reason.
         why: &'static str,
     },
 }
 
-/// Of a hole that bounds a file.
+/// The reason for a gap caused by the size limit.
 pub const BOUNDED: &str = "dropped because the log exceeds logs.max_per_rank";
-/// Of a file that became shorter.
+/// The reason for a gap caused by truncation of the file.
 const TRUNCATED: &str = "the job truncated its log";
 
-/// Why output cannot be read.
+/// Why a log cannot be read.
 #[derive(Debug, Error)]
 pub enum LogError {
     /// There is no such attempt or stream on this node.
     #[error("no such log on this node")]
     Missing,
-    /// The system's answer.
+    /// The underlying OS error.
     #[error("cannot read the log")]
     Io(#[source] io::Error),
 }
@@ -122,38 +122,39 @@ impl From<io::Error> for LogError {
     }
 }
 
-/// The output of one attempt on this node.
+/// The logs of one attempt on this node.
 #[derive(Clone, Debug)]
 pub struct AttemptLogs {
     directory: PathBuf,
 }
 
 impl AttemptLogs {
-    /// The output of an attempt of a task, whether or not there is any.
+    /// The logs of an attempt, whether or not they exist.
     #[must_use]
     pub fn new(paths: &Paths, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> AttemptLogs {
         AttemptLogs { directory: paths.attempt_logs(job, task, attempt) }
     }
 
-    /// Its streams in order, at most `LOG_STREAMS_MAX`.
+    /// Lists the streams in order, at most `LOG_STREAMS_MAX`.
     ///
     /// # Errors
-    /// If there is none.
+    /// If the attempt has no log directory on this node, or it cannot be read.
     pub fn streams(&self) -> Result<Vec<Stream>, LogError> {
-        let (mut streams, mut in_parts) = (Vec::new(), BTreeSet::new());
+        let mut streams = Vec::new();
+        let mut segmented = BTreeSet::new();
         for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_str().unwrap_or_default();
             let Some((writer, kind)) = parse_name(name) else {
-                in_parts.extend(name.strip_suffix(parts::SUFFIX).map(str::to_string));
+                segmented.extend(name.strip_suffix(parts::SUFFIX).map(str::to_string));
                 continue;
             };
             let base = StreamLayout::read(&entry.path())?.base;
             let size = base.saturating_add(entry.metadata()?.len());
             streams.push(Stream { writer, kind, size });
         }
-        for stream in streams.iter_mut().filter(|stream| in_parts.contains(&stream.name())) {
+        for stream in streams.iter_mut().filter(|stream| segmented.contains(&stream.name())) {
             let end = parts::end(&self.path(stream.writer, stream.kind));
             stream.size = end.map_or(stream.size, |(end, _)| end.max(stream.size));
         }
@@ -165,7 +166,7 @@ impl AttemptLogs {
     /// Opens a stream for reading.
     ///
     /// # Errors
-    /// If there is none.
+    /// If the stream does not exist or cannot be opened.
     pub fn open(&self, writer: Writer, kind: Kind) -> Result<Reader, LogError> {
         let path = self.path(writer, kind);
         let file = open_plain(&path, OpenOptions::new().read(true))?;
@@ -184,8 +185,8 @@ impl AttemptLogs {
         self.directory.join(name(writer, kind))
     }
 
-    /// A stream was longer than its file says: what the job writes from now on follows what was
-    /// known of it.
+    /// Records that the job truncated a stream which had reached `known` bytes. The file's contents
+    /// then continue the stream at that offset.
     pub fn rebase(&self, stream: Stream, known: u64) -> io::Result<()> {
         rebase(&self.path(stream.writer, stream.kind), known)
     }
@@ -199,84 +200,90 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Bytes so far, those that are not there any more included.
+    /// The bytes written so far, including dropped ones.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If an I/O operation fails.
     pub fn size(&self) -> Result<u64, LogError> {
         let base = StreamLayout::read(&self.path)?.base;
         let size = base.saturating_add(self.file.metadata()?.len());
         Ok(parts::end(&self.path).map_or(size, |(end, _)| end.max(size)))
     }
 
-    /// When it was written last, in milliseconds since 1970.
+    /// The time of the last write, in milliseconds since 1970.
     pub fn modified_wall_ms(&self) -> Option<u64> {
-        let found = match parts::end(&self.path) {
-            Some((_, found)) => found,
+        let metadata = match parts::end(&self.path) {
+            Some((_, metadata)) => metadata,
             None => self.file.metadata().ok()?,
         };
-        let at = found.modified().ok()?;
-        u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+        let modified = metadata.modified().ok()?;
+        u64::try_from(modified.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
     }
 
-    /// When its bytes were written, also beside those of the other streams.
+    /// The stream's timestamps, refined by the write order of all streams of the attempt.
     pub fn times(&self) -> Times {
         let times = Times::read(&self.path);
         let Some((directory, stream)) = stream_of(&self.path) else { return times };
         times.refined(&WriteOrder::read(&directory), stream)
     }
 
-    /// At most `bytes_max` bytes from an offset, and never more than `LOG_READ_BYTES_MAX`; or what
-    /// is missing there.
+    /// Reads from an offset, at most `bytes_max` bytes and never more than `LOG_READ_BYTES_MAX`.
+    /// Returns a gap if the bytes at that offset are missing.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If an I/O operation fails.
     pub fn read(&self, offset: u64, bytes_max: usize) -> Result<Piece, LogError> {
         let mut layout = StreamLayout::read(&self.path)?;
         loop {
-            let piece = self.look(offset, bytes_max, layout)?;
-            // It was the reader that noticed, and noted it.
+            let piece = self.read_with_layout(offset, bytes_max, layout)?;
+            // This read detected a truncation, and changed the layout itself.
             if matches!(piece, Piece::Gap { upto, .. } if upto == offset) {
                 return Ok(piece);
             }
-            // A hole that was made meanwhile reads as zeros.
-            let now = StreamLayout::read(&self.path)?;
-            if now == layout {
+            // A hole that was punched during the read appears as zeros, so retry if the layout
+            // changed.
+            let current = StreamLayout::read(&self.path)?;
+            if current == layout {
                 return Ok(piece);
             }
-            layout = now;
+            layout = current;
         }
     }
 
-    fn look(&self, offset: u64, bytes_max: usize, layout: StreamLayout) -> Result<Piece, LogError> {
-        let Some(at) = offset.checked_sub(layout.base) else {
+    fn read_with_layout(
+        &self,
+        offset: u64,
+        bytes_max: usize,
+        layout: StreamLayout,
+    ) -> Result<Piece, LogError> {
+        let Some(file_offset) = offset.checked_sub(layout.base) else {
             return Ok(Piece::Gap { upto: layout.base, why: TRUNCATED });
         };
-        if (layout.from..layout.upto).contains(&at) {
+        if (layout.from..layout.upto).contains(&file_offset) {
             return Ok(Piece::Gap { upto: layout.base.saturating_add(layout.upto), why: BOUNDED });
         }
         let mut len = bytes_max.min(LOG_READ_BYTES_MAX);
-        if at < layout.from && layout.upto > layout.from {
-            len = len.min(usize::try_from(layout.from - at).unwrap_or(len));
+        if file_offset < layout.from && layout.upto > layout.from {
+            len = len.min(usize::try_from(layout.from - file_offset).unwrap_or(len));
         }
-        let bytes = self.bytes(at, len)?;
+        let bytes = self.bytes(file_offset, len)?;
         if bytes.is_empty()
             && let Some(piece) = parts::piece(&self.path, offset, bytes_max)?
         {
             return Ok(piece);
         }
-        if bytes.is_empty() && self.file.metadata()?.len() < at {
+        if bytes.is_empty() && self.file.metadata()?.len() < file_offset {
             rebase(&self.path, offset)?;
             return Ok(Piece::Gap { upto: offset, why: TRUNCATED });
         }
         Ok(Piece::Bytes(bytes))
     }
 
-    fn bytes(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
+    fn bytes(&self, file_offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         let mut len = 0;
         while len < bytes.len() {
-            match self.file.read_at(&mut bytes[len..], at + len as u64) {
+            match self.file.read_at(&mut bytes[len..], file_offset + len as u64) {
                 Ok(0) => break,
                 Ok(count) => len += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -288,20 +295,17 @@ impl Reader {
     }
 }
 
-/// Opens a file of ours, and nothing that was put in its place. That other names lead to it does no
-/// harm: its own can be changed by the agent alone, and a job may have made them of what it owns.
+/// Opens a regular file, and rejects a symlink or special file in its place. Hard links are
+/// harmless: only the agent can change this directory entry, and a job may link to files that it
+/// owns.
 fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
-    // Nobody waits for the other end of a pipe.
+    // Opening a FIFO must not block.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
     let file = sys::open_given(path, options.custom_flags(flags))?;
-    match file.metadata()?.is_file() {
-        true => Ok(file),
-        false => Err(io::Error::other("not a regular file")),
-    }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
-/// The first byte of a file is from now on the one at this offset of the stream, unless somebody
-/// noticed before.
+/// Maps the file's first byte to stream offset `known`, unless the truncation is already recorded.
 fn rebase(path: &Path, known: u64) -> io::Result<()> {
     let len = std::fs::symlink_metadata(path)?.len();
     StreamLayout::change(path, |layout| {
@@ -323,7 +327,7 @@ fn name(writer: Writer, kind: Kind) -> String {
     }
 }
 
-/// The stream that a file of this name has.
+/// Parses the file name of a stream. Only the canonical spelling is accepted.
 fn parse_name(name: &str) -> Option<(Writer, Kind)> {
     let (writer, kind) = name.split_once('.')?;
     let kind = match kind {
@@ -364,10 +368,14 @@ mod tests {
         for name in ["10.out", "2.err", "2.out", "launcher.err", "hostfile", "02.out", "x.out"] {
             std::fs::write(logs.directory.join(name), "abc").unwrap();
         }
-        let found: Vec<_> =
-            logs.streams().unwrap().into_iter().map(|s| (s.writer, s.kind, s.size)).collect();
+        let streams: Vec<_> = logs
+            .streams()
+            .unwrap()
+            .into_iter()
+            .map(|stream| (stream.writer, stream.kind, stream.size))
+            .collect();
         assert_eq!(
-            found,
+            streams,
             [
                 (Writer::Rank(2), Kind::Out, 3),
                 (Writer::Rank(2), Kind::Err, 3),
@@ -390,23 +398,24 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_is_a_gap_and_offsets_stay() {
+    fn dropped_bytes_are_a_gap_and_offsets_stay_valid() {
         let (_directory, logs) = logs();
         let path = logs.path(Writer::Rank(0), Kind::Out);
-        let text: Vec<u8> = (0..1_000_000u32).flat_map(|at| at.to_le_bytes()).collect();
+        let text: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
         std::fs::write(&path, &text).unwrap();
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         assert!(bound(&path, 1 << 20).unwrap());
-        let (mut at, mut gaps) = (0, Vec::new());
-        while at < text.len() {
-            match reader.read(at as u64, 100_000).unwrap() {
+        let mut offset = 0;
+        let mut gaps = Vec::new();
+        while offset < text.len() {
+            match reader.read(offset as u64, 100_000).unwrap() {
                 Piece::Bytes(bytes) => {
-                    assert_eq!(bytes, text[at..at + bytes.len()], "at {at}");
-                    at += bytes.len();
+                    assert_eq!(bytes, text[offset..offset + bytes.len()], "at {offset}");
+                    offset += bytes.len();
                 }
                 Piece::Gap { upto, .. } => {
-                    gaps.push((at as u64, upto));
-                    at = upto as usize;
+                    gaps.push((offset as u64, upto));
+                    offset = upto as usize;
                 }
             }
         }
@@ -416,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn output_that_the_job_cut_off_goes_on_behind_what_was_known() {
+    fn a_truncated_log_continues_at_its_last_known_offset() {
         let (_directory, logs) = logs();
         let path = logs.path(Writer::Rank(0), Kind::Out);
         std::fs::write(&path, "0123456789").unwrap();
@@ -432,13 +441,13 @@ mod tests {
         .unwrap();
         assert_eq!(bytes(&reader, 10, 100), b"new");
         assert_eq!(reader.size().unwrap(), 13);
-        // Whoever comes later is told of what is gone.
+        // A later reader gets a gap for the truncated bytes.
         assert_eq!(reader.read(4, 100).unwrap(), gap);
         assert_eq!(logs.streams().unwrap()[0].size, 13);
     }
 
     #[test]
-    fn only_a_plain_file_is_read_or_cut() {
+    fn only_regular_files_are_read_or_size_limited() {
         let (_directory, logs) = logs();
         let path = |rank| logs.path(Writer::Rank(rank), Kind::Out);
         std::os::unix::fs::symlink("/etc/passwd", path(0)).unwrap();

@@ -1,7 +1,7 @@
-//! How far a stream has been exported to the directory of its job, noted beside its file.
+//! How much of a stream has been exported to the job's log directory, stored in a sidecar file.
 //!
-//! The size of the file there says how much has arrived; the note says which byte of the stream
-//! that is. It changes where bytes are missing: a line says so there, and offsets differ behind it.
+//! The size of the exported file shows how much has arrived, and the sidecar maps that size to a
+//! stream offset. The mapping changes at each gap, where a marker line replaces the missing bytes.
 
 use minicbor::{Decode, Encode};
 use std::io;
@@ -9,46 +9,46 @@ use std::path::{Path, PathBuf};
 use yard_common::limits::LOG_EXPORT_NOTE_BYTES_MAX;
 use yard_runtime::files;
 
-/// Where a part of a stream begins in the file that it is delivered to.
+/// The start of a contiguous range of a stream in the exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExportOffset {
-    /// Its first byte, in the stream.
+    /// The offset of the range in the stream.
     #[n(0)]
     pub stream_at: u64,
-    /// The same in the file.
+    /// The offset of the range in the exported file.
     #[n(1)]
     pub target_at: u64,
-    /// The line that stands before it there.
+    /// The marker line that precedes the range in the exported file.
     #[n(2)]
     pub marker: String,
 }
 
 impl ExportOffset {
-    /// What is noted beside a stream's file; none: nothing was delivered yet.
+    /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
     pub fn read(stream: &Path) -> Option<ExportOffset> {
-        let bytes = files::read(&beside(stream), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+        let bytes = files::read(&sidecar_path(stream), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
-    /// Notes it.
+    /// Atomically replaces the sidecar of a stream.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If a file operation fails.
     pub fn note(&self, stream: &Path) -> io::Result<()> {
         let bytes = minicbor::to_vec(self).map_err(io::Error::other)?;
-        let new = beside(stream).with_extension("sent-new");
-        std::fs::write(&new, bytes)?;
-        std::fs::rename(new, beside(stream))
+        let temporary = sidecar_path(stream).with_extension("sent-new");
+        std::fs::write(&temporary, bytes)?;
+        std::fs::rename(temporary, sidecar_path(stream))
     }
 
-    /// The next byte of the stream that is to be delivered, if so much is there. None: the file is
-    /// shorter than it was.
+    /// The stream offset to export next, given the exported file's length. `None` if that file was
+    /// truncated.
     pub fn next(&self, target_len: u64) -> Option<u64> {
         Some(self.stream_at.saturating_add(target_len.checked_sub(self.target_at)?))
     }
 }
 
-fn beside(stream: &Path) -> PathBuf {
+fn sidecar_path(stream: &Path) -> PathBuf {
     let mut name = stream.as_os_str().to_os_string();
     name.push(".sent");
     PathBuf::from(name)
@@ -59,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_size_there_says_what_comes_next() {
+    fn the_exported_length_determines_the_next_offset() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         assert_eq!(ExportOffset::read(&stream), None);
-        let sent =
+        let offset =
             ExportOffset { stream_at: 1_000, target_at: 30, marker: "some are missing".into() };
-        sent.note(&stream).unwrap();
-        assert_eq!(ExportOffset::read(&stream), Some(sent.clone()));
-        assert_eq!([29, 30, 37].map(|len| sent.next(len)), [None, Some(1_000), Some(1_007)]);
+        offset.note(&stream).unwrap();
+        assert_eq!(ExportOffset::read(&stream), Some(offset.clone()));
+        assert_eq!([29, 30, 37].map(|len| offset.next(len)), [None, Some(1_000), Some(1_007)]);
     }
 }

@@ -1,80 +1,80 @@
-//! A stream whose file system makes no holes: its beginning is in the stream's own file, its end in
-//! two further ones, which begin where their names say. Whoever writes it is the only one who does,
-//! so nothing is moved and nothing renamed; the oldest part goes when a new one comes.
+//! Segmented streams, for file systems without holes. The head of the stream is in its main file,
+//! and the tail in two segment files, each named after its start offset. There is only one writer,
+//! so nothing is moved or renamed: starting a segment deletes the oldest one.
 //!
-//! What cannot be written is missing, and nobody waits for it.
+//! Bytes that cannot be written are dropped, so the job never blocks on them.
 
 use super::Piece;
-use crate::limits::{LOG_BOUND_BYTES_LEAST, LOG_READ_BYTES_MAX};
+use crate::limits::{LOG_LIMIT_BYTES_MIN, LOG_READ_BYTES_MAX};
 use crate::task_files::open_output;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The directory of the parts of a stream has the name of its file, and this.
+/// Appended to a stream's file name to form the name of its segment directory.
 pub(super) const SUFFIX: &str = ".parts";
-/// Parts that are kept.
-const KEPT: usize = 2;
-/// Looks at parts that go meanwhile.
-const TRIES: u32 = 100;
+/// The number of tail segments that are kept.
+const SEGMENTS_KEPT: usize = 2;
+/// How often a read is tried if its segment is deleted concurrently.
+const READ_TRIES: u32 = 100;
 
-/// A stream as it is written.
+/// Writes a segmented stream.
 #[derive(Debug)]
 pub struct SegmentWriter {
     stream: PathBuf,
-    /// Whose output it is: user and group.
+    /// The UID and GID of the files' owner.
     owner: (u32, u32),
-    /// What the beginning, and each part, may take.
-    part_max: u64,
-    /// Bytes so far, those that are missing included.
+    /// The size limit of the head, and of each tail segment.
+    segment_bytes_max: u64,
+    /// The bytes written so far, including dropped ones.
     len: u64,
-    /// The file that is written to, and where it ends in the stream at the most.
+    /// The current file, and the stream offset at which it is full.
     open: Option<(File, u64)>,
-    /// Where the parts that there are begin.
-    parts: Vec<u64>,
+    /// The start offsets of the existing tail segments.
+    segments: Vec<u64>,
 }
 
 impl SegmentWriter {
-    /// A stream of which there is nothing yet.
+    /// Starts an empty stream.
     pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
-        let part_max = bytes_max.max(LOG_BOUND_BYTES_LEAST) / 4;
-        let open = Some((open_output(stream, owner)?, part_max));
+        let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
+        let open = Some((open_output(stream, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
             stream: stream.into(),
             owner,
-            part_max,
+            segment_bytes_max,
             len: 0,
             open,
-            parts: Vec::new(),
+            segments: Vec::new(),
         })
     }
 
-    /// Bytes so far, those that are missing included.
+    /// The bytes written so far, including dropped ones.
     #[expect(clippy::len_without_is_empty, reason = "a file length, as in `Metadata::len`")]
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Adds bytes.
+    /// Appends bytes, or drops them if they cannot be written.
     pub fn write(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             if self.open.as_ref().is_none_or(|(_, end)| *end <= self.len) {
-                self.open = self.next_part().ok();
+                self.open = self.start_segment().ok();
             }
             let Some((file, end)) = &mut self.open else {
                 self.len += data.len() as u64;
                 return;
             };
-            let room = usize::try_from(*end - self.len).unwrap_or(usize::MAX);
-            match file.write(&data[..data.len().min(room)]) {
+            let capacity = usize::try_from(*end - self.len).unwrap_or(usize::MAX);
+            match file.write(&data[..data.len().min(capacity)]) {
                 Ok(count) if count > 0 => {
                     self.len += count as u64;
                     data = &data[count..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
-                    // The rest begins anew, behind what is missing.
+                    // The next write starts a new segment after the gap.
                     self.open = None;
                     self.len += data.len() as u64;
                     return;
@@ -83,40 +83,41 @@ impl SegmentWriter {
         }
     }
 
-    fn next_part(&mut self) -> io::Result<(File, u64)> {
-        let folder = folder(&self.stream);
-        fs::create_dir_all(&folder)?;
-        while self.parts.len() >= KEPT {
-            let oldest = self.parts.remove(0);
-            // One that stays is removed with the attempt.
-            let _ = fs::remove_file(folder.join(name(oldest)));
+    fn start_segment(&mut self) -> io::Result<(File, u64)> {
+        let directory = segment_directory(&self.stream);
+        fs::create_dir_all(&directory)?;
+        while self.segments.len() >= SEGMENTS_KEPT {
+            let oldest = self.segments.remove(0);
+            // If this fails, the segment is removed later with the attempt's logs.
+            let _ = fs::remove_file(directory.join(name(oldest)));
         }
-        let file = open_output(&folder.join(name(self.len)), self.owner)?;
-        self.parts.push(self.len);
-        Ok((file, self.len + self.part_max))
+        let file = open_output(&directory.join(name(self.len)), self.owner)?;
+        self.segments.push(self.len);
+        Ok((file, self.len + self.segment_bytes_max))
     }
 }
 
-/// What there is at an offset of a stream behind its own file. None: it has no parts.
+/// Reads at an offset beyond the stream's main file; `None` if the stream has no segments.
 pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<Option<Piece>> {
-    for _ in 0..TRIES {
-        let parts = list(stream)?;
-        let behind = parts.partition_point(|(first, _)| *first <= offset);
-        let next = parts.get(behind).map(|(first, _)| *first);
+    for _ in 0..READ_TRIES {
+        let segments = list(stream)?;
+        let next_index = segments.partition_point(|(start, _)| *start <= offset);
+        let next = segments.get(next_index).map(|(start, _)| *start);
         let gap = next.map(|upto| Piece::Gap { upto, why: super::BOUNDED });
-        let Some((first, path)) = behind.checked_sub(1).and_then(|at| parts.get(at)) else {
+        let Some((start, path)) = next_index.checked_sub(1).and_then(|index| segments.get(index))
+        else {
             return Ok(gap);
         };
         let mut bytes = vec![0; bytes_max.min(LOG_READ_BYTES_MAX)];
         let open = super::open_plain(path, OpenOptions::new().read(true));
-        let read = open.and_then(|file| file.read_at(&mut bytes, offset - first));
+        let read = open.and_then(|file| file.read_at(&mut bytes, offset - start));
         match read {
             Ok(0) => return Ok(gap.or(Some(Piece::Bytes(Vec::new())))),
             Ok(len) => {
                 bytes.truncate(len);
                 return Ok(Some(Piece::Bytes(bytes)));
             }
-            // It went since it was listed: now there is another one.
+            // The segment was deleted after the listing, so list again.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -124,37 +125,37 @@ pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<
     Err(io::Error::other("the log segments keep changing while they are opened"))
 }
 
-/// Where a stream ends that has parts, and what the file system says of the last one.
+/// The end offset of a segmented stream, and the metadata of its last segment.
 pub(super) fn end(stream: &Path) -> Option<(u64, Metadata)> {
-    let parts = list(stream).ok()?;
-    let (first, path) = parts.last()?;
-    let found = path.metadata().ok()?;
-    Some((first.saturating_add(found.len()), found))
+    let segments = list(stream).ok()?;
+    let (start, path) = segments.last()?;
+    let metadata = path.metadata().ok()?;
+    Some((start.saturating_add(metadata.len()), metadata))
 }
 
-/// The parts in order, each with its first byte.
+/// The segments in order, each with its start offset.
 fn list(stream: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let entries = match fs::read_dir(folder(stream)) {
+    let entries = match fs::read_dir(segment_directory(stream)) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut parts = Vec::new();
+    let mut segments = Vec::new();
     for entry in entries {
         let entry = entry?;
-        let first = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        parts.extend(first.map(|first| (first, entry.path())));
+        let start = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        segments.extend(start.map(|start| (start, entry.path())));
     }
-    parts.sort_unstable();
-    Ok(parts)
+    segments.sort_unstable();
+    Ok(segments)
 }
 
-fn name(first: u64) -> String {
-    first.to_string()
+fn name(start: u64) -> String {
+    start.to_string()
 }
 
-/// Where the parts of a stream are.
-pub(super) fn folder(stream: &Path) -> PathBuf {
+/// The directory of a stream's segments.
+pub(super) fn segment_directory(stream: &Path) -> PathBuf {
     let mut name = stream.as_os_str().to_os_string();
     name.push(SUFFIX);
     PathBuf::from(name)
@@ -184,49 +185,51 @@ mod tests {
         Node { _directory: directory, logs, path }
     }
 
-    fn own() -> (u32, u32) {
+    fn own_ids() -> (u32, u32) {
         (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
     }
 
     fn text(from: u64, upto: u64) -> Vec<u8> {
-        (from..upto).map(|at| (at % 251) as u8).collect()
+        (from..upto).map(|offset| (offset % 251) as u8).collect()
     }
 
     impl Node {
-        /// Everything that is there, as parts without a gap.
-        fn all(&self) -> Vec<(u64, u64)> {
+        /// Reads the whole stream, and returns the contiguous ranges that are present.
+        fn present_ranges(&self) -> Vec<(u64, u64)> {
             let reader = self.logs.open(Writer::Rank(0), Kind::Out).unwrap();
-            let (mut at, mut found) = (0, Vec::<(u64, u64)>::new());
+            let mut offset = 0;
+            let mut ranges = Vec::<(u64, u64)>::new();
             loop {
-                match reader.read(at, 100_000).unwrap() {
+                match reader.read(offset, 100_000).unwrap() {
                     Piece::Bytes(bytes) if bytes.is_empty() => break,
                     Piece::Bytes(bytes) => {
-                        let end = at + bytes.len() as u64;
-                        assert_eq!(bytes, text(at, end), "at {at}");
-                        match found.last_mut().filter(|last| last.1 == at) {
+                        let end = offset + bytes.len() as u64;
+                        assert_eq!(bytes, text(offset, end), "at {offset}");
+                        match ranges.last_mut().filter(|last| last.1 == offset) {
                             Some(last) => last.1 = end,
-                            None => found.push((at, end)),
+                            None => ranges.push((offset, end)),
                         }
-                        at = end;
+                        offset = end;
                     }
                     Piece::Gap { upto, .. } => {
-                        assert!(upto > at);
-                        at = upto;
+                        assert!(upto > offset);
+                        offset = upto;
                     }
                 }
             }
-            assert_eq!(reader.size().unwrap(), at);
-            assert_eq!(self.logs.streams().unwrap()[0].size, at);
-            found
+            assert_eq!(reader.size().unwrap(), offset);
+            assert_eq!(self.logs.streams().unwrap()[0].size, offset);
+            ranges
         }
     }
 
     #[test]
-    fn head_and_tail_stay_where_there_are_no_holes() {
+    fn a_segmented_stream_keeps_its_head_and_tail() {
         let node = node();
-        let mut stream = SegmentWriter::new(&node.path, MAX, own()).unwrap();
-        assert_eq!(node.all(), []);
-        let (mut len, step) = (0, 33_333);
+        let mut stream = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
+        assert_eq!(node.present_ranges(), []);
+        let mut len = 0;
+        let step = 33_333;
         let mut grow = |upto: u64| {
             while len < upto {
                 stream.write(&text(len, len + step));
@@ -235,27 +238,27 @@ mod tests {
             len
         };
         let end = grow(MAX / 8);
-        assert_eq!(node.all(), [(0, end)]);
+        assert_eq!(node.present_ranges(), [(0, end)]);
         let end = grow(MAX / 2);
-        assert_eq!(node.all(), [(0, end)], "nothing is missing yet");
+        assert_eq!(node.present_ranges(), [(0, end)], "nothing is missing yet");
         let end = grow(10 * MAX);
-        let all = node.all();
-        assert_eq!(all.len(), 2);
-        assert_eq!((all[0], all[1].1), ((0, MAX / 4), end));
-        let kept = all[1].1 - all[1].0;
+        let ranges = node.present_ranges();
+        assert_eq!(ranges.len(), 2);
+        assert_eq!((ranges[0], ranges[1].1), ((0, MAX / 4), end));
+        let kept = ranges[1].1 - ranges[1].0;
         assert!((MAX / 4..=MAX / 2).contains(&kept), "{kept}");
     }
 
     #[test]
-    fn what_could_not_be_written_is_missing() {
+    fn bytes_that_cannot_be_written_become_a_gap() {
         let node = node();
-        let mut stream = SegmentWriter::new(&node.path, MAX, own()).unwrap();
+        let mut stream = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
         stream.write(&text(0, MAX / 4));
-        // No part can be made while something else is in the way.
-        fs::write(folder(&node.path), "").unwrap();
+        // A file in place of the segment directory makes creating a segment fail.
+        fs::write(segment_directory(&node.path), "").unwrap();
         stream.write(&text(MAX / 4, MAX / 4 + 1_000));
-        fs::remove_file(folder(&node.path)).unwrap();
+        fs::remove_file(segment_directory(&node.path)).unwrap();
         stream.write(&text(MAX / 4 + 1_000, MAX / 4 + 3_000));
-        assert_eq!(node.all(), [(0, MAX / 4), (MAX / 4 + 1_000, MAX / 4 + 3_000)]);
+        assert_eq!(node.present_ranges(), [(0, MAX / 4), (MAX / 4 + 1_000, MAX / 4 + 3_000)]);
     }
 }

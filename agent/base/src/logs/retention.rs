@@ -1,11 +1,12 @@
 //! Retention of logs and outputs on a node.
 //!
-//! A node is not informed when a job ends. A job that holds something here has a scratch directory,
-//! which is removed with its last assignment. All other jobs have only attempts that have ended.
-//! Their directories expire at the time in their [`Record`], or else `logs.keep` after their last
-//! byte. When the disk fills up, attempts that have only logs are removed early, the oldest first.
+//! A node is not informed when a job finishes. A job with an assignment on this node has a scratch
+//! directory, which is removed with its last assignment. All other jobs have only finished attempts
+//! here. Their directories expire at the time in their [`Record`], or else `logs.keep` after their
+//! last write. When the disk fills up, attempts that have only logs are removed early, oldest
+//! first.
 //!
-//! **Invariants:** nothing of a job that holds something on this node is removed. Outputs and
+//! **Invariants:** no files are removed of a job that has an assignment on this node. Outputs and
 //! undeclared files are never removed before they expire, except by `yard rm`. A directory is
 //! renamed before it is removed, so that readers never see half of an attempt.
 
@@ -31,127 +32,128 @@ use yard_common::spec::storage::Logs;
 use yard_runtime::files;
 use yard_runtime::reserved_space::is_full;
 
-/// Says how long the output of a job is kept, in milliseconds; without it, as by default.
-const KEEP: &str = "keep";
-/// That is one number.
+/// The file with a job's log retention time, in milliseconds. It is absent for the default.
+const KEEP_FILE: &str = "keep";
+/// The size limit of that file, which contains one number.
 const KEEP_BYTES_MAX: usize = 32;
-/// How deep the output of an attempt is looked at: streams and their parts, and what it left.
-const PARTS_DEPTH: usize = 16;
-/// A directory that was made so long ago is not of an assignment that is just beginning.
-const SETTLED: Duration = Duration::from_secs(3_600);
+/// The depth to which an attempt's directory is measured, including log segments and outputs.
+const SCAN_DEPTH_MAX: usize = 16;
+/// A job directory that is unchanged for this long cannot belong to an assignment that is starting.
+const IDLE_AFTER: Duration = Duration::from_secs(3_600);
 
-/// What was removed.
+/// The totals of a removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Freed {
-    /// Attempts whose output is gone.
+    /// The number of attempts whose directories were removed.
     pub attempts: u64,
-    /// Bytes that it took on the disk.
+    /// The disk space that was freed, in bytes.
     pub bytes: u64,
     /// Files and directories, each of which takes an inode.
     pub files: u64,
 }
 
-/// The output of jobs that hold nothing on this node.
+/// Removes the logs and outputs of jobs that have no assignment on this node.
 #[derive(Clone, Debug)]
 pub struct Retention {
     paths: Paths,
 }
 
-/// The output of one attempt. The order is that in which it is given up.
+/// The directory of a finished attempt. Attempts sort in removal order, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Ended {
-    written: SystemTime,
+struct FinishedAttempt {
+    last_write_at: SystemTime,
     path: PathBuf,
     bytes: u64,
     files: u64,
 }
 
 impl Retention {
-    /// Of the node that has these directories.
+    /// Manages the logs below these paths.
     #[must_use]
     pub fn new(paths: &Paths) -> Retention {
         Retention { paths: paths.clone() }
     }
 
-    /// Notes how long the output of a job is kept. Written by whoever knows its spec, before it
-    /// has ended.
+    /// Records how long a job's logs are kept. Must be called before the job finishes, while its
+    /// spec is known.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If a file operation fails.
     pub fn note(&self, job: JobId, keep_ms: u64) -> io::Result<()> {
-        let path = self.paths.logs().join(job.to_string()).join(KEEP);
+        let path = self.paths.logs().join(job.to_string()).join(KEEP_FILE);
         if keep_ms == Logs::DEFAULT.keep.ms() || path.exists() {
             return Ok(());
         }
         fs::write(path, keep_ms.to_string())
     }
 
-    /// Removes output whose time is over.
+    /// Removes expired logs and outputs.
     ///
     /// # Errors
-    /// If there is no list of what is there.
+    /// If the log directory cannot be listed.
     pub fn by_age(&self, now: SystemTime) -> io::Result<Freed> {
         let mut freed = Freed::default();
-        for job in self.ended_jobs()? {
+        for job in self.finished_jobs()? {
             // The guarantee ends when the cluster may have forgotten the job, and `yard rm` fails.
             let unguaranteed_ms = keep_ms(&job).saturating_sub(ENDED_LIFE_MS);
             for attempt in attempt_paths(&job) {
                 let record = Record::read(&attempt);
                 let until_ms = until_wall_ms(&attempt, record.as_ref());
                 if until_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
-                    self.remove(&ended(attempt), &mut freed);
+                    self.remove(&scan_attempt(attempt), &mut freed);
                 } else if let Some(files) = record.and_then(|record| record.undeclared)
                     && files.until_wall_ms < wall_ms(now)
                 {
                     self.discard(&attempt.join(OUTPUTS).join(files.name));
                 }
             }
-            self.forget(&job, now);
+            self.remove_empty_job(&job, now);
         }
         Ok(freed)
     }
 
-    /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk is used, or of
-    /// its inodes. What takes no more than `LOG_SPARED_PERCENT` of them in all stays: removing that
-    /// helps nobody.
+    /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk's space or inodes
+    /// is used. Stops once the logs use at most `LOG_SPARED_PERCENT`, since removing those would
+    /// not help.
     ///
     /// # Errors
-    /// If the disk or the list cannot be read.
+    /// If the disk cannot be queried, or the log directory cannot be listed.
     pub fn by_share(&self) -> io::Result<Freed> {
-        let is_helped =
-            |bytes, files| Disk::of(self.paths.root()).map(|disk| disk.is_helped_by(bytes, files));
-        if !is_helped(u64::MAX, u64::MAX)? {
+        let needs_cleanup =
+            |bytes, files| Disk::of(self.paths.root()).map(|disk| disk.needs_cleanup(bytes, files));
+        if !needs_cleanup(u64::MAX, u64::MAX)? {
             return Ok(Freed::default());
         }
-        let (mut bytes, mut files) = (0u64, 0u64);
-        for ended in self.ended_jobs()?.iter().flat_map(|job| expendable(job)) {
-            bytes = bytes.saturating_add(ended.bytes);
-            files = files.saturating_add(ended.files);
+        let mut bytes = 0u64;
+        let mut files = 0u64;
+        for attempt in self.finished_jobs()?.iter().flat_map(|job| expendable(job)) {
+            bytes = bytes.saturating_add(attempt.bytes);
+            files = files.saturating_add(attempt.files);
         }
         self.oldest_until(|freed| {
-            let (bytes, files) =
-                (bytes.saturating_sub(freed.bytes), files.saturating_sub(freed.files));
-            Ok(!is_helped(bytes, files)?)
+            let bytes = bytes.saturating_sub(freed.bytes);
+            let files = files.saturating_sub(freed.files);
+            Ok(!needs_cleanup(bytes, files)?)
         })
     }
 
-    /// Removes the oldest logs, one attempt after the other, until it is enough or nothing is
-    /// left that could go. For disks that are about to be full.
+    /// Removes the oldest logs, one attempt at a time, until `is_enough` returns true or no
+    /// removable logs remain. For disks that are nearly full.
     ///
     /// # Errors
-    /// If the list cannot be read, or those of `enough`.
+    /// If the log directory cannot be listed, or `is_enough` fails.
     pub fn oldest_until(
         &self,
-        mut enough: impl FnMut(Freed) -> io::Result<bool>,
+        mut is_enough: impl FnMut(Freed) -> io::Result<bool>,
     ) -> io::Result<Freed> {
         let mut freed = Freed::default();
-        while !enough(freed)? {
+        while !is_enough(freed)? {
             let before = freed;
-            for ended in self.oldest()? {
-                if enough(freed)? {
+            for attempt in self.oldest()? {
+                if is_enough(freed)? {
                     return Ok(freed);
                 }
-                self.remove(&ended, &mut freed);
+                self.remove(&attempt, &mut freed);
             }
             if freed == before {
                 break;
@@ -160,12 +162,12 @@ impl Retention {
         Ok(freed)
     }
 
-    /// The oldest output, at most `LOGS_REMOVED_MAX` attempts.
-    fn oldest(&self) -> io::Result<BTreeSet<Ended>> {
+    /// The oldest removable attempts, at most `LOGS_REMOVED_MAX`.
+    fn oldest(&self) -> io::Result<BTreeSet<FinishedAttempt>> {
         let mut oldest = BTreeSet::new();
-        for job in self.ended_jobs()? {
-            for ended in expendable(&job) {
-                oldest.insert(ended);
+        for job in self.finished_jobs()? {
+            for attempt in expendable(&job) {
+                oldest.insert(attempt);
                 if oldest.len() > LOGS_REMOVED_MAX {
                     oldest.pop_last();
                 }
@@ -174,8 +176,8 @@ impl Retention {
         Ok(oldest)
     }
 
-    /// Directories with the output of jobs that hold nothing here.
-    fn ended_jobs(&self) -> io::Result<Vec<PathBuf>> {
+    /// The log directories of the jobs that have no assignment on this node.
+    fn finished_jobs(&self) -> io::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.paths.logs()) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -191,17 +193,17 @@ impl Retention {
         Ok(jobs)
     }
 
-    /// Attempts of such jobs that have output here.
+    /// The attempts with logs on this node, of the jobs that have no assignment here.
     ///
     /// # Errors
-    /// If there is no list of what is there.
+    /// If the log directory cannot be listed.
     pub fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
-        let jobs = self.ended_jobs()?.into_iter().filter_map(|job| job_of(&job));
-        let of_job = |job| {
+        let jobs = self.finished_jobs()?.into_iter().filter_map(|job| job_of(&job));
+        let job_attempts = |job| {
             let attempts = self.attempts_of(job).into_iter();
             attempts.map(move |(task, attempt)| (job, task, attempt))
         };
-        Ok(jobs.flat_map(of_job).collect())
+        Ok(jobs.flat_map(job_attempts).collect())
     }
 
     /// The attempts of a job that have a directory here, sorted.
@@ -211,25 +213,26 @@ impl Retention {
             Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
         };
         let paths = attempt_paths(&self.paths.logs().join(job.to_string()));
-        let mut found: Vec<_> = paths.filter_map(numbers).collect();
-        found.sort_unstable();
-        found
+        let mut attempts: Vec<_> = paths.filter_map(numbers).collect();
+        attempts.sort_unstable();
+        attempts
     }
 
-    /// Takes all output of a job out of sight. Returns where it lies now, to be removed there;
-    /// none: there is none.
+    /// Moves a job's logs and outputs to the trash. Returns the path that the caller must remove;
+    /// `None` if the job has no files here.
     ///
     /// # Errors
-    /// `ResourceBusy` if the job holds something on this node; else those of the file system.
+    /// `ResourceBusy` if the job has an assignment on this node, or the error of a file operation.
     pub fn set_aside(&self, job: JobId) -> io::Result<Option<PathBuf>> {
         if self.holds(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        let (from, grave) = (self.paths.logs().join(job.to_string()), self.grave());
-        match fs::create_dir_all(self.paths.trash()).and_then(|()| fs::rename(&from, &grave)) {
-            Ok(()) => Ok(Some(grave)),
+        let from = self.paths.logs().join(job.to_string());
+        let trash_path = self.trash_path();
+        match fs::create_dir_all(self.paths.trash()).and_then(|()| fs::rename(&from, &trash_path)) {
+            Ok(()) => Ok(Some(trash_path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // Not even for another name there is room.
+            // The disk is too full even for a rename, so the directory is removed in place.
             Err(error) if is_full(&error) => Ok(Some(from)),
             Err(error) => Err(error),
         }
@@ -243,22 +246,23 @@ impl Retention {
 
     /// The jobs that have ended and have outputs here, with their bytes; the largest come first.
     pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
-        let of_job = |job: &PathBuf| {
-            let all = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
-            let sizes = all.map(|output| size_of(&output)).filter(|size| size.files > 0);
+        let with_size = |job: &PathBuf| {
+            let output_paths = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
+            let sizes = output_paths.map(|output| size_of(&output)).filter(|size| size.files > 0);
             Some((job_of(job)?, sizes.map(|size| size.bytes).reduce(u64::saturating_add)?))
         };
-        let mut jobs: Vec<_> = self.ended_jobs().iter().flatten().filter_map(of_job).collect();
+        let mut jobs: Vec<_> =
+            self.finished_jobs().iter().flatten().filter_map(with_size).collect();
         jobs.sort_by_key(|(job, bytes)| (Reverse(*bytes), *job));
         jobs
     }
 
     /// A new name in the trash.
-    fn grave(&self) -> PathBuf {
+    fn trash_path(&self) -> PathBuf {
         self.paths.trash().join(format!("logs-{:016x}", rand::random::<u64>()))
     }
 
-    /// Whether a job has an assignment here. One that cannot be looked at counts as one that has.
+    /// Whether a job has an assignment here. Also true if its scratch directory cannot be read.
     pub fn holds(&self, job: JobId) -> bool {
         match fs::read_dir(self.paths.jobs().join(job.to_string())) {
             Ok(mut entries) => entries.next().is_some(),
@@ -268,40 +272,41 @@ impl Retention {
 
     /// Removes a directory. Returns whether all of it is gone.
     fn discard(&self, path: &Path) -> bool {
-        let (trash, grave) = (self.paths.trash(), self.grave());
-        let at = match fs::create_dir_all(&trash).and_then(|()| fs::rename(path, &grave)) {
-            Ok(()) => grave.as_path(),
-            // There is no space even for another name.
+        let trash = self.paths.trash();
+        let trash_path = self.trash_path();
+        let target = match fs::create_dir_all(&trash).and_then(|()| fs::rename(path, &trash_path)) {
+            Ok(()) => trash_path.as_path(),
+            // The disk is too full even for a rename, so the directory is removed in place.
             Err(error) if is_full(&error) => path,
             // The next round tries again.
             Err(_) => return false,
         };
-        // The next start of the agent finds what stays in the trash.
-        remove(at, &mut || true) == Removed::All
+        // Leftovers in the trash are removed when the agent next starts.
+        remove(target, &mut || true) == Removed::All
     }
 
-    fn remove(&self, ended: &Ended, freed: &mut Freed) {
-        if !self.discard(&ended.path) {
+    fn remove(&self, attempt: &FinishedAttempt, freed: &mut Freed) {
+        if !self.discard(&attempt.path) {
             return;
         }
         freed.attempts += 1;
-        freed.bytes = freed.bytes.saturating_add(ended.bytes);
-        freed.files = freed.files.saturating_add(ended.files);
-        // The directory of its job, which takes an inode too, goes with the last one.
-        let Some(job) = ended.path.parent() else { return };
+        freed.bytes = freed.bytes.saturating_add(attempt.bytes);
+        freed.files = freed.files.saturating_add(attempt.files);
+        // The job's directory uses an inode too, so remove it with its last attempt.
+        let Some(job) = attempt.path.parent() else { return };
         if attempt_paths(job).next().is_none() && job_of(job).is_some_and(|id| !self.holds(id)) {
-            let _ = fs::remove_file(job.join(KEEP));
+            let _ = fs::remove_file(job.join(KEEP_FILE));
             let _ = fs::remove_dir(job);
         }
     }
 
-    /// Removes what is left of a job without output: its notes.
-    fn forget(&self, job: &Path, now: SystemTime) {
-        let settled = |path: &Path| {
-            let modified = path.metadata().and_then(|found| found.modified());
-            modified.is_ok_and(|at| now.duration_since(at).is_ok_and(|age| age > SETTLED))
+    /// Removes the directory of a job that has no attempts left, including its metadata files.
+    fn remove_empty_job(&self, job: &Path, now: SystemTime) {
+        let is_idle = |path: &Path| {
+            let modified = path.metadata().and_then(|metadata| metadata.modified());
+            modified.is_ok_and(|time| now.duration_since(time).is_ok_and(|age| age > IDLE_AFTER))
         };
-        if attempt_paths(job).next().is_some() || !settled(job) {
+        if attempt_paths(job).next().is_some() || !is_idle(job) {
             return;
         }
         let entries = fs::read_dir(job).into_iter().flatten().flatten();
@@ -310,7 +315,7 @@ impl Retention {
     }
 }
 
-/// The job of a directory with output.
+/// The job that a log directory belongs to.
 fn job_of(path: &Path) -> Option<JobId> {
     path.file_name()?.to_str()?.parse().ok().map(JobId)
 }
@@ -322,32 +327,36 @@ fn attempt_paths(job: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     entries.filter(is_attempt).map(|entry| entry.path())
 }
 
-fn ended(path: PathBuf) -> Ended {
-    let found = path.metadata().and_then(|found| found.modified());
-    let (mut written, mut bytes, mut files) = (found.unwrap_or(UNIX_EPOCH), 0u64, 1);
-    let mut count = |Entry { above, name }: Entry<'_>, met| {
-        let wanted = StatxFlags::BLOCKS | StatxFlags::MTIME;
-        // A stream may be in parts: each is met once, as a directory and as what is in it.
-        if matches!(met, WalkEvent::Directory | WalkEvent::Other)
-            && let Ok(found) = stat_at(above, name, wanted)
+fn scan_attempt(path: PathBuf) -> FinishedAttempt {
+    let modified = path.metadata().and_then(|metadata| metadata.modified());
+    let mut last_write_at = modified.unwrap_or(UNIX_EPOCH);
+    let mut bytes = 0u64;
+    let mut files = 1;
+    let mut count = |Entry { above, name }: Entry<'_>, event| {
+        let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
+        // A directory, such as that of a stream's segments, counts once, in addition to its
+        // contents.
+        if matches!(event, WalkEvent::Directory | WalkEvent::Other)
+            && let Ok(stat) = stat_at(above, name, fields)
         {
-            bytes = bytes.saturating_add(found.stx_blocks.saturating_mul(512));
+            bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(512));
             files += 1;
-            let seconds = u64::try_from(found.stx_mtime.tv_sec).unwrap_or(0);
-            let at = UNIX_EPOCH.checked_add(Duration::new(seconds, found.stx_mtime.tv_nsec));
-            written = written.max(at.unwrap_or(UNIX_EPOCH));
+            let seconds = u64::try_from(stat.stx_mtime.tv_sec).unwrap_or(0);
+            let mtime = UNIX_EPOCH.checked_add(Duration::new(seconds, stat.stx_mtime.tv_nsec));
+            last_write_at = last_write_at.max(mtime.unwrap_or(UNIX_EPOCH));
         }
-        // Where jobs run as the agent, they can write there too.
-        match files < FILE_ENTRIES_SCAN_MAX as u64 {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        // Limit the scan: jobs that run as the agent's account can create files here too.
+        if files < FILE_ENTRIES_SCAN_MAX as u64 {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     };
-    if let Ok(open) = Root::of(&path).and_then(|root| root.entry().enter()) {
-        // Broken off or not: that is what there is.
-        let _ = walk(open, PARTS_DEPTH, &mut count);
+    if let Ok(directory) = Root::of(&path).and_then(|root| root.entry().enter()) {
+        // The totals are the result even if the walk stops early.
+        let _ = walk(directory, SCAN_DEPTH_MAX, &mut count);
     }
-    Ended { written, path, bytes, files }
+    FinishedAttempt { last_write_at, path, bytes, files }
 }
 
 /// Whether an attempt has outputs or undeclared files.
@@ -360,19 +369,19 @@ fn outputs(attempt: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// The attempts of a job that may be removed early.
-fn expendable(job: &Path) -> impl Iterator<Item = Ended> {
+fn expendable(job: &Path) -> impl Iterator<Item = FinishedAttempt> {
     let now_ms = wall_ms(SystemTime::now());
     let is_expendable = move |attempt: &PathBuf| {
         !has_outputs(attempt) || until_wall_ms(attempt, Record::read(attempt).as_ref()) < now_ms
     };
-    attempt_paths(job).filter(is_expendable).map(ended)
+    attempt_paths(job).filter(is_expendable).map(scan_attempt)
 }
 
 /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
 fn until_wall_ms(attempt: &Path, record: Option<&Record>) -> u64 {
     let by_last_byte = || {
         let keep_ms = attempt.parent().map_or(0, keep_ms).min(ENDED_LIFE_MS);
-        wall_ms(ended(attempt.into()).written).saturating_add(keep_ms)
+        wall_ms(scan_attempt(attempt.into()).last_write_at).saturating_add(keep_ms)
     };
     record.map_or_else(by_last_byte, |record| record.until_wall_ms)
 }
@@ -383,12 +392,13 @@ fn wall_ms(time: SystemTime) -> u64 {
 }
 
 fn keep_ms(job: &Path) -> u64 {
-    let text = files::read_text(&job.join(KEEP), KEEP_BYTES_MAX);
-    let noted = text.ok().and_then(|text| text.trim().parse().ok());
-    noted.unwrap_or(Logs::DEFAULT.keep.ms())
+    let text = files::read_text(&job.join(KEEP_FILE), KEEP_BYTES_MAX);
+    let recorded = text.ok().and_then(|text| text.trim().parse().ok());
+    recorded.unwrap_or(Logs::DEFAULT.keep.ms())
 }
 
-/// The disk that output is on. Some have no fixed number of inodes, and say 0.
+/// The capacity of the disk that holds the logs. File systems without a fixed number of inodes
+/// report 0 `files`.
 #[derive(Clone, Copy, Debug)]
 struct Disk {
     bytes: u64,
@@ -399,25 +409,27 @@ struct Disk {
 
 impl Disk {
     fn of(path: &Path) -> io::Result<Disk> {
-        let found = statvfs(path)?;
-        let unit = found.fragment_size();
-        let of_all = |blocks: u64| blocks.saturating_mul(unit);
-        let (bytes, free) = (of_all(found.blocks()), of_all(found.blocks_available()));
-        Ok(Disk { bytes, free, files: found.files(), free_files: found.files_available() })
+        let stat = statvfs(path)?;
+        let block_bytes = stat.fragment_size();
+        let to_bytes = |blocks: u64| blocks.saturating_mul(block_bytes);
+        let bytes = to_bytes(stat.blocks());
+        let free = to_bytes(stat.blocks_available());
+        Ok(Disk { bytes, free, files: stat.files(), free_files: stat.files_available() })
     }
 
-    /// Whether it is so full that something is to go, and what takes so much of it is worth it.
-    fn is_helped_by(self, bytes: u64, files: u64) -> bool {
-        let helps = |all: u64, free: u64, taken: u64| {
-            used_percent(all, free) > LOG_DISK_PERCENT_MAX && taken > all / 100 * LOG_SPARED_PERCENT
+    /// Whether the disk is too full, and logs of this size and file count are worth removing.
+    fn needs_cleanup(self, bytes: u64, files: u64) -> bool {
+        let exceeds = |total: u64, free: u64, used_by_logs: u64| {
+            used_percent(total, free) > LOG_DISK_PERCENT_MAX
+                && used_by_logs > total / 100 * LOG_SPARED_PERCENT
         };
-        helps(self.bytes, self.free, bytes) || helps(self.files, self.free_files, files)
+        exceeds(self.bytes, self.free, bytes) || exceeds(self.files, self.free_files, files)
     }
 }
 
-fn used_percent(all: u64, free: u64) -> u64 {
-    let used = all.saturating_sub(free);
-    (u128::from(used) * 100 / u128::from(all.max(1))) as u64
+fn used_percent(total: u64, free: u64) -> u64 {
+    let used = total.saturating_sub(free);
+    (u128::from(used) * 100 / u128::from(total.max(1))) as u64
 }
 
 #[cfg(test)]
@@ -444,29 +456,30 @@ mod tests {
     }
 
     impl Node {
-        /// Output of an attempt that was written last so long before now.
-        fn output(&self, job: u64, attempt: u32, age: Duration) -> PathBuf {
-            let at = self.paths.attempt_logs(JobId(job), 0, AttemptNumber(attempt));
-            fs::create_dir_all(&at).unwrap();
-            let file = fs::File::create(at.join("0.out")).unwrap();
+        /// Creates the logs of an attempt that last wrote `age` ago.
+        fn logs(&self, job: u64, attempt: u32, age: Duration) -> PathBuf {
+            let path = self.paths.attempt_logs(JobId(job), 0, AttemptNumber(attempt));
+            fs::create_dir_all(&path).unwrap();
+            let file = fs::File::create(path.join("0.out")).unwrap();
             io::Write::write_all(&mut &file, &[b'x'; 8_192]).unwrap();
             file.set_modified(self.now - age).unwrap();
-            fs::File::open(&at).unwrap().set_modified(self.now - age).unwrap();
-            at
+            fs::File::open(&path).unwrap().set_modified(self.now - age).unwrap();
+            path
         }
 
         fn scratch(&self, job: u64) -> PathBuf {
             let id = AssignmentId { allocation: AllocationId(7), group: 0 };
-            let at = self.paths.scratch(JobId(job), id);
-            fs::create_dir_all(&at).unwrap();
-            at
+            let path = self.paths.scratch(JobId(job), id);
+            fs::create_dir_all(&path).unwrap();
+            path
         }
     }
 
     #[test]
-    fn output_goes_when_its_time_is_over_and_not_before() {
+    fn logs_are_removed_only_after_they_expire() {
         let node = node();
-        let (old, new) = (node.output(8, 1, 15 * DAY), node.output(8, 2, 13 * DAY));
+        let old = node.logs(8, 1, 15 * DAY);
+        let new = node.logs(8, 2, 13 * DAY);
         let freed = node.retention.by_age(node.now).unwrap();
         assert_eq!((freed.attempts, old.exists(), new.exists()), (1, false, true));
         assert!(freed.bytes >= 8_192, "{freed:?}");
@@ -474,9 +487,10 @@ mod tests {
     }
 
     #[test]
-    fn a_job_says_how_long_its_output_is_kept() {
+    fn a_job_can_set_its_retention_time() {
         let node = node();
-        let (short, usual) = (node.output(8, 1, 2 * DAY), node.output(9, 1, 2 * DAY));
+        let short = node.logs(8, 1, 2 * DAY);
+        let usual = node.logs(9, 1, 2 * DAY);
         node.retention.note(JobId(8), DAY.as_millis() as u64).unwrap();
         node.retention.note(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
         node.retention.by_age(node.now).unwrap();
@@ -484,12 +498,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_a_job_without_output() {
+    fn the_directory_of_a_job_without_logs_is_removed() {
         let node = node();
-        let at = node.output(8, 1, 15 * DAY);
-        let job = at.parent().unwrap();
+        let path = node.logs(8, 1, 15 * DAY);
+        let job = path.parent().unwrap();
         fs::write(job.join("7-0.first"), "3").unwrap();
-        // A moment ago something may still be beginning.
+        // The directory changed recently, so an assignment may still be starting.
         node.retention.by_age(node.now).unwrap();
         assert!(job.exists());
         fs::File::open(job).unwrap().set_modified(node.now - DAY).unwrap();
@@ -498,13 +512,13 @@ mod tests {
     }
 
     #[test]
-    fn output_of_a_job_that_holds_something_stays() {
+    fn logs_of_a_job_with_an_assignment_are_kept() {
         let node = node();
-        let at = node.output(8, 1, 400 * DAY);
+        let path = node.logs(8, 1, 400 * DAY);
         let scratch = node.scratch(8);
         assert_eq!(node.retention.by_age(node.now).unwrap(), Freed::default());
         assert_eq!(node.retention.oldest_until(|_| Ok(false)).unwrap(), Freed::default());
-        assert!(at.exists());
+        assert!(path.exists());
         fs::remove_dir(scratch).unwrap();
         assert_eq!(node.retention.oldest_until(|_| Ok(false)).unwrap().attempts, 1);
     }
@@ -512,7 +526,8 @@ mod tests {
     #[test]
     fn outputs_are_not_removed_for_space() {
         let node = node();
-        let (trained, idle) = (node.output(8, 1, 9 * DAY), node.output(9, 1, DAY));
+        let trained = node.logs(8, 1, 9 * DAY);
+        let idle = node.logs(9, 1, DAY);
         fs::create_dir_all(trained.join("outputs/model")).unwrap();
         fs::write(trained.join("outputs/model/w"), [0; 5_000]).unwrap();
         fs::create_dir_all(idle.join("outputs/model")).unwrap();
@@ -524,11 +539,12 @@ mod tests {
     #[test]
     fn outputs_and_undeclared_files_expire_at_their_recorded_times() {
         let node = node();
-        let at = node.output(8, 1, 20 * DAY);
-        let [model, workdir] = ["model", "workdir"].map(|name| at.join("outputs").join(name));
+        let path = node.logs(8, 1, 20 * DAY);
+        let [model, workdir] = ["model", "workdir"].map(|name| path.join("outputs").join(name));
         [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
         let day = |days: u32| node.now + days * DAY;
-        let (name, note) = ("workdir".into(), String::new());
+        let name = "workdir".into();
+        let note = String::new();
         let record = Record {
             until_wall_ms: wall_ms(day(20)),
             assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
@@ -536,21 +552,23 @@ mod tests {
             outputs: Vec::new(),
             undeclared: Some(Undeclared { name, note, until_wall_ms: wall_ms(day(3)) }),
         };
-        Record::update(&at, |_| record).unwrap();
+        Record::update(&path, |_| record).unwrap();
         assert_eq!(node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)), wall_ms(day(20)));
-        let left_after = |days| {
+        let exist_after = |days| {
             node.retention.by_age(day(days)).unwrap();
             (model.exists(), workdir.exists())
         };
         let expected = [(true, true), (true, false), (true, false), (false, false)];
-        assert_eq!([3, 4, 20, 21].map(left_after), expected);
+        assert_eq!([3, 4, 20, 21].map(exist_after), expected);
     }
 
     #[test]
-    fn a_job_that_is_not_wanted_leaves_nothing() {
+    fn set_aside_moves_all_logs_of_a_finished_job_to_the_trash() {
         let node = node();
-        let (first, second) = (node.output(8, 1, DAY), node.output(8, 2, DAY));
-        let (other, scratch) = (node.output(9, 1, DAY), node.scratch(8));
+        let first = node.logs(8, 1, DAY);
+        let second = node.logs(8, 2, DAY);
+        let other = node.logs(9, 1, DAY);
+        let scratch = node.scratch(8);
         let busy = node.retention.set_aside(JobId(8)).unwrap_err();
         assert_eq!((busy.kind(), first.exists()), (io::ErrorKind::ResourceBusy, true));
         fs::remove_dir(scratch).unwrap();
@@ -561,27 +579,27 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_first_and_no_more_than_needed() {
+    fn the_oldest_logs_are_removed_first_and_only_as_needed() {
         let node = node();
-        let kept: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
-            .map(|(job, age)| node.output(job, 1, age * DAY))
+        let attempts: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
+            .map(|(job, age)| node.logs(job, 1, age * DAY))
             .into();
         node.retention.oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
-        let there: Vec<bool> = kept.iter().map(|path| path.exists()).collect();
-        assert_eq!(there, [true, false, true, false]);
+        let exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
+        assert_eq!(exist, [true, false, true, false]);
     }
 
     #[test]
-    fn what_takes_no_room_is_spared_by_a_full_disk() {
+    fn small_logs_are_kept_even_on_a_full_disk() {
         let node = node();
-        let at = node.output(8, 1, DAY);
+        let path = node.logs(8, 1, DAY);
         // A few kilobytes are less than the share that is spared, however full this disk is.
         node.retention.by_share().unwrap();
-        assert!(at.exists());
+        assert!(path.exists());
     }
 
     #[test]
-    fn shares_of_a_disk_are_percents() {
+    fn used_percent_rounds_down_and_does_not_overflow() {
         for (bytes, free, percent) in
             [(0, 0, 0), (100, 100, 0), (1_000, 199, 80), (u64::MAX, 0, 100)]
         {

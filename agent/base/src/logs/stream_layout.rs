@@ -1,11 +1,12 @@
-//! The layout of a stream's file: which bytes are missing, and where the others belong.
+//! The layout of a stream's file: which bytes are missing, and how file offsets map to stream
+//! offsets.
 //!
-//! A file of a rank is a window on its stream: a hole may have been made in the middle, so that it
-//! does not fill the disk, and the job may have cut its own output off. A note beside the file says
-//! so. It has one record, which is locked while it changes; a job cannot write it.
+//! A log file may hold only part of its stream: a hole may have been punched in the middle to limit
+//! disk use, and the job may have truncated the file. A sidecar file records both. It has one
+//! record, and is locked during changes; jobs cannot write it.
 //!
-//! **Invariant:** a hole is noted before it is made. So bytes that were read while the note stayed
-//! the same are what the rank wrote.
+//! **Invariant:** a hole is recorded before it is punched. So if the sidecar did not change during
+//! a read, the bytes that were read are those that the rank wrote.
 
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
@@ -14,52 +15,53 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Three numbers and their checksum.
+/// Three `u64` values and their checksum.
 const RECORD_BYTES: usize = 28;
-/// Reads of a record that is being written.
-const TRIES: u32 = 100;
+/// How often a read that overlaps a write is tried.
+const READ_TRIES: u32 = 100;
 
-/// What is missing of one file.
+/// The missing ranges of one log file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamLayout {
     /// The offset in the stream of the first byte of the file.
     pub(crate) base: u64,
-    /// Where the hole begins in the file.
+    /// The file offset at which the hole starts.
     pub(crate) from: u64,
-    /// Where it ends; there is none if it ends where it begins.
+    /// The file offset at which the hole ends; equal to `from` if there is no hole.
     pub(crate) upto: u64,
 }
 
 impl StreamLayout {
-    /// What is noted beside a file. A note that a loss of power has damaged is made up for by
-    /// looking at the file: the hole is there, and only the base is forgotten.
+    /// Reads the sidecar of a stream. If a power loss has damaged it, the hole is recovered from
+    /// the log file itself, and only `base` is lost.
     ///
     /// # Errors
-    /// If it cannot be read. No note is no error.
+    /// If the sidecar cannot be read. A missing sidecar is not an error.
     pub(crate) fn read(stream: &Path) -> io::Result<StreamLayout> {
-        let file = match File::open(beside(stream)) {
+        let file = match File::open(sidecar_path(stream)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(StreamLayout::default());
             }
             Err(error) => return Err(error),
         };
-        for _ in 0..TRIES {
-            if let Some(layout) = record(&file)? {
+        for _ in 0..READ_TRIES {
+            if let Some(layout) = read_record(&file)? {
                 return Ok(layout);
             }
             std::thread::yield_now();
         }
-        StreamLayout::found(stream)
+        StreamLayout::recover_from_file(stream)
     }
 
-    /// The first hole of a file itself.
-    fn found(stream: &Path) -> io::Result<StreamLayout> {
+    /// Derives the layout from the first hole in the log file.
+    fn recover_from_file(stream: &Path) -> io::Result<StreamLayout> {
         let file = super::open_plain(stream, OpenOptions::new().read(true))?;
         let size = i64::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         let from = match lseek(&file, 0, Whence::SeekHole) {
             Ok(from) if from < size => from,
-            // The end of every file counts as one, and that of an empty one lies behind it.
+            // `SEEK_HOLE` treats the end of a file as a hole, and fails with `ENXIO` on an empty
+            // file.
             Ok(_) | Err(Errno::ENXIO) => return Ok(StreamLayout::default()),
             Err(errno) => return Err(errno.into()),
         };
@@ -71,25 +73,26 @@ impl StreamLayout {
         Ok(StreamLayout { base: 0, from: from.cast_unsigned(), upto: upto.cast_unsigned() })
     }
 
-    /// Changes what is noted; `None`: it stays. Returns what is noted afterwards.
+    /// Updates the sidecar under its lock, unless `change` returns `None`. Returns the resulting
+    /// layout.
     ///
     /// # Errors
-    /// If it cannot be read or written.
+    /// If the sidecar cannot be read or written.
     pub(crate) fn change(
         stream: &Path,
         change: impl FnOnce(StreamLayout) -> Option<StreamLayout>,
     ) -> io::Result<StreamLayout> {
         let mut options = OpenOptions::new();
-        // It holds only offsets, which the job's reader of metrics needs.
+        // World-readable: it holds only offsets, which the job's metrics reader needs.
         options.read(true).write(true).create(true).truncate(false).mode(0o644);
-        let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(beside(stream))?;
-        // Dropped with the file.
+        let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(sidecar_path(stream))?;
+        // The lock is released when the file is closed.
         file.lock()?;
-        let before = match record(&file)? {
+        let before = match read_record(&file)? {
             Some(before) => before,
             None if file.metadata()?.len() == 0 => StreamLayout::default(),
-            // Nobody else writes it now: it is damaged.
-            None => StreamLayout::found(stream)?,
+            // The lock excludes other writers, so the record is damaged.
+            None => StreamLayout::recover_from_file(stream)?,
         };
         let Some(after) = change(before) else { return Ok(before) };
         file.write_all_at(&after.bytes(), 0)?;
@@ -98,28 +101,28 @@ impl StreamLayout {
 
     fn bytes(self) -> [u8; RECORD_BYTES] {
         let mut bytes = [0; RECORD_BYTES];
-        for (at, number) in [self.base, self.from, self.upto].into_iter().enumerate() {
-            bytes[8 * at..8 * (at + 1)].copy_from_slice(&number.to_le_bytes());
+        for (index, number) in [self.base, self.from, self.upto].into_iter().enumerate() {
+            bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
-        let sum = crc32fast::hash(&bytes[..24]);
-        bytes[24..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[..24]);
+        bytes[24..].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
-    fn of(bytes: &[u8; RECORD_BYTES]) -> Option<StreamLayout> {
-        let (numbers, sum) = bytes.split_last_chunk::<4>()?;
-        if u32::from_le_bytes(*sum) != crc32fast::hash(numbers) {
+    fn decode(bytes: &[u8; RECORD_BYTES]) -> Option<StreamLayout> {
+        let (numbers, checksum) = bytes.split_last_chunk::<4>()?;
+        if u32::from_le_bytes(*checksum) != crc32fast::hash(numbers) {
             return None;
         }
-        let number = |at: usize| {
-            Some(u64::from_le_bytes(numbers.get(8 * at..8 * (at + 1))?.try_into().ok()?))
+        let number = |index: usize| {
+            Some(u64::from_le_bytes(numbers.get(8 * index..8 * (index + 1))?.try_into().ok()?))
         };
         Some(StreamLayout { base: number(0)?, from: number(1)?, upto: number(2)? })
     }
 }
 
-/// The record of a note; none: it is being written.
-fn record(file: &File) -> io::Result<Option<StreamLayout>> {
+/// Reads the record of a sidecar; `None` if it is incomplete or its checksum is wrong.
+fn read_record(file: &File) -> io::Result<Option<StreamLayout>> {
     let mut bytes = [0; RECORD_BYTES];
     let mut len = 0;
     while len < RECORD_BYTES {
@@ -130,11 +133,10 @@ fn record(file: &File) -> io::Result<Option<StreamLayout>> {
             Err(error) => return Err(error),
         }
     }
-    Ok(StreamLayout::of(&bytes))
+    Ok(StreamLayout::decode(&bytes))
 }
 
-/// The note of a file.
-fn beside(stream: &Path) -> PathBuf {
+fn sidecar_path(stream: &Path) -> PathBuf {
     let mut name = stream.as_os_str().to_os_string();
     name.push(".cut");
     PathBuf::from(name)
@@ -145,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_kept_beside_its_file() {
+    fn the_layout_is_stored_in_a_sidecar() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         assert_eq!(StreamLayout::read(&stream).unwrap(), StreamLayout::default());
@@ -159,21 +161,21 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_note_is_made_up_for_by_the_file() {
+    fn a_damaged_sidecar_is_recovered_from_the_log_file() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("0.out");
         std::fs::write(&stream, vec![b'x'; 4 << 20]).unwrap();
         super::super::bound(&stream, 1 << 20).unwrap();
         let layout = StreamLayout::read(&stream).unwrap();
         assert!(layout.upto > layout.from, "{layout:?}");
-        let mut bytes = std::fs::read(beside(&stream)).unwrap();
+        let mut bytes = std::fs::read(sidecar_path(&stream)).unwrap();
         bytes[9] ^= 1;
-        std::fs::write(beside(&stream), bytes).unwrap();
+        std::fs::write(sidecar_path(&stream), bytes).unwrap();
         assert_eq!(StreamLayout::read(&stream).unwrap(), layout);
         assert_eq!(StreamLayout::change(&stream, Some).unwrap(), layout);
-        assert_eq!(std::fs::read(beside(&stream)).unwrap(), layout.bytes(), "it is whole again");
-        // One that was made and not written says that there is no hole yet.
-        std::fs::write(beside(&stream), "").unwrap();
+        assert_eq!(std::fs::read(sidecar_path(&stream)).unwrap(), layout.bytes(), "repaired");
+        // A sidecar that was created but not yet written means that there is no hole.
+        std::fs::write(sidecar_path(&stream), "").unwrap();
         assert_eq!(StreamLayout::change(&stream, |_| None).unwrap(), StreamLayout::default());
     }
 }

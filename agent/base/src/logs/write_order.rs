@@ -1,9 +1,9 @@
-//! The order in which the streams of an attempt were written: notes in one file beside them, made
-//! by the shim whenever another stream goes on.
+//! The order in which an attempt's streams were written. A turn is a run of writes to one stream.
+//! The shim appends a record to one file per attempt whenever the writes switch to another stream.
 //!
-//! A note says how long a stream was before the next one had its turn. There are at most
-//! `LOG_TURNS_MAX` of them: the newer half stays as it is, of the older half every second one goes.
-//! What lies between is then told as a whole, and later.
+//! A record gives the stream's length at the end of its turn. When there are more than
+//! `LOG_TURNS_MAX`, every second record of the older half is dropped. The bytes of a dropped turn
+//! are then attributed to the stream's next turn.
 
 use super::times::Mark;
 use super::{Kind, Writer, parse_name};
@@ -15,20 +15,20 @@ use std::path::{Path, PathBuf};
 use yard_runtime::files;
 
 /// The file in the directory of an attempt.
-const NAME: &str = "turns";
-/// Three numbers.
+const FILE_NAME: &str = "turns";
+/// Three `u64` values.
 const TURN_BYTES: usize = 24;
-/// Writers that are no rank are numbered behind all ranks.
+/// The encoding of `Writer::Launcher`. Writers other than ranks are numbered after all ranks.
 const LAUNCHER: u64 = 1 << 32;
 
-/// The turn of a stream.
+/// A run of consecutive writes to one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Turn {
     /// The stream that was written.
     pub stream: (Writer, Kind),
-    /// So many bytes it had at its end.
+    /// The stream's length at the end of the turn.
     pub upto: u64,
-    /// When that was; later than the end of the turn before.
+    /// When the turn ended, in milliseconds since 1970; always later than the previous turn.
     pub wall_ms: u64,
 }
 
@@ -42,16 +42,18 @@ impl Turn {
         };
         let stream = 2 * writer + u64::from(kind == Kind::Err);
         let mut bytes = [0; TURN_BYTES];
-        for (at, number) in [stream, self.upto, self.wall_ms].into_iter().enumerate() {
-            bytes[8 * at..8 * (at + 1)].copy_from_slice(&number.to_le_bytes());
+        for (index, number) in [stream, self.upto, self.wall_ms].into_iter().enumerate() {
+            bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
         bytes
     }
 
-    fn of(bytes: &[u8; TURN_BYTES]) -> Turn {
+    fn decode(bytes: &[u8; TURN_BYTES]) -> Turn {
         let number =
-            |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * at + byte]));
-        let (stream, upto, wall_ms) = (number(0), number(1), number(2));
+            |index: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * index + byte]));
+        let stream = number(0);
+        let upto = number(1);
+        let wall_ms = number(2);
         let writer = match (stream / 2, u32::try_from(stream / 2)) {
             (_, Ok(rank)) => Writer::Rank(rank),
             (LAUNCHER, _) => Writer::Launcher,
@@ -67,14 +69,14 @@ impl Turn {
 pub struct WriteOrder(Vec<Turn>);
 
 impl WriteOrder {
-    /// What is noted in a directory; what cannot be read is nothing.
+    /// Reads the turns in an attempt's directory; empty if they cannot be read.
     pub fn read(directory: &Path) -> WriteOrder {
-        let path = directory.join(NAME);
+        let path = directory.join(FILE_NAME);
         let bytes = files::read(&path, 2 * LOG_TURNS_MAX * TURN_BYTES).unwrap_or_default();
-        let (whole, _) = bytes.as_chunks::<TURN_BYTES>();
+        let (records, _) = bytes.as_chunks::<TURN_BYTES>();
         let mut turns: Vec<Turn> = Vec::new();
-        for turn in whole.iter().map(Turn::of) {
-            // What a shim wrote that was cut off on the way is left out.
+        for turn in records.iter().map(Turn::decode) {
+            // Skip out-of-order records, which an interrupted write may leave.
             if turns.last().is_none_or(|last| last.wall_ms < turn.wall_ms) {
                 turns.push(turn);
             }
@@ -82,23 +84,23 @@ impl WriteOrder {
         WriteOrder(turns)
     }
 
-    /// Whether there is none.
+    /// Whether no turns are recorded.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The time of the last one.
+    /// The end time of the last turn; 0 if there is none.
     pub fn last_ms(&self) -> u64 {
         self.0.last().map_or(0, |turn| turn.wall_ms)
     }
 
-    /// Notes further ones.
+    /// Appends turns, and thins out the older ones if there are too many.
     ///
     /// # Errors
-    /// Those of the file system.
-    pub fn note(&mut self, directory: &Path, new: &[Turn]) -> io::Result<()> {
-        self.0.extend_from_slice(new);
-        let path = directory.join(NAME);
+    /// If a file operation fails.
+    pub fn note(&mut self, directory: &Path, new_turns: &[Turn]) -> io::Result<()> {
+        self.0.extend_from_slice(new_turns);
+        let path = directory.join(FILE_NAME);
         let options = || {
             let mut options = OpenOptions::new();
             options.create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
@@ -106,46 +108,48 @@ impl WriteOrder {
         };
         let bytes = |turns: &[Turn]| turns.iter().flat_map(Turn::bytes).collect::<Vec<u8>>();
         if self.0.len() <= LOG_TURNS_MAX {
-            return options().append(true).open(path)?.write_all(&bytes(new));
+            return options().append(true).open(path)?.write_all(&bytes(new_turns));
         }
-        let (older, mut at) = (self.0.len() / 2, 0);
+        let older_count = self.0.len() / 2;
+        let mut position = 0;
         self.0.retain(|_| {
-            at += 1;
-            at > older || at % 2 == 0
+            position += 1;
+            position > older_count || position % 2 == 0
         });
-        let new = path.with_extension("new");
-        options().write(true).truncate(true).open(&new)?.write_all(&bytes(&self.0))?;
-        std::fs::rename(new, path)
+        let temporary = path.with_extension("new");
+        options().write(true).truncate(true).open(&temporary)?.write_all(&bytes(&self.0))?;
+        std::fs::rename(temporary, path)
     }
 
-    /// When the bytes of a stream were written, by its turns, and by marks that are less exact.
+    /// Merges a stream's turns with its coarser `marks`, and returns the combined timestamps.
     pub(super) fn refine(&self, stream: (Writer, Kind), marks: Vec<Mark>) -> Vec<Mark> {
-        // What a launcher starts by itself writes past the shim.
+        // Processes that a launcher starts itself bypass the shim, so their streams have no turns.
         if self.0.iter().all(|turn| turn.stream != stream) {
             return marks;
         }
         let mut refined: Vec<Mark> = Vec::new();
         let mut marks = marks.into_iter().peekable();
-        let mut begun_ms = 0;
+        let mut previous_end_ms = 0;
         for turn in &self.0 {
             if turn.stream == stream {
-                // The agent looks at all sizes in a row, and may have seen more than its clock
-                // says.
+                // The agent reads all sizes under one timestamp, so a mark may include bytes that
+                // were written after its time.
                 while let Some(mark) = marks.next_if(|mark| mark.upto <= turn.upto) {
-                    let wall_ms = mark.wall_ms.clamp(begun_ms + 1, turn.wall_ms);
+                    let wall_ms = mark.wall_ms.clamp(previous_end_ms + 1, turn.wall_ms);
                     refined.extend((mark.upto < turn.upto).then_some(Mark { wall_ms, ..mark }));
                 }
                 refined.push(Mark { upto: turn.upto, wall_ms: turn.wall_ms });
             }
-            begun_ms = turn.wall_ms;
+            previous_end_ms = turn.wall_ms;
         }
-        let rest = marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(begun_ms + 1), ..mark });
+        let rest =
+            marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(previous_end_ms + 1), ..mark });
         refined.extend(rest);
         refined
     }
 }
 
-/// The stream of a file, and the directory of its attempt.
+/// Splits the path of a log file into its attempt's directory and its stream.
 pub fn stream_of(path: &Path) -> Option<(PathBuf, (Writer, Kind))> {
     let stream = parse_name(path.file_name()?.to_str()?)?;
     Some((path.parent()?.to_path_buf(), stream))
@@ -177,23 +181,23 @@ mod tests {
             [turn(OUT, 4, 1), turn(ERR, 9, 2), turn(others[0], 1, 3), turn(others[1], 1, 5)];
         turns.note(directory.path(), &first).unwrap();
         assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first.into()));
-        for at in 10..10 + LOG_TURNS_MAX as u64 {
-            turns.note(directory.path(), &[turn(OUT, at, at)]).unwrap();
+        for time in 10..10 + LOG_TURNS_MAX as u64 {
+            turns.note(directory.path(), &[turn(OUT, time, time)]).unwrap();
         }
         assert!(turns.0.len() <= LOG_TURNS_MAX && turns.0.len() > LOG_TURNS_MAX / 2);
         assert_eq!(WriteOrder::read(directory.path()), turns);
     }
 
     #[test]
-    fn marks_keep_to_the_turn_that_they_are_of() {
+    fn marks_are_clamped_to_their_turn() {
         let turns = WriteOrder(vec![turn(OUT, 10, 100), turn(ERR, 5, 110), turn(OUT, 30, 200)]);
         let mark = |upto, wall_ms| Mark { upto, wall_ms };
-        // The second look saw bytes that came after the errors, with a time of before.
+        // The second mark includes bytes written after the stderr turn, but has an earlier time.
         let marks = vec![mark(10, 105), mark(20, 106), mark(30, 250), mark(40, 190)];
         let expected = [mark(10, 100), mark(20, 111), mark(30, 200), mark(40, 201)];
         assert_eq!(turns.refine(OUT, marks), expected);
         assert_eq!(turns.refine(ERR, Vec::new()), [mark(5, 110)]);
-        let alone = vec![mark(10, 105)];
-        assert_eq!(WriteOrder::default().refine(OUT, alone.clone()), alone);
+        let unrefined = vec![mark(10, 105)];
+        assert_eq!(WriteOrder::default().refine(OUT, unrefined.clone()), unrefined);
     }
 }

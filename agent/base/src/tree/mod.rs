@@ -1,10 +1,9 @@
-//! Walks over directories that users fill, and their removal.
+//! Safely walks and removes directory trees that users control.
 //!
-//! **Invariants:** whoever walks may be root, and the tree is the work of somebody who made a
-//! mistake or worse. So no walk calls itself, however deep the tree; it keeps a bounded number of
-//! directories open, and whoever asked can end it at any entry. Each directory is opened beneath
-//! the one above it, by a name that is no link. What is mounted in it is neither entered nor asked
-//! anything: it may belong to others, or never answer.
+//! **Invariants:** the caller may be root, and the tree may be pathological or malicious. So a walk
+//! never recurses, keeps a limited number of directories open, and can be stopped by its caller at
+//! any entry. Each directory is opened relative to its parent, without following symlinks. Mount
+//! points are neither entered nor queried, since they may belong to other users or hang.
 
 mod remove;
 mod sweep;
@@ -26,7 +25,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// How directories are opened: what is none is left alone.
+/// The flags for opening directories. Opening any other type of file fails.
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
@@ -39,22 +38,22 @@ pub struct Entry<'a> {
     pub name: &'a CStr,
 }
 
-/// What a walk has come to.
+/// What a walk reports about an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkEvent {
-    /// A directory, before what is in it.
+    /// A directory, before its contents.
     Directory,
-    /// Anything else.
+    /// Any entry that is not a directory.
     Other,
-    /// A directory again, after all that is in it.
+    /// A directory again, after all its contents.
     Left,
-    /// A directory that lies too deep to be entered.
+    /// A directory that is too deep to be entered.
     Deep,
-    /// One that cannot be entered, or be read to its end. `XDEV`: something is mounted there.
+    /// A directory that cannot be opened or read completely. `XDEV` means that it is a mount point.
     Closed(Errno),
 }
 
-/// Where a walk begins. Whatever leads there is the agent's own.
+/// The starting point of a walk. The path to its parent is trusted, since the agent controls it.
 #[derive(Debug)]
 pub struct Root {
     above: OwnedFd,
@@ -63,13 +62,13 @@ pub struct Root {
 
 impl Root {
     /// Opens the parent directory of a path.
-    pub fn of(at: &Path) -> Result<Root, Errno> {
-        let (Some(above), Some(name)) = (at.parent(), at.file_name()) else {
+    pub fn of(path: &Path) -> Result<Root, Errno> {
+        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Errno::INVAL);
         };
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        let passing = DIRECTORY.difference(OFlags::NOFOLLOW);
-        let above = openat(CWD, above, passing, Mode::empty())?;
+        let follow_symlinks = DIRECTORY.difference(OFlags::NOFOLLOW);
+        let above = openat(CWD, above, follow_symlinks, Mode::empty())?;
         Ok(Root { above, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
     }
 
@@ -80,84 +79,85 @@ impl Root {
 }
 
 impl Entry<'_> {
-    /// Opens a directory, unless something is mounted there.
+    /// Opens the entry as a directory, unless it is a mount point.
     pub fn enter(self) -> Result<OwnedFd, Errno> {
         let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
         match openat2(self.above, self.name, DIRECTORY, Mode::empty(), beneath) {
-            // Linux has it since 5.6, and some containers do not let it through.
+            // `openat2` needs Linux 5.6, and some containers block it.
             Err(Errno::NOSYS | Errno::PERM) => self.enter_by_mount(),
             entered => entered,
         }
     }
 
-    /// The same in two steps. The first opens nothing yet: nobody is asked.
+    /// The fallback for `enter`, which compares mount ids. The first open uses `O_PATH`, so it
+    /// sends no request to a mounted file system.
     fn enter_by_mount(self) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let found = openat(self.above, self.name, flags, Mode::empty())?;
-        let above = mount_of(self.above);
-        if above.is_none() || above != mount_of(found.as_fd()) {
+        let handle = openat(self.above, self.name, flags, Mode::empty())?;
+        let parent_mount = mount_of(self.above);
+        if parent_mount.is_none() || parent_mount != mount_of(handle.as_fd()) {
             return Err(Errno::XDEV);
         }
-        openat(&found, c".", DIRECTORY, Mode::empty())
+        openat(&handle, c".", DIRECTORY, Mode::empty())
     }
 
     fn is_directory(self, listed: FileType) -> bool {
         let kind = match listed {
-            // Some file systems do not list it.
+            // Some file systems do not report the type in directory listings.
             FileType::Unknown => stat_at(self.above, self.name, StatxFlags::TYPE)
-                .map_or(FileType::Unknown, |found| FileType::from_raw_mode(found.stx_mode.into())),
+                .map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.stx_mode.into())),
             listed => listed,
         };
         kind == FileType::Directory
     }
 }
 
-/// The mount that an open file is on, as the kernel numbers it.
+/// The kernel's id of the mount that an open file is on.
 fn mount_of(file: BorrowedFd<'_>) -> Option<String> {
-    let told = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-    let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
+    let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+    let id = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
     Some(id.trim().to_string())
 }
 
-/// What is known of a name in an open directory. A file system that is mounted there is not asked:
-/// what it said last is good enough.
+/// Calls `statx` on a name in an open directory. Uses cached attributes, so that a file system
+/// mounted there is not queried.
 pub fn stat_at(above: BorrowedFd<'_>, name: impl Arg, wanted: StatxFlags) -> Result<Statx, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
     statx(above, name, flags, wanted)
 }
 
-/// Shows all that lies below an open directory, until `visit` breaks off. At most `depth_max`
-/// directories are open at a time; what can no more be read is left out.
+/// Visits every entry below an open directory, until `visit` breaks. At most `depth_max`
+/// directories are open at a time. Entries that cannot be read are skipped.
 pub fn walk(
     root: OwnedFd,
     depth_max: usize,
     visit: &mut dyn FnMut(Entry<'_>, WalkEvent) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let Ok(root) = Dir::new(root) else { return ControlFlow::Continue(()) };
-    let mut open = vec![(root, CString::default())];
+    let mut stack = vec![(root, CString::default())];
     loop {
-        let depth = open.len();
-        let Some((directory, _)) = open.last_mut() else { return ControlFlow::Continue(()) };
-        let read = directory.read();
-        if let (Some(Err(errno)), Ok(above)) = (&read, directory.fd()) {
+        let depth = stack.len();
+        let Some((directory, _)) = stack.last_mut() else { return ControlFlow::Continue(()) };
+        let next = directory.read();
+        if let (Some(Err(errno)), Ok(above)) = (&next, directory.fd()) {
             visit(Entry { above, name: c"." }, WalkEvent::Closed(*errno))?;
         }
-        let Some(Ok(found)) = read else {
-            let left = open.pop();
-            if let (Some((_, name)), Some((above, _))) = (left, open.last())
+        let Some(Ok(dir_entry)) = next else {
+            let finished = stack.pop();
+            if let (Some((_, name)), Some((above, _))) = (finished, stack.last())
                 && let Ok(above) = above.fd()
             {
                 visit(Entry { above, name: &name }, WalkEvent::Left)?;
             }
             continue;
         };
-        let name = found.file_name();
+        let name = dir_entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
         let Ok(above) = directory.fd() else { continue };
         let entry = Entry { above, name };
-        if !entry.is_directory(found.file_type()) {
+        if !entry.is_directory(dir_entry.file_type()) {
             visit(entry, WalkEvent::Other)?;
             continue;
         }
@@ -167,7 +167,7 @@ pub fn walk(
             continue;
         }
         match entry.enter().and_then(Dir::new) {
-            Ok(below) => open.push((below, name.to_owned())),
+            Ok(child) => stack.push((child, name.to_owned())),
             Err(errno) => visit(entry, WalkEvent::Closed(errno))?,
         }
     }

@@ -1,7 +1,7 @@
-//! The removal of a tree, of any depth and width.
+//! Removes a directory tree of any depth and width.
 //!
-//! What lies deeper than the walk goes is moved up, and is met again with the next pass: so each
-//! pass ends, and a tree of n levels takes n / `DEPTH_MAX` of them.
+//! Subtrees below the depth limit are moved to the top, and are removed by the next pass. So each
+//! pass terminates, and a tree of n levels takes n / `DEPTH_MAX` passes.
 
 use super::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{AtFlags, FileType, Mode, StatxFlags, chmodat, renameat, unlinkat};
@@ -13,99 +13,99 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 
-/// Directories that are open at a time.
+/// The most directories that are open at a time.
 const DEPTH_MAX: usize = 64;
 
-/// Passes in which nothing had to be moved up, and after which something is there again. Somebody
-/// may go on writing, and some file systems keep a file that is open under another name.
-const AGAIN_MAX: u32 = 8;
+/// The limit on passes that move nothing up and still leave entries behind. A process may keep
+/// writing, and some file systems keep a deleted file under another name while it is open.
+const RETRIES_MAX: u32 = 8;
 
-/// What came of a removal.
+/// The outcome of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removed {
     /// Nothing is left.
     All,
-    /// It was broken off.
+    /// The caller stopped the removal early.
     Part,
-    /// Something does not go: why, for people. All else is gone.
+    /// Some entries cannot be removed, for this human-readable reason. All others are gone.
     Refused(String),
 }
 
-/// Why a directory is still there.
+/// Why a directory could not be removed.
 #[derive(Debug, Error)]
 pub enum RemoveError {
-    /// It cannot be listed, or not be removed when it was empty.
+    /// The directory cannot be listed, or cannot be removed although it is empty.
     #[error("cannot remove {}", .0.display())]
     Io(PathBuf, #[source] io::Error),
-    /// Something in it does not go.
+    /// An entry in the directory cannot be removed.
     #[error("cannot empty {}: {}", .0.display(), .1)]
     Refused(PathBuf, String),
 }
 
-/// Removes what is there, a directory with all that is in it or anything else, as long as `goes_on`
-/// says so; it is asked at each entry. What is mounted in it stays, with the directories above.
-pub fn remove(at: &Path, goes_on: &mut dyn FnMut() -> bool) -> Removed {
-    let root = match Root::of(at) {
+/// Removes a file or a directory tree. `should_continue` is called at each entry, and can stop the
+/// removal. Mount points and their ancestors remain.
+pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed {
+    let root = match Root::of(path) {
         Ok(root) => root,
         Err(Errno::NOENT) => return Removed::All,
         Err(errno) => return refused(errno),
     };
     let entry = root.entry();
-    make_passable(entry);
-    let mut again = 0;
+    make_accessible(entry);
+    let mut retries = 0;
     loop {
-        let open = match entry.enter() {
-            Ok(open) => open,
+        let directory = match entry.enter() {
+            Ok(directory) => directory,
             Err(Errno::NOENT) => return Removed::All,
             Err(Errno::NOTDIR | Errno::LOOP) => {
-                let gone = unlinkat(entry.above, entry.name, AtFlags::empty());
-                return gone.map_or_else(refused, |()| Removed::All);
+                let unlinked = unlinkat(entry.above, entry.name, AtFlags::empty());
+                return unlinked.map_or_else(refused, |()| Removed::All);
             }
             Err(errno) => return refused(errno),
         };
-        let Ok(top) = open.try_clone() else { return refused(Errno::MFILE) };
-        let mut pass = Pass { top: top.as_fd(), moved: false, gone: 0, why: None };
-        let mut visit = |entry: Entry<'_>, met| match goes_on() {
-            true => {
-                pass.meet(entry, met);
-                ControlFlow::Continue(())
+        let Ok(top) = directory.try_clone() else { return refused(Errno::MFILE) };
+        let mut pass = Pass { top: top.as_fd(), moved: false, progress_count: 0, reason: None };
+        let mut visit = |entry: Entry<'_>, event| {
+            if !should_continue() {
+                return ControlFlow::Break(());
             }
-            false => ControlFlow::Break(()),
+            pass.handle(entry, event);
+            ControlFlow::Continue(())
         };
-        if walk(open, DEPTH_MAX, &mut visit).is_break() {
+        if walk(directory, DEPTH_MAX, &mut visit).is_break() {
             return Removed::Part;
         }
-        again += u32::from(!pass.moved);
+        retries += u32::from(!pass.moved);
         match unlinkat(entry.above, entry.name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => return Removed::All,
-            Err(errno) if pass.gone == 0 || again > AGAIN_MAX => {
-                return pass.why.map_or_else(|| refused(errno), Removed::Refused);
+            Err(errno) if pass.progress_count == 0 || retries > RETRIES_MAX => {
+                return pass.reason.map_or_else(|| refused(errno), Removed::Refused);
             }
-            // What was moved up, came meanwhile or was not listed goes with the next pass.
+            // The next pass removes entries that were moved up, newly created or not listed.
             Err(_) => {}
         }
     }
 }
 
-/// Removes a directory of the machine's owner, with all that users left in it. One that is a disk
-/// of its own is emptied. One that is not there is no error.
+/// Removes a trusted directory, with everything that users left in it. If the directory is a mount
+/// point, it is only emptied. A missing directory is not an error.
 ///
 /// # Errors
-/// If something of it stays. All else is gone.
+/// If an entry cannot be removed. All other entries are still removed.
 pub fn remove_whole(directory: &Path) -> Result<(), RemoveError> {
     let failed = |error| RemoveError::Io(directory.to_path_buf(), error);
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(failed)?,
     };
-    let mut stays = None;
+    let mut first_failure = None;
     for entry in entries {
-        if let Removed::Refused(why) = remove(&entry.map_err(failed)?.path(), &mut || true) {
-            stays.get_or_insert(why);
+        if let Removed::Refused(reason) = remove(&entry.map_err(failed)?.path(), &mut || true) {
+            first_failure.get_or_insert(reason);
         }
     }
-    if let Some(why) = stays {
-        return Err(RemoveError::Refused(directory.to_path_buf(), why));
+    if let Some(reason) = first_failure {
+        return Err(RemoveError::Refused(directory.to_path_buf(), reason));
     }
     match std::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
@@ -113,23 +113,23 @@ pub fn remove_whole(directory: &Path) -> Result<(), RemoveError> {
     }
 }
 
-/// One walk over what is left.
+/// The state of one removal pass over the tree.
 struct Pass<'a> {
-    /// Where what lies too deep is moved to.
+    /// The directory to which subtrees below the depth limit are moved.
     top: BorrowedFd<'a>,
     moved: bool,
-    /// What was removed or moved.
-    gone: u64,
-    /// Why the first thing did not go that stays.
-    why: Option<String>,
+    /// The number of entries that were removed or moved.
+    progress_count: u64,
+    /// The reason for the first failure.
+    reason: Option<String>,
 }
 
 impl Pass<'_> {
-    fn meet(&mut self, entry: Entry<'_>, met: WalkEvent) {
+    fn handle(&mut self, entry: Entry<'_>, event: WalkEvent) {
         let Entry { above, name } = entry;
-        self.moved |= met == WalkEvent::Deep;
-        let done = match met {
-            WalkEvent::Directory => return make_passable(entry),
+        self.moved |= event == WalkEvent::Deep;
+        let result = match event {
+            WalkEvent::Directory => return make_accessible(entry),
             WalkEvent::Other => unlinkat(above, name, AtFlags::empty()),
             WalkEvent::Left => unlinkat(above, name, AtFlags::REMOVEDIR),
             WalkEvent::Deep => {
@@ -137,27 +137,28 @@ impl Pass<'_> {
             }
             WalkEvent::Closed(errno) => Err(errno),
         };
-        match done {
-            Ok(()) => self.gone += 1,
-            // Somebody was quicker; or it holds what did not go, and that was told.
+        match result {
+            Ok(()) => self.progress_count += 1,
+            // Another process removed the entry, or it contains one whose failure is already
+            // recorded.
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::EXIST) => {}
             Err(errno) => {
-                self.why.get_or_insert_with(|| describe_errno(errno));
+                self.reason.get_or_insert_with(|| describe_errno(errno));
             }
         }
     }
 }
 
-/// Lets us into a directory that its owner has closed, if that is us. Root gets in anyway.
-fn make_passable(entry: Entry<'_>) {
+/// Restores the owner's permissions on a directory, if this process owns it. Root needs none.
+fn make_accessible(entry: Entry<'_>) {
     if geteuid().is_root() {
         return;
     }
-    let found = stat_at(entry.above, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
-    let mode = found.map_or(0, |found| found.stx_mode.into());
-    let is_closed = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
-    if FileType::from_raw_mode(mode) == FileType::Directory && is_closed {
-        // What it does to a link that came there meanwhile, its owner can do as well: that is us.
+    let stat = stat_at(entry.above, entry.name, StatxFlags::TYPE | StatxFlags::MODE);
+    let mode = stat.map_or(0, |stat| stat.stx_mode.into());
+    let lacks_permissions = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
+    if FileType::from_raw_mode(mode) == FileType::Directory && lacks_permissions {
+        // A symlink that is swapped in here gains nothing: its creator has this process's account.
         let _ = chmodat(entry.above, entry.name, Mode::RWXU, AtFlags::empty());
     }
 }
@@ -166,7 +167,8 @@ fn refused(errno: Errno) -> Removed {
     Removed::Refused(describe_errno(errno))
 }
 
-/// The names of what users had are theirs: others read this too.
+/// Describes an error without file names, which are private to the job's user while other users can
+/// read the message.
 fn describe_errno(errno: Errno) -> String {
     match errno {
         Errno::XDEV | Errno::BUSY => "it contains a mount point".into(),

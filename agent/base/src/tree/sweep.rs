@@ -1,12 +1,12 @@
 //! The process that empties the trash of an agent: `yard sweep DIRECTORY`.
 //!
-//! What hangs or dies over what a job left, hangs and dies here. So that the agent knows over what,
-//! the name of what is being removed ends with [`NOW`] meanwhile. What ends with [`ASIDE`] is left
-//! alone. It writes a line for each thing that does not go, with its name and why, and an empty
-//! one now and then to show that it lives.
+//! Removal runs in a separate process, because a job's leftover files can make it hang or crash.
+//! The entry that is being removed has the suffix [`NOW`], so that the agent can identify the
+//! culprit. Entries with the suffix [`ASIDE`] are skipped. The process prints the name and the
+//! reason for each entry that it cannot remove, and periodic empty lines as a heartbeat.
 
 use super::{Removed, remove};
-use crate::limits::{SWEEP_TOLD_MAX, SWEEP_TURN_MS};
+use crate::limits::{SWEEP_REPORTED_MAX, SWEEP_TURN_MS};
 use rustix::process::{Signal, nice, set_parent_process_death_signal};
 use std::collections::BTreeSet;
 use std::fs::rename;
@@ -15,28 +15,28 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The end of the name of what is being removed.
+/// The suffix of the entry that is being removed.
 pub const NOW: &str = ".now";
-/// The end of the name of what was being removed when the agent or the machine was stopped. It is
-/// tried once more: mostly that is a large tree, and nothing is wrong with it.
+/// The suffix of an entry whose removal was interrupted by a stop of the agent or the machine. It
+/// is retried once, since it is usually just a large tree.
 pub const AGAIN: &str = ".again";
-/// The end of the name of what was set aside, as it had stopped whoever removed it.
+/// The suffix of an entry that is quarantined, because removing it hung or crashed the sweeper.
 pub const ASIDE: &str = ".aside";
-/// Names that are taken from the list at a time: it may be long, and changes meanwhile.
+/// The most names that are listed at a time. The directory may be large, and changes meanwhile.
 const LISTED_MAX: usize = 1_024;
-/// Between two signs of life.
-const BEAT: Duration = Duration::from_secs(1);
+/// The time between heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs it with the arguments after its name.
+/// Runs the sweeper with the arguments after the subcommand.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(trash), None) = (arguments.next().map(PathBuf::from), arguments.next()) else {
         eprintln!("usage: sweep DIRECTORY");
         return ExitCode::from(64);
     };
-    // The next agent begins its own.
+    // Exit with the agent: the next agent starts its own sweeper.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    // Jobs come first.
+    // Give jobs priority.
     let _ = nice(10);
     match sweep(&trash, &mut io::stdout().lock()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -47,60 +47,72 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Removes all that goes. Each thing has its turn, and then the next one: a tree of a hundred
-/// million files holds up no other.
+/// Removes everything that can be removed. Entries take turns with a time limit, so that a tree of
+/// a hundred million files does not delay the others.
 fn sweep(trash: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let (mut refused, mut beat) = (BTreeSet::new(), Instant::now());
+    let mut failed = BTreeSet::new();
+    let mut last_heartbeat = Instant::now();
     loop {
-        let names = names(trash, |name| !refused.contains(name))?;
+        let names = names(trash, |name| !failed.contains(name))?;
         if names.is_empty() {
             return Ok(());
         }
         for name in names {
-            let (at, now) = (trash.join(&name), trash.join(format!("{name}{NOW}")));
-            let marked = match rename(&at, &now) {
+            let path = trash.join(&name);
+            let marked_path = trash.join(format!("{name}{NOW}"));
+            let is_marked = match rename(&path, &marked_path) {
                 Ok(()) => true,
-                // Its agent was quicker.
+                // The agent has already removed or renamed the entry.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                // A full disk may have no room for another name, and it is to be emptied.
+                // A rename can fail on a full disk, which needs the removal most.
                 Err(_) => false,
             };
-            let removed = turn(if marked { &now } else { &at }, &mut beat, out);
-            if marked && !matches!(removed, Ok(Removed::All)) {
-                rename(&now, &at)?;
+            let removed = remove_for_one_turn(
+                if is_marked { &marked_path } else { &path },
+                &mut last_heartbeat,
+                out,
+            );
+            if is_marked && !matches!(removed, Ok(Removed::All)) {
+                rename(&marked_path, &path)?;
             }
-            if let Removed::Refused(why) = removed? {
-                if refused.len() < SWEEP_TOLD_MAX {
-                    writeln!(out, "{name} {why}")?;
+            if let Removed::Refused(reason) = removed? {
+                if failed.len() < SWEEP_REPORTED_MAX {
+                    writeln!(out, "{name} {reason}")?;
                 }
-                refused.insert(name);
+                failed.insert(name);
             }
         }
     }
 }
 
-/// Works on one thing until it is gone, or its time is over.
+/// Removes one entry until it is gone or its turn expires.
 ///
 /// # Errors
-/// If nobody hears it any more: the agent is gone.
-fn turn(at: &Path, beat: &mut Instant, out: &mut dyn Write) -> io::Result<Removed> {
-    let (begun, mut heard) = (Instant::now(), Ok(()));
-    let removed = remove(at, &mut || {
-        if beat.elapsed() >= BEAT {
-            *beat = Instant::now();
-            heard = writeln!(out).and_then(|()| out.flush());
+/// If the heartbeat cannot be written, which means that the agent has exited.
+fn remove_for_one_turn(
+    path: &Path,
+    last_heartbeat: &mut Instant,
+    out: &mut dyn Write,
+) -> io::Result<Removed> {
+    let started_at = Instant::now();
+    let mut heartbeat_result = Ok(());
+    let removed = remove(path, &mut || {
+        if last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+            *last_heartbeat = Instant::now();
+            heartbeat_result = writeln!(out).and_then(|()| out.flush());
         }
-        heard.is_ok() && begun.elapsed() < Duration::from_millis(SWEEP_TURN_MS)
+        heartbeat_result.is_ok() && started_at.elapsed() < Duration::from_millis(SWEEP_TURN_MS)
     });
-    heard.map(|()| removed)
+    heartbeat_result.map(|()| removed)
 }
 
-/// Whether what has this name is to be removed, and nobody does so.
+/// Whether a trash entry is waiting for removal: neither in progress nor quarantined.
 pub fn is_free(name: &str) -> bool {
     !name.ends_with(NOW) && !name.ends_with(ASIDE)
 }
 
-/// Some names of what is to be removed. Only the agent makes them: they are text.
+/// Lists up to `LISTED_MAX` entries to remove. Only the agent creates them, so their names are
+/// valid UTF-8.
 fn names(trash: &Path, wanted: impl Fn(&String) -> bool) -> io::Result<Vec<String>> {
     let names = std::fs::read_dir(trash)?.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
@@ -114,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_goes_but_what_was_set_aside() {
+    fn the_sweep_skips_quarantined_and_in_progress_entries() {
         let trash = tempfile::tempdir().unwrap();
         for name in ["1", "2", "3.aside", "4.now"] {
             std::fs::create_dir_all(trash.path().join(name).join("a/b")).unwrap();
@@ -122,11 +134,11 @@ mod tests {
         std::fs::write(trash.path().join("5"), "a file").unwrap();
         let mut out = Vec::new();
         sweep(trash.path(), &mut out).unwrap();
-        // On a slow machine it says that it lives.
+        // A slow machine may print heartbeats.
         assert_eq!(String::from_utf8(out).unwrap().trim(), "");
-        let left = std::fs::read_dir(trash.path()).unwrap().flatten();
-        let mut left: Vec<_> = left.map(|entry| entry.file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["3.aside", "4.now"]);
+        let remaining = std::fs::read_dir(trash.path()).unwrap().flatten();
+        let mut remaining: Vec<_> = remaining.map(|entry| entry.file_name()).collect();
+        remaining.sort();
+        assert_eq!(remaining, ["3.aside", "4.now"]);
     }
 }

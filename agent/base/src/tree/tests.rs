@@ -1,5 +1,5 @@
-//! Deep, wide and odd trees: each is removed, or what stays is reported, and whoever removes it
-//! lives. None of them leads anywhere else.
+//! Tests with deep, wide and unusual trees. Each is removed, or the failure is reported, without a
+//! crash and without touching files outside the tree.
 
 use super::{Removed, remove, remove_whole, walk};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -14,157 +14,166 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// What a job leaves: beneath the first directory, with the second one beside it, which is to stay.
-type Make = fn(&Path, &Path);
+/// Creates a job's leftover files in the first directory. The second is a sibling that must
+/// survive.
+type BuildTree = fn(&Path, &Path);
 
-const ODD: [(&str, Make); 17] = [
+const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     ("nothing", |_, _| ()),
-    ("16,000 directories in each other", |at, _| deep(at, 16_000, "d")),
-    ("long names in each other", |at, _| deep(at, 200, &"n".repeat(255))),
-    ("long names beside each other", |at, _| {
-        (0..2_000).for_each(|nth| drop(File::create(at.join(format!("{nth:0255}"))).unwrap()));
+    ("16,000 directories in each other", |path, _| deep(path, 16_000, "d")),
+    ("long names in each other", |path, _| deep(path, 200, &"n".repeat(255))),
+    ("long names beside each other", |path, _| {
+        (0..2_000).for_each(|nth| drop(File::create(path.join(format!("{nth:0255}"))).unwrap()));
     }),
-    ("very many files", |at, _| wide(at, many())),
-    ("directories with directories", |at, _| {
+    ("very many files", |path, _| wide(path, wide_file_count())),
+    ("directories with directories", |path, _| {
         (0..1_600).for_each(|nth| {
-            fs::create_dir_all(at.join(format!("{}/{}/{nth}", nth % 7, nth % 40))).unwrap();
+            fs::create_dir_all(path.join(format!("{}/{}/{nth}", nth % 7, nth % 40))).unwrap();
         });
     }),
-    ("deep, with files at each step", |at, _| {
-        deep(at, 300, "d");
-        let mut below = at.to_path_buf();
+    ("deep, with files at each step", |path, _| {
+        deep(path, 300, "d");
+        let mut child = path.to_path_buf();
         for _ in 0..300 {
-            below.push("d");
-            wide(&below, 3);
+            child.push("d");
+            wide(&child, 3);
         }
     }),
-    ("directories that nobody may enter", |at, _| {
-        fs::create_dir_all(at.join("a/b/c")).unwrap();
-        for path in ["a/b/c", "a/b", "a"] {
-            set_mode(&at.join(path), 0);
+    ("directories that nobody may enter", |path, _| {
+        fs::create_dir_all(path.join("a/b/c")).unwrap();
+        for relative in ["a/b/c", "a/b", "a"] {
+            set_mode(&path.join(relative), 0);
         }
     }),
-    ("directories that nobody may change", |at, _| {
-        fs::create_dir(at.join("a")).unwrap();
-        wide(&at.join("a"), 3);
-        set_mode(&at.join("a"), 0o500);
-        set_mode(at, 0o500);
+    ("directories that nobody may change", |path, _| {
+        fs::create_dir(path.join("a")).unwrap();
+        wide(&path.join("a"), 3);
+        set_mode(&path.join("a"), 0o500);
+        set_mode(path, 0o500);
     }),
-    ("files that nobody may read", |at, _| {
-        wide(at, 3);
-        set_mode(&at.join("0"), 0);
+    ("files that nobody may read", |path, _| {
+        wide(path, 3);
+        set_mode(&path.join("0"), 0);
     }),
-    ("sockets", |at, _| drop(UnixListener::bind(at.join("s")).unwrap())),
-    ("pipes", |at, _| nix::unistd::mkfifo(&at.join("p"), nix::sys::stat::Mode::empty()).unwrap()),
-    ("links to what is elsewhere", |at, other| {
-        symlink(other, at.join("directory")).unwrap();
-        symlink(other.join("kept"), at.join("file")).unwrap();
-        symlink(".", at.join("loop")).unwrap();
-        symlink("/no/such/file", at.join("nowhere")).unwrap();
+    ("sockets", |path, _| drop(UnixListener::bind(path.join("s")).unwrap())),
+    ("pipes", |path, _| {
+        nix::unistd::mkfifo(&path.join("p"), nix::sys::stat::Mode::empty()).unwrap()
     }),
-    ("second names of what is elsewhere", |at, other| {
-        fs::hard_link(other.join("kept"), at.join("file")).unwrap();
+    ("links to what is elsewhere", |path, other| {
+        symlink(other, path.join("directory")).unwrap();
+        symlink(other.join("kept"), path.join("file")).unwrap();
+        symlink(".", path.join("loop")).unwrap();
+        symlink("/no/such/file", path.join("nowhere")).unwrap();
     }),
-    ("names that are no text", |at, _| {
+    ("second names of what is elsewhere", |path, other| {
+        fs::hard_link(other.join("kept"), path.join("file")).unwrap();
+    }),
+    ("names that are no text", |path, _| {
         for name in [b"\xff\xfe".as_slice(), b"-rf", b"a\nb", b" ", b"...", b"\x1b[2J", b"*"] {
-            fs::create_dir(at.join(OsStr::from_bytes(name))).unwrap();
+            fs::create_dir(path.join(OsStr::from_bytes(name))).unwrap();
         }
     }),
-    ("a file that is larger than the disk", |at, _| {
-        File::create(at.join("hole")).unwrap().set_len(1 << 40).unwrap();
+    ("a file that is larger than the disk", |path, _| {
+        File::create(path.join("hole")).unwrap().set_len(1 << 40).unwrap();
     }),
-    ("the same directory as a working directory", |at, _| {
-        let below = at.join("a/b");
-        fs::create_dir_all(&below).unwrap();
-        // It has ended when this returns, and what it has deleted is still open in it until then.
+    ("the same directory as a working directory", |path, _| {
+        let child = path.join("a/b");
+        fs::create_dir_all(&child).unwrap();
+        // The shell keeps a deleted file open, and replaces its own working directory, before it
+        // exits.
         let script = "exec 3>x; rm x; cd ..; rmdir b; mkdir b";
         let mut command = std::process::Command::new("/bin/sh");
-        assert!(command.args(["-c", script]).current_dir(below).status().unwrap().success());
+        assert!(command.args(["-c", script]).current_dir(child).status().unwrap().success());
     }),
 ];
 
-/// `YARD_ALL_MOMENTS=1`: a million files, on a real disk.
-fn all() -> bool {
+/// Whether `YARD_ALL_MOMENTS` is set, which tests with a million files on a real disk.
+fn is_exhaustive() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
 
-fn many() -> u32 {
-    if all() { 1_000_000 } else { 5_000 }
+fn wide_file_count() -> u32 {
+    if is_exhaustive() { 1_000_000 } else { 5_000 }
 }
 
-fn wide(at: &Path, count: u32) {
-    (0..count).for_each(|nth| drop(File::create(at.join(nth.to_string())).unwrap()));
+fn wide(path: &Path, count: u32) {
+    (0..count).for_each(|nth| drop(File::create(path.join(nth.to_string())).unwrap()));
 }
 
-/// No path is as long as this tree is deep.
-fn deep(at: &Path, depth: u32, name: &str) {
+/// Creates `depth` nested directories. Uses descriptors, since the path would exceed `PATH_MAX`.
+fn deep(path: &Path, depth: u32, name: &str) {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let mut open: OwnedFd = openat(CWD, at, flags, Mode::empty()).unwrap();
+    let mut open: OwnedFd = openat(CWD, path, flags, Mode::empty()).unwrap();
     for _ in 0..depth {
         mkdirat(&open, name, Mode::RWXU).unwrap();
         open = openat(&open, name, flags, Mode::empty()).unwrap();
     }
 }
 
-fn set_mode(at: &Path, mode: u32) {
-    fs::set_permissions(at, Permissions::from_mode(mode)).unwrap();
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
 }
 
-/// A tree, and a directory beside it with one file in it, that is to stay.
-struct Place(tempfile::TempDir);
+/// A tree to remove, and a sibling directory with one file that must survive.
+struct Fixture(tempfile::TempDir);
 
-impl Place {
-    fn new() -> Place {
+impl Fixture {
+    fn new() -> Fixture {
         // Some disks take milliseconds for the removal of a directory.
         let memory = Path::new("/dev/shm");
-        let directory = match memory.is_dir() && !all() {
-            true => tempfile::tempdir_in(memory).unwrap(),
-            false => tempfile::tempdir().unwrap(),
+        let directory = if memory.is_dir() && !is_exhaustive() {
+            tempfile::tempdir_in(memory).unwrap()
+        } else {
+            tempfile::tempdir().unwrap()
         };
         fs::create_dir(directory.path().join("tree")).unwrap();
         fs::create_dir(directory.path().join("other")).unwrap();
         fs::write(directory.path().join("other/kept"), "kept").unwrap();
-        Place(directory)
+        Fixture(directory)
     }
 
-    fn at(&self, name: &str) -> std::path::PathBuf {
+    fn path(&self, name: &str) -> std::path::PathBuf {
         self.0.path().join(name)
     }
 
-    fn check_other(&self, what: &str) {
-        assert_eq!(fs::read_to_string(self.at("other/kept")).unwrap(), "kept", "{what}");
+    fn assert_sibling_intact(&self, case: &str) {
+        assert_eq!(fs::read_to_string(self.path("other/kept")).unwrap(), "kept", "{case}");
     }
 }
 
 #[test]
-fn whatever_a_job_leaves_is_removed() {
-    for (what, make) in ODD {
-        let place = Place::new();
-        make(&place.at("tree"), &place.at("other"));
-        assert_eq!(remove(&place.at("tree"), &mut || true), Removed::All, "{what}");
-        assert!(!place.at("tree").exists(), "{what}");
-        place.check_other(what);
+fn unusual_trees_are_removed() {
+    for (case, build) in UNUSUAL_TREES {
+        let fixture = Fixture::new();
+        build(&fixture.path("tree"), &fixture.path("other"));
+        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{case}");
+        assert!(!fixture.path("tree").exists(), "{case}");
+        fixture.assert_sibling_intact(case);
     }
 }
 
 #[test]
 fn devices_are_removed_and_not_opened_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let place = Place::new();
-    // The console may hang whoever opens it.
-    let made =
-        mknod(&place.at("tree/c"), SFlag::S_IFCHR, nix::sys::stat::Mode::S_IRWXU, makedev(5, 1));
-    made.expect("this test needs CAP_MKNOD");
-    assert_eq!(remove(&place.at("tree"), &mut || true), Removed::All);
+    let fixture = Fixture::new();
+    // Opening the console could hang.
+    let created = mknod(
+        &fixture.path("tree/c"),
+        SFlag::S_IFCHR,
+        nix::sys::stat::Mode::S_IRWXU,
+        makedev(5, 1),
+    );
+    created.expect("this test needs CAP_MKNOD");
+    assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All);
 }
 
-/// What is mounted, for as long as it is looked at.
+/// A bind mount that is unmounted on drop.
 struct Mounted<'a>(&'a Path);
 
 impl<'a> Mounted<'a> {
-    fn new(from: &Path, at: &'a Path) -> Mounted<'a> {
-        mount(Some(from), at, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        Mounted(at)
+    fn new(from: &Path, path: &'a Path) -> Mounted<'a> {
+        mount(Some(from), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        Mounted(path)
     }
 }
 
@@ -174,39 +183,39 @@ impl Drop for Mounted<'_> {
     }
 }
 
-/// A directory and a file of the same disk: only the mount tells them apart.
+/// The bind mounts come from the same disk, so only the mount id identifies them.
 #[test]
-fn what_is_mounted_in_a_tree_is_reported_and_stays_as_root() {
+fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for (from, to) in [("other", "tree/a/b"), ("other/kept", "tree/a/f"), ("other", "tree")] {
-        let place = Place::new();
-        fs::create_dir_all(place.at("tree/a/b")).unwrap();
-        fs::write(place.at("tree/a/f"), "").unwrap();
-        fs::write(place.at("tree/more"), "").unwrap();
-        let at = place.at(to);
-        let mounted = Mounted::new(&place.at(from), &at);
-        let removed = remove(&place.at("tree"), &mut || true);
+        let fixture = Fixture::new();
+        fs::create_dir_all(fixture.path("tree/a/b")).unwrap();
+        fs::write(fixture.path("tree/a/f"), "").unwrap();
+        fs::write(fixture.path("tree/more"), "").unwrap();
+        let path = fixture.path(to);
+        let mounted = Mounted::new(&fixture.path(from), &path);
+        let removed = remove(&fixture.path("tree"), &mut || true);
         assert_eq!(removed, Removed::Refused("it contains a mount point".into()), "{to}");
-        place.check_other(to);
-        assert!(to == "tree" || !place.at("tree/more").exists(), "all else is gone");
+        fixture.assert_sibling_intact(to);
+        assert!(to == "tree" || !fixture.path("tree/more").exists(), "all else is gone");
         drop(mounted);
-        assert_eq!(remove(&place.at("tree"), &mut || true), Removed::All, "{to}");
-        place.check_other(to);
+        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{to}");
+        fixture.assert_sibling_intact(to);
     }
 }
 
 #[test]
-fn a_removal_is_broken_off_and_goes_on_later() {
-    let place = Place::new();
-    deep(&place.at("tree"), 1_000, "d");
+fn an_interrupted_removal_can_be_resumed() {
+    let fixture = Fixture::new();
+    deep(&fixture.path("tree"), 1_000, "d");
     let mut turns = 0;
     loop {
-        let mut left = 300;
-        let mut goes_on = || {
-            left -= 1;
-            left > 0
+        let mut budget = 300;
+        let mut should_continue = || {
+            budget -= 1;
+            budget > 0
         };
-        match remove(&place.at("tree"), &mut goes_on) {
+        match remove(&fixture.path("tree"), &mut should_continue) {
             Removed::Part => turns += 1,
             removed => break assert_eq!(removed, Removed::All),
         }
@@ -215,31 +224,31 @@ fn a_removal_is_broken_off_and_goes_on_later() {
 }
 
 #[test]
-fn what_is_not_there_is_gone_and_a_file_goes_too() {
-    let place = Place::new();
-    assert_eq!(remove(&place.at("missing"), &mut || true), Removed::All);
-    assert_eq!(remove(&place.at("missing/too"), &mut || true), Removed::All);
-    symlink("other", place.at("link")).unwrap();
+fn removing_a_missing_path_or_a_symlink_succeeds() {
+    let fixture = Fixture::new();
+    assert_eq!(remove(&fixture.path("missing"), &mut || true), Removed::All);
+    assert_eq!(remove(&fixture.path("missing/too"), &mut || true), Removed::All);
+    symlink("other", fixture.path("link")).unwrap();
     for name in ["link", "tree"] {
-        assert_eq!(remove(&place.at(name), &mut || true), Removed::All);
-        assert!(place.at(name).symlink_metadata().is_err());
+        assert_eq!(remove(&fixture.path(name), &mut || true), Removed::All);
+        assert!(fixture.path(name).symlink_metadata().is_err());
     }
-    place.check_other("a link leads there");
+    fixture.assert_sibling_intact("a link leads there");
 }
 
 #[test]
-fn a_walk_has_few_directories_open() {
-    let place = Place::new();
-    deep(&place.at("tree"), 1_000, "d");
-    let root = super::Root::of(&place.at("tree")).unwrap();
-    let mut met = Vec::new();
-    let mut visit = |_: super::Entry<'_>, what| {
-        met.push(what);
+fn a_walk_stops_at_its_depth_limit() {
+    let fixture = Fixture::new();
+    deep(&fixture.path("tree"), 1_000, "d");
+    let root = super::Root::of(&fixture.path("tree")).unwrap();
+    let mut events = Vec::new();
+    let mut visit = |_: super::Entry<'_>, event| {
+        events.push(event);
         ControlFlow::Continue(())
     };
     assert!(walk(root.entry().enter().unwrap(), 2, &mut visit).is_continue());
     assert_eq!(
-        met,
+        events,
         [
             super::WalkEvent::Directory,
             super::WalkEvent::Directory,
@@ -250,48 +259,51 @@ fn a_walk_has_few_directories_open() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_read_is_told() {
-    let place = Place::new();
+fn an_unreadable_directory_is_reported() {
+    let fixture = Fixture::new();
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let unread = openat(CWD, place.at("tree"), flags, Mode::empty()).unwrap();
-    let mut met = Vec::new();
-    let mut visit = |_: super::Entry<'_>, what| {
-        met.push(what);
+    let unreadable = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
+    let mut events = Vec::new();
+    let mut visit = |_: super::Entry<'_>, event| {
+        events.push(event);
         ControlFlow::Continue(())
     };
-    assert!(walk(unread, 2, &mut visit).is_continue());
-    assert_eq!(met, [super::WalkEvent::Closed(rustix::io::Errno::BADF)]);
+    assert!(walk(unreadable, 2, &mut visit).is_continue());
+    assert_eq!(events, [super::WalkEvent::Closed(rustix::io::Errno::BADF)]);
 }
 
-/// The directory of a daemon, which may be a disk of its own, or have one in it.
+/// A daemon's data directory may be a mount point, or contain one.
 #[test]
-fn the_rest_of_a_whole_goes_when_something_stays_as_root() {
+fn remove_whole_removes_everything_except_mount_points_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let place = Place::new();
-    let (tree, disk) = (place.at("tree"), place.at("tree/disk"));
+    let fixture = Fixture::new();
+    let tree = fixture.path("tree");
+    let disk = fixture.path("tree/disk");
     wide(&tree, 20);
     fs::create_dir(&disk).unwrap();
-    let mounted = Mounted::new(&place.at("other"), &disk);
+    let mounted = Mounted::new(&fixture.path("other"), &disk);
     assert!(remove_whole(&tree).is_err());
-    let left: Vec<_> = fs::read_dir(&tree).unwrap().map(|left| left.unwrap().path()).collect();
-    assert_eq!(left, std::slice::from_ref(&disk));
-    place.check_other("it is mounted there");
+    let remaining: Vec<_> =
+        fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(remaining, std::slice::from_ref(&disk));
+    fixture.assert_sibling_intact("it is mounted there");
     remove_whole(&disk).unwrap();
-    assert!(!place.at("other/kept").exists() && disk.exists(), "the disk is emptied");
+    assert!(!fixture.path("other/kept").exists() && disk.exists(), "the disk is emptied");
     drop(mounted);
     remove_whole(&tree).unwrap();
     assert!(!tree.exists());
 }
 
-/// As on a kernel that lacks the call for it.
+/// Tests the fallback for older kernels.
 #[test]
-fn mounts_are_told_apart_without_the_newer_call_too_as_root() {
-    let place = Place::new();
-    let root = super::Root::of(&place.at("tree")).unwrap();
+fn mount_points_are_detected_without_openat2_as_root() {
+    let fixture = Fixture::new();
+    let root = super::Root::of(&fixture.path("tree")).unwrap();
     assert!(root.entry().enter_by_mount().is_ok());
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let (at, other) = (place.at("tree"), place.at("other"));
-    let _mounted = Mounted::new(&other, &at);
+    let path = fixture.path("tree");
+    let other = fixture.path("other");
+    let _mounted = Mounted::new(&other, &path);
     let entered = root.entry().enter_by_mount();
     assert_eq!(entered.unwrap_err(), rustix::io::Errno::XDEV);
 }
