@@ -7,33 +7,35 @@ use std::ffi::CString;
 use std::path::Path;
 use yard_agent_sys::Identity;
 
-/// User and group that copies for all accounts are made by: nobody's, and so without any right but
-/// those that everybody has. systemd and distributions leave this number out.
+/// The UID and GID that create the public input copies, which all accounts share. No account has
+/// this id, so it has only world permissions. systemd and distributions leave it unassigned.
 pub const EVERYBODY: u32 = 65_533;
 
-/// A unix account, as the node's name service knows it.
+/// A Unix account, resolved through the node's name service.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// Login.
+    /// The login name.
     pub name: String,
     /// Home directory.
     pub home: String,
     /// Login shell.
     pub shell: String,
-    /// User and main group.
+    /// The user id.
     pub uid: u32,
-    /// Main group.
+    /// The primary group id.
     pub gid: u32,
-    /// Whom a process becomes; none: it already is.
+    /// The identity that a process must switch to; `None` if no switch is needed.
     pub identity: Option<Identity>,
     /// The account's groups that its processes do not get.
     pub dropped_groups: Vec<String>,
 }
 
 impl Account {
-    /// Whoever makes copies for all accounts.
+    /// The pseudo-account that creates the public input copies.
     pub fn everybody() -> Account {
-        let (name, home, shell) = (String::new(), "/".into(), "/bin/false".into());
+        let name = String::new();
+        let home = "/".into();
+        let shell = "/bin/false".into();
         Account {
             name,
             home,
@@ -45,7 +47,8 @@ impl Account {
         }
     }
 
-    /// Gives a file to it. Only root gives away; anybody else keeps what is theirs anyway.
+    /// Makes this account the owner of a file. Does nothing unless this process is root, since an
+    /// unprivileged agent runs jobs under its own account.
     pub fn give(&self, path: &Path) -> Result<(), PrepareError> {
         if !geteuid().is_root() {
             return Ok(());
@@ -61,25 +64,27 @@ impl Account {
             Some(nobody) if geteuid().is_root() => (nobody.uid.as_raw(), nobody.gid.as_raw()),
             _ => (geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
-        let (name, home, shell) = ("nobody".into(), "/".into(), "/bin/sh".into());
+        let name = "nobody".into();
+        let home = "/".into();
+        let shell = "/bin/sh".into();
         Account { name, home, shell, uid, gid, identity: None, dropped_groups: Vec::new() }
     }
 }
 
-/// What a node says of the accounts that its jobs run as.
+/// A node's rules for the accounts that its jobs run as.
 pub struct Policy<'a> {
     /// The node's name.
     pub node: &'a str,
-    /// An owner without a login gets that of the agent, and the agent's own account is one as any
-    /// other, even if it is root.
+    /// Whether a job owner without a login gets the agent's account. If set, jobs may run as the
+    /// agent's account even if that is root.
     pub as_agent: bool,
-    /// Accounts with the rights of root that jobs may run as.
+    /// Accounts with root privileges that jobs may run as.
     pub roots: &'a [String],
     /// Names or GIDs of the groups that jobs do not get.
     pub dropped_groups: &'a [String],
 }
 
-/// The same, for those who keep it.
+/// The owned form of [`Policy`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountPolicy {
     /// The node's name.
@@ -92,45 +97,44 @@ pub struct AccountPolicy {
     pub dropped_groups: Vec<String>,
 }
 
-/// The account on this node of somebody who runs nothing there: that which a job of theirs would
-/// run as.
+/// Resolves the account that a job of this login would run as, for callers that start no job.
 ///
 /// # Errors
-/// If there is none, or jobs may not run as it.
+/// If the account does not exist, or jobs may not run as it.
 pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
     let AccountPolicy { node, as_agent, roots, dropped_groups } = policy;
     resolve(login, &Policy { node, as_agent: *as_agent, roots, dropped_groups })
 }
 
-/// The account of a job's owner on this node.
+/// Resolves the account of a job's owner on this node, and checks it against the policy.
 pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
     let Policy { node, as_agent, roots, dropped_groups } = *policy;
-    let own = geteuid();
+    let agent_uid = geteuid();
     let user = match login {
         Some(login) => by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
             login: login.to_string(),
             node: node.to_string(),
         })?,
-        None if own.is_root() && !as_agent => return Err(PrepareError::NoLogin),
-        None => by_uid(own, node)?,
+        None if agent_uid.is_root() && !as_agent => return Err(PrepareError::NoLogin),
+        None => by_uid(agent_uid, node)?,
     };
-    if !own.is_root() && user.uid != own {
-        let own = by_uid(own, node)?.name;
+    if !agent_uid.is_root() && user.uid != agent_uid {
+        let own = by_uid(agent_uid, node)?.name;
         return Err(PrepareError::OtherAccount { login: user.name, own, node: node.to_string() });
     }
-    let is_own = as_agent && user.uid == own;
-    if user.uid.is_root() && !is_own && !roots.contains(&user.name) {
+    let is_agent_account = as_agent && user.uid == agent_uid;
+    if user.uid.is_root() && !is_agent_account && !roots.contains(&user.name) {
         return Err(PrepareError::Root { login: user.name, node: node.to_string() });
     }
-    // The system calls take the first for "no change". A job that was the second could change what
-    // those of others read.
+    // System calls interpret `u32::MAX` as "no change". A job that ran as `EVERYBODY` could modify
+    // the public input copies that other users' jobs read.
     if [u32::MAX, EVERYBODY].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
-    let (identity, dropped_groups) = if own.is_root() && !user.uid.is_root() {
+    let (identity, dropped_groups) = if agent_uid.is_root() && !user.uid.is_root() {
         let mut groups = Membership { primary: user.gid.as_raw(), all: groups(&user)? };
-        let lookup = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
-        let dropped = groups.remove(dropped_groups).map_err(lookup)?;
+        let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
+        let dropped = groups.remove(dropped_groups).map_err(lookup_error)?;
         let uid = user.uid.as_raw();
         (Some(Identity { uid, gid: groups.primary, groups: groups.all }), dropped)
     } else {
@@ -147,10 +151,11 @@ pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, Prep
     })
 }
 
-/// Whom a process becomes that is to see what a login sees; none: it already is that one.
+/// The identity that a process must switch to in order to access files as `login`; `None` if no
+/// switch is needed.
 ///
 /// # Errors
-/// If there is no such account here, or this process cannot become it.
+/// If the account does not exist on this node, or this process cannot switch to it.
 pub fn identity_of(
     login: &str,
     dropped_groups: &[String],
@@ -199,10 +204,10 @@ fn by_uid(uid: Uid, node: &str) -> Result<User, PrepareError> {
 }
 
 fn groups(user: &User) -> Result<Vec<u32>, PrepareError> {
-    let lookup = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
+    let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
     let name =
         CString::new(user.name.as_str()).map_err(|_| PrepareError::Nul(user.name.clone()))?;
-    let groups = getgrouplist(&name, user.gid).map_err(lookup)?;
+    let groups = getgrouplist(&name, user.gid).map_err(lookup_error)?;
     Ok(groups.into_iter().map(|gid| gid.as_raw()).collect())
 }
 
@@ -211,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_login_names_node_and_fix() {
+    fn the_error_for_an_unknown_login_names_the_node() {
         let error = resolve(Some("no-such-login"), &policy(false, &[])).unwrap_err();
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let text = error.to_string();
@@ -223,21 +228,21 @@ mod tests {
     }
 
     #[test]
-    fn only_root_becomes_somebody_else() {
-        let own = geteuid();
-        let login = User::from_uid(own).unwrap().unwrap().name;
-        let named = [login.clone()];
-        assert_eq!(resolve(Some(&login), &policy(false, &named)).unwrap().identity, None);
-        if own.is_root() {
+    fn only_root_can_switch_to_another_account() {
+        let own_uid = geteuid();
+        let login = User::from_uid(own_uid).unwrap().unwrap().name;
+        let root_logins = [login.clone()];
+        assert_eq!(resolve(Some(&login), &policy(false, &root_logins)).unwrap().identity, None);
+        if own_uid.is_root() {
             let nobody = resolve(Some("nobody"), &policy(true, &[])).unwrap();
             assert_eq!(nobody.identity.unwrap().uid, nobody.uid);
             let error = resolve(None, &policy(false, &[])).unwrap_err();
-            // No other try and no other machine would change it.
+            // A retry would fail in the same way on any node.
             assert_eq!(error.step().fault(), yard_common::cause::Fault::User);
             assert!(error.to_string().contains("yard user set NAME --unix LOGIN"), "{error}");
             assert_eq!(resolve(None, &policy(true, &[])).unwrap().name, login);
         } else {
-            let error = resolve(Some("root"), &policy(false, &named)).unwrap_err();
+            let error = resolve(Some("root"), &policy(false, &root_logins)).unwrap_err();
             assert!(matches!(error, PrepareError::OtherAccount { .. }), "{error}");
             assert_eq!(resolve(None, &policy(false, &[])).unwrap().name, login);
         }
@@ -254,13 +259,13 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_as_root_only_where_that_account_is_named_as_root() {
+    fn jobs_run_as_root_only_if_the_policy_allows_it() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let error = resolve(Some("root"), &policy(false, &["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::Root { .. }), "{error}");
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
-        let named = ["root".to_string()];
-        assert_eq!(resolve(Some("root"), &policy(false, &named)).unwrap().uid, 0);
+        let root_logins = ["root".to_string()];
+        assert_eq!(resolve(Some("root"), &policy(false, &root_logins)).unwrap().uid, 0);
         assert_eq!(resolve(Some("root"), &policy(true, &[])).unwrap().uid, 0);
     }
 }

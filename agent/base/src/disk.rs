@@ -1,6 +1,6 @@
 //! Disk usage of directories, and free disk space.
 //!
-//! What is measured belongs to a job: it is walked over as `crate::tree` does.
+//! The measured directories belong to jobs, so they are traversed safely with `crate::tree`.
 
 use crate::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES, DISK_RESERVE_PERCENT};
 use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
@@ -8,12 +8,12 @@ use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
 use std::path::Path;
 
-/// What a disk can be short of.
+/// The resource that a disk is running out of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
     /// Free space.
     Bytes,
-    /// A file takes an inode, however short it is, and some disks have few of them.
+    /// Free inodes. Even an empty file needs one, and some disks have few.
     Inodes,
 }
 
@@ -26,72 +26,73 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// Of what so little is free that nothing new may come to a disk. One that cannot be asked is not
-/// short of anything.
-pub fn shortage(at: &Path) -> Option<Shortage> {
-    lack(at, DISK_RESERVE_PERCENT)
+/// The resource whose free share is below `DISK_RESERVE_PERCENT`, in which case the disk must take
+/// no new data. `None` if there is no shortage, or if the disk cannot be queried.
+pub fn shortage(path: &Path) -> Option<Shortage> {
+    shortage_below(path, DISK_RESERVE_PERCENT)
 }
 
-/// Whether less of a disk is free than this, in percent.
-pub(crate) fn is_short_of(at: &Path, percent: u32) -> bool {
-    lack(at, percent).is_some()
+/// Whether less than `percent` of a disk's space or inodes is free.
+pub(crate) fn is_short_of(path: &Path, percent: u32) -> bool {
+    shortage_below(path, percent).is_some()
 }
 
-/// So many bytes are a part of a disk, in percent.
-pub fn share(at: &Path, percent: u64) -> u64 {
-    let bytes = statvfs(at).map_or(0, |found| found.f_blocks.saturating_mul(found.f_frsize));
+/// The number of bytes in `percent` of a disk's capacity.
+pub fn share(path: &Path, percent: u64) -> u64 {
+    let bytes = statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     bytes / 100 * percent
 }
 
-/// Bytes that are free beyond a part of the disk that stays free, in percent.
-pub fn free_beyond(at: &Path, percent: u32) -> u64 {
-    let free = statvfs(at).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
-    free.saturating_sub(share(at, percent.into()))
+/// The free bytes in excess of a reserve of `percent` of the disk.
+pub fn free_beyond(path: &Path, percent: u32) -> u64 {
+    let free = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    free.saturating_sub(share(path, percent.into()))
 }
 
-fn lack(at: &Path, percent: u32) -> Option<Shortage> {
-    let found = statvfs(at).ok()?;
-    // What is reserved for root is free to nobody else.
-    let usable = found.f_blocks.saturating_sub(found.f_bfree - found.f_bavail.min(found.f_bfree));
+fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
+    let stat = statvfs(path).ok()?;
+    // Blocks reserved for root are not available to jobs.
+    let usable = stat.f_blocks.saturating_sub(stat.f_bfree - stat.f_bavail.min(stat.f_bfree));
     let percent = u64::from(percent);
-    let short = |free: u64, all: u64| free.saturating_mul(100) < all.saturating_mul(percent);
-    match () {
-        () if short(found.f_bavail, usable) => Some(Shortage::Bytes),
-        () if short(found.f_favail, found.f_files) => Some(Shortage::Inodes),
-        () => None,
+    let is_low = |free: u64, total: u64| free.saturating_mul(100) < total.saturating_mul(percent);
+    if is_low(stat.f_bavail, usable) {
+        Some(Shortage::Bytes)
+    } else if is_low(stat.f_favail, stat.f_files) {
+        Some(Shortage::Inodes)
+    } else {
+        None
     }
 }
 
-/// Bytes on disk below a directory, itself left out; no more is counted once they exceed
-/// `bytes_max`. What cannot be read, or is gone by now, counts nothing. Files that are open but
-/// have no name are not seen; those with two names count twice. A tree that is deeper than
-/// `DISK_DEPTH_MAX` is beyond any bound.
-pub fn usage(at: &Path, bytes_max: u64) -> u64 {
-    let Ok(open) = Root::of(at).and_then(|root| root.entry().enter()) else { return 0 };
+/// The disk usage of a directory's contents, in bytes. Counting stops once the sum exceeds
+/// `bytes_max`. Unreadable entries and deleted files, even open ones, are not counted. A file with
+/// two hard links counts twice. A tree deeper than `DISK_DEPTH_MAX` yields `u64::MAX`.
+pub fn usage(path: &Path, bytes_max: u64) -> u64 {
+    let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return 0 };
     let mut sum = 0u64;
-    let mut count = |Entry { above, name }: Entry<'_>, met| {
-        match met {
+    let mut count = |Entry { above, name }: Entry<'_>, event| {
+        match event {
             WalkEvent::Directory | WalkEvent::Other => {
                 let bytes =
-                    stat_at(above, name, StatxFlags::BLOCKS).map_or(0, |found| taken(&found));
+                    stat_at(above, name, StatxFlags::BLOCKS).map_or(0, |stat| entry_bytes(&stat));
                 sum = sum.saturating_add(bytes);
             }
             WalkEvent::Deep => sum = u64::MAX,
             WalkEvent::Left | WalkEvent::Closed(_) => {}
         }
-        if sum > bytes_max || met == WalkEvent::Deep {
+        if sum > bytes_max || event == WalkEvent::Deep {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     };
-    // Broken off or not: that is what there is.
-    let _ = walk(open, DISK_DEPTH_MAX, &mut count);
+    // The sum is the result even if the walk stops early.
+    let _ = walk(directory, DISK_DEPTH_MAX, &mut count);
     sum
 }
 
-/// What an entry takes of a disk.
-fn taken(found: &Statx) -> u64 {
-    found.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES)
+/// The disk usage of one directory entry.
+fn entry_bytes(stat: &Statx) -> u64 {
+    stat.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES)
 }
 
 #[cfg(test)]
@@ -100,46 +101,46 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn what_lies_below_is_counted_and_links_lead_nowhere() {
+    fn usage_counts_the_contents_and_follows_no_symlinks() {
         let directory = tempfile::tempdir().unwrap();
-        let at = directory.path();
-        assert_eq!(usage(at, u64::MAX), 0);
-        fs::create_dir_all(at.join("a/b")).unwrap();
-        fs::write(at.join("a/b/file"), vec![1; 100_000]).unwrap();
-        let before = usage(at, u64::MAX);
+        let root = directory.path();
+        assert_eq!(usage(root, u64::MAX), 0);
+        fs::create_dir_all(root.join("a/b")).unwrap();
+        fs::write(root.join("a/b/file"), vec![1; 100_000]).unwrap();
+        let before = usage(root, u64::MAX);
         assert!((100_000..200_000).contains(&before), "{before}");
-        std::os::unix::fs::symlink("/usr", at.join("link")).unwrap();
-        std::os::unix::fs::symlink("..", at.join("a/b/up")).unwrap();
-        fs::File::create(at.join("hole")).unwrap().set_len(1 << 40).unwrap();
-        let after = usage(at, u64::MAX);
+        std::os::unix::fs::symlink("/usr", root.join("link")).unwrap();
+        std::os::unix::fs::symlink("..", root.join("a/b/up")).unwrap();
+        fs::File::create(root.join("hole")).unwrap().set_len(1 << 40).unwrap();
+        let after = usage(root, u64::MAX);
         assert!((before..before + 3 * 8_192).contains(&after), "{after} after {before}");
-        assert_eq!(usage(&at.join("link"), u64::MAX), 0);
-        assert_eq!(usage(&at.join("missing"), u64::MAX), 0);
+        assert_eq!(usage(&root.join("link"), u64::MAX), 0);
+        assert_eq!(usage(&root.join("missing"), u64::MAX), 0);
     }
 
     #[test]
-    fn files_without_bytes_fill_a_disk_too() {
+    fn empty_files_count_toward_usage() {
         let directory = tempfile::tempdir().unwrap();
         for name in 0..100 {
             fs::write(directory.path().join(name.to_string()), "").unwrap();
         }
         assert!(usage(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES);
-        let bound = 10 * DISK_ENTRY_BYTES;
-        let counted = usage(directory.path(), bound);
-        assert!((bound..bound + 8_192 + DISK_ENTRY_BYTES).contains(&counted), "{counted}");
+        let limit = 10 * DISK_ENTRY_BYTES;
+        let counted = usage(directory.path(), limit);
+        assert!((limit..limit + 8_192 + DISK_ENTRY_BYTES).contains(&counted), "{counted}");
     }
 
     #[test]
-    fn a_tree_without_end_is_beyond_any_bound() {
+    fn a_tree_that_is_too_deep_exceeds_any_limit() {
         let directory = tempfile::tempdir().unwrap();
-        let mut at = directory.path().to_path_buf();
-        (0..DISK_DEPTH_MAX + 1).for_each(|_| at.push("d"));
-        fs::create_dir_all(&at).unwrap();
+        let mut path = directory.path().to_path_buf();
+        (0..DISK_DEPTH_MAX + 1).for_each(|_| path.push("d"));
+        fs::create_dir_all(&path).unwrap();
         assert_eq!(usage(directory.path(), u64::MAX), u64::MAX);
     }
 
     #[test]
-    fn this_disk_has_room() {
+    fn a_virtual_or_missing_file_system_has_no_shortage() {
         assert_eq!(shortage(Path::new("/proc")), None, "a file system without blocks");
         assert_eq!(shortage(Path::new("/no/such/disk")), None);
     }

@@ -4,20 +4,20 @@ use std::fs::File;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How far a stream is.
+/// The progress of a download.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes that are there.
+    /// The bytes downloaded so far.
     pub held: u64,
-    /// Bytes of the whole; 0: nobody has said so yet.
+    /// The total size in bytes; 0 if it is not known yet.
     pub size: u64,
 }
 
-/// A stream as others can read it, whole or on its way.
+/// A handle for reading a download that is complete or still in progress.
 #[derive(Clone, Debug)]
 pub struct Readable {
     /// The file, which may still grow.
     pub file: Arc<File>,
-    /// Of one on its way; it ends if the stream is given up.
+    /// Progress updates. The channel closes if the download is abandoned.
     pub progress: watch::Receiver<Progress>,
 }

@@ -40,7 +40,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Removes the groups with these names or GIDs. Returns those that it had.
+    /// Removes the groups with these names or GIDs. Returns those that the process was a member of.
     pub(crate) fn remove(&mut self, groups: &[String]) -> Result<Vec<String>, Errno> {
         let mut removed = Vec::new();
         for group in groups {
@@ -61,13 +61,13 @@ impl Membership {
     }
 }
 
-/// None: the node has no such group.
+/// Resolves a group name or numeric GID; `None` if the node has no group of that name.
 fn gid_of(group: &str) -> Result<Option<u32>, Errno> {
     if let Ok(gid) = group.parse() {
         return Ok(Some(gid));
     }
     match Group::from_name(group) {
-        Ok(found) => Ok(found.map(|found| found.gid.as_raw())),
+        Ok(entry) => Ok(entry.map(|group| group.gid.as_raw())),
         // Some name services report a missing entry as an error; see getgrnam(3).
         Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
         Err(errno) => Err(errno),

@@ -1,15 +1,15 @@
-//! The libraries that a program is linked against, and where it looks for them, as its file says.
+//! Reads from an ELF file the libraries that a program is linked against, and their search path.
 //!
-//! Nothing of the program runs for it, as with `ldd`. Only files of 64 bits with the lowest byte
-//! first are read: those of all machines that agents run on.
+//! Unlike `ldd`, this runs none of the program's code. Only 64-bit little-endian files are
+//! supported, which covers all machines that agents run on.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Longer names are of no library that anybody asks for.
+/// The longest string that is read. No relevant library name is longer.
 const NAME_BYTES_MAX: usize = 256;
-/// Entries of a table; more are damage.
+/// The most entries that are read of a table. Only a damaged file has more.
 const ENTRIES_MAX: u64 = 4_096;
 
 /// The longest section that is read.
@@ -24,37 +24,39 @@ const NEEDED: u64 = 1;
 const STRINGS: u64 = 5;
 const RUN_PATHS: [u64; 2] = [15, 29];
 
-/// The names of the libraries that a file needs by itself; none if it is no program of this kind.
+/// The names of the libraries that a file depends on directly; empty if it is not a supported ELF
+/// file.
 pub fn needed(path: &Path) -> Vec<String> {
-    texts(path, &[NEEDED])
+    dynamic_strings(path, &[NEEDED])
 }
 
-/// The directories in which a program looks for libraries before it looks elsewhere. `file` is
-/// where this process finds it.
+/// The directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the directory of
+/// `program`; `file` is the path at which this process can read the program.
 pub fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
-    let own = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
-    let all = texts(file, &RUN_PATHS);
+    let origin = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
+    let run_paths = dynamic_strings(file, &RUN_PATHS);
     // A program has one entry of each kind. Thousands would expand to hundreds of megabytes.
-    let parts = all.iter().take(RUN_PATHS.len()).flat_map(|path| path.split(':'));
-    let parts = parts.map(|at| at.replace("$ORIGIN", &own).replace("${ORIGIN}", &own));
-    parts.filter(|at| at.starts_with('/')).map(PathBuf::from).collect()
+    let parts = run_paths.iter().take(RUN_PATHS.len()).flat_map(|path| path.split(':'));
+    let parts =
+        parts.map(|directory| directory.replace("$ORIGIN", &origin).replace("${ORIGIN}", &origin));
+    parts.filter(|directory| directory.starts_with('/')).map(PathBuf::from).collect()
 }
 
 /// The content of a small section; none if the file has no such section, or is damaged.
 pub fn section(file: File, name: &str) -> Option<Vec<u8>> {
-    Image(file).section(name)
+    ElfFile(file).section(name)
 }
 
-/// What the entries with these tags name.
-fn texts(path: &Path, tags: &[u64]) -> Vec<String> {
-    // It may be a pipe, which nobody waits for.
+/// The strings of the dynamic section's entries with these tags.
+fn dynamic_strings(path: &Path, tags: &[u64]) -> Vec<String> {
+    // The path may be a FIFO, which must not block the open.
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
-    let file = file.ok().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
-    file.and_then(|file| Image(file).texts(tags)).unwrap_or_default()
+    let file = file.ok().filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
+    file.and_then(|file| ElfFile(file).dynamic_strings(tags)).unwrap_or_default()
 }
 
-struct Image(File);
+struct ElfFile(File);
 
 /// A part of the file that is mapped into memory.
 #[derive(Clone, Copy)]
@@ -65,15 +67,15 @@ struct Segment {
     bytes: u64,
 }
 
-impl Image {
-    /// A number of so many bytes.
+impl ElfFile {
+    /// Reads a little-endian integer that is `bytes` long, at file offset `at`.
     fn number(&self, at: u64, bytes: usize) -> Option<u64> {
         let mut number = [0; 8];
         self.0.read_exact_at(number.get_mut(..bytes)?, at).ok()?;
         Some(u64::from_le_bytes(number))
     }
 
-    /// Whether it has the magic number, 64 bits, and the lowest byte first.
+    /// Whether the header has the ELF magic number, and declares 64 bits and little-endian.
     fn is_supported(&self) -> bool {
         self.number(0, 6) == Some(u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"))
     }
@@ -82,26 +84,30 @@ impl Image {
         if !self.is_supported() {
             return None;
         }
-        let (first, each, count) = (self.number(40, 8)?, self.number(58, 2)?, self.number(60, 2)?);
+        let table_offset = self.number(40, 8)?;
+        let entry_bytes = self.number(58, 2)?;
+        let count = self.number(60, 2)?;
         let field = |index: u64, offset: u64, bytes| {
-            self.number(first.checked_add(index * each + offset)?, bytes)
+            self.number(table_offset.checked_add(index * entry_bytes + offset)?, bytes)
         };
         let names = field(self.number(62, 2)?, 24, 8)?;
-        let name_of = |index| self.text(names.checked_add(field(index, 0, 4)?)?);
-        let index = (0..count.min(ENTRIES_MAX)).find(|at| name_of(*at).as_deref() == Some(name))?;
+        let name_of = |index| self.string_at(names.checked_add(field(index, 0, 4)?)?);
+        let index =
+            (0..count.min(ENTRIES_MAX)).find(|index| name_of(*index).as_deref() == Some(name))?;
         let len = field(index, 32, 8).filter(|len| *len <= SECTION_BYTES_MAX)?;
         let mut bytes = vec![0; usize::try_from(len).ok()?];
         self.0.read_exact_at(&mut bytes, field(index, 24, 8)?).ok()?;
         Some(bytes)
     }
 
-    fn texts(&self, tags: &[u64]) -> Option<Vec<String>> {
+    fn dynamic_strings(&self, tags: &[u64]) -> Option<Vec<String>> {
         if !self.is_supported() {
             return None;
         }
         let segments = self.segments()?;
         let dynamic = segments.iter().find(|segment| segment.kind == DYNAMIC)?;
-        let (mut names, mut strings) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut strings = None;
         for entry in 0..(dynamic.bytes / 16).min(ENTRIES_MAX) {
             let at = dynamic.offset.checked_add(entry * 16)?;
             let value = self.number(at.checked_add(8)?, 8)?;
@@ -112,31 +118,34 @@ impl Image {
                 _ => {}
             }
         }
-        // Where the names are is told as an address in memory.
+        // The string table's location is given as a virtual address.
         let address = strings?;
-        let holds = |segment: &&Segment| {
-            let within = address.checked_sub(segment.address);
-            segment.kind == LOAD && within.is_some_and(|within| within < segment.bytes)
+        let contains_address = |segment: &&Segment| {
+            let relative = address.checked_sub(segment.address);
+            segment.kind == LOAD && relative.is_some_and(|relative| relative < segment.bytes)
         };
-        let segment = segments.iter().find(holds)?;
-        let first = segment.offset.checked_add(address - segment.address)?;
-        let name = |at: u64| self.text(first.checked_add(at)?);
+        let segment = segments.iter().find(contains_address)?;
+        let table_offset = segment.offset.checked_add(address - segment.address)?;
+        let name = |at: u64| self.string_at(table_offset.checked_add(at)?);
         Some(names.into_iter().filter_map(name).collect())
     }
 
     fn segments(&self) -> Option<Vec<Segment>> {
-        let (first, each, count) = (self.number(32, 8)?, self.number(54, 2)?, self.number(56, 2)?);
+        let table_offset = self.number(32, 8)?;
+        let entry_bytes = self.number(54, 2)?;
+        let count = self.number(56, 2)?;
         let segment = |number: u64| {
-            let at = first.checked_add(number * each)?;
+            let at = table_offset.checked_add(number * entry_bytes)?;
             let field = |offset: u64, bytes| self.number(at.checked_add(offset)?, bytes);
-            let (kind, offset) = (field(0, 4)?, field(8, 8)?);
+            let kind = field(0, 4)?;
+            let offset = field(8, 8)?;
             Some(Segment { kind, offset, address: field(16, 8)?, bytes: field(32, 8)? })
         };
         (0..count.min(ENTRIES_MAX)).map(segment).collect()
     }
 
-    /// A text that ends with a zero.
-    fn text(&self, at: u64) -> Option<String> {
+    /// Reads a NUL-terminated string.
+    fn string_at(&self, at: u64) -> Option<String> {
         let mut bytes = [0; NAME_BYTES_MAX];
         let read = self.0.read_at(&mut bytes, at).ok()?;
         let len = bytes[..read].iter().position(|byte| *byte == 0)?;
@@ -150,33 +159,33 @@ mod tests {
 
     #[test]
     fn a_program_names_its_libraries() {
-        let own = needed(Path::new("/proc/self/exe"));
-        assert!(own.iter().any(|name| name.starts_with("libc.so")), "{own:?}");
+        let libraries = needed(Path::new("/proc/self/exe"));
+        assert!(libraries.iter().any(|name| name.starts_with("libc.so")), "{libraries:?}");
         let program = Path::new("/proc/self/exe");
         assert_eq!(run_path(program, program), [""; 0].map(PathBuf::from));
     }
 
     #[test]
     fn a_section_is_found_by_its_name() {
-        let own = |name| section(File::open("/proc/self/exe").unwrap(), name);
-        let loader = String::from_utf8(own(".interp").unwrap()).unwrap();
+        let own_section = |name| section(File::open("/proc/self/exe").unwrap(), name);
+        let loader = String::from_utf8(own_section(".interp").unwrap()).unwrap();
         assert!(loader.starts_with('/') && loader.ends_with('\0'), "{loader}");
-        assert_eq!(own(".absent"), None);
+        assert_eq!(own_section(".absent"), None);
     }
 
     #[test]
-    fn what_is_no_program_needs_nothing() {
-        let place = tempfile::tempdir().unwrap();
-        let own = std::fs::read("/proc/self/exe").unwrap();
-        // Cut off anywhere, it is damaged; nobody panics for it.
+    fn a_file_that_is_not_a_program_has_no_libraries() {
+        let directory = tempfile::tempdir().unwrap();
+        let executable = std::fs::read("/proc/self/exe").unwrap();
+        // A file that is truncated at any point must not cause a panic.
         for len in [0, 3, 6, 40, 64, 100, 700] {
-            let path = place.path().join(len.to_string());
-            std::fs::write(&path, &own[..len]).unwrap();
+            let path = directory.path().join(len.to_string());
+            std::fs::write(&path, &executable[..len]).unwrap();
             assert_eq!(needed(&path), [""; 0], "{len} bytes");
         }
-        let pipe = place.path().join("pipe");
+        let pipe = directory.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        for path in [pipe.as_path(), place.path(), Path::new("/nowhere")] {
+        for path in [pipe.as_path(), directory.path(), Path::new("/nowhere")] {
             assert_eq!(needed(path), [""; 0]);
         }
     }

@@ -1,28 +1,28 @@
 //! Append-only files of records: a header with magic and version, then frames.
 //!
-//! A frame is `length u32 | kind u16 | crc u32 | body`, little endian. The checksum covers the
-//! checksum of the frame before it, so that a frame that is lost in the middle is noticed. A
-//! reader skips kinds that it does not know: a newer release may add some without a new version.
+//! A frame is `length u32 | kind u16 | crc u32 | body`, little endian. Each checksum covers the
+//! previous frame's checksum, so a frame missing from the middle is detected. Readers skip unknown
+//! kinds, so that a newer release can add kinds without changing the version.
 //!
-//! A torn tail, which a crash leaves, is told apart from damage: damage is a bad frame with a
-//! good one behind it.
+//! A torn tail, which a crash leaves, is distinguished from damage: an invalid frame that is
+//! followed by a valid one.
 
 use crate::limits::RECORD_BYTES_MAX;
 use std::ops::Range;
 use thiserror::Error;
 
-/// Bytes of the header.
+/// The length of the file header, in bytes.
 pub const HEADER_LEN: usize = 16;
-/// Bytes of a frame around its body.
+/// The length of a frame without its body, in bytes.
 const FRAME_LEN: usize = 10;
 
 /// Why a file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// It is shorter than its header, or begins with something else.
+    /// The header is truncated, or has the wrong magic number or checksum.
     #[error("the file header is invalid")]
     Header,
-    /// It was written by a release that this one does not understand.
+    /// The file was written by a newer release.
     #[error("the file has format version {found}, but this release supports only up to {known}")]
     Version {
         /// The version of the file.
@@ -35,32 +35,32 @@ pub enum FrameError {
 /// How a file ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// With a whole frame.
+    /// With a complete frame.
     Clean,
-    /// In the middle of a frame: whoever wrote it died, or the machine did.
+    /// In the middle of a frame: the writer or the machine crashed.
     Torn,
-    /// A frame is bad, and others follow.
+    /// With an invalid frame that is followed by a valid one.
     Damaged,
 }
 
-/// What a file holds.
+/// The result of parsing a file.
 #[derive(Debug)]
 pub struct Scan {
-    /// The frames that are good, in order: kind, and where the body lies.
+    /// The valid frames in order, each as its kind and the byte range of its body.
     pub frames: Vec<(u16, Range<usize>)>,
-    /// How it ends.
+    /// How the file ends.
     pub end: End,
-    /// Bytes up to the end of the last good frame.
+    /// The offset of the end of the last valid frame.
     pub len: usize,
-    /// What the next frame continues.
+    /// The checksum state for appending the next frame.
     pub chain: Chain,
 }
 
-/// The checksum that the next frame continues.
+/// The running checksum, which the next frame's checksum covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chain(u32);
 
-/// The header of a new file, and what its first frame continues.
+/// The header of a new file, and the checksum state for its first frame.
 #[must_use]
 pub fn header(magic: [u8; 8], version: u32) -> ([u8; HEADER_LEN], Chain) {
     let mut bytes = [0; HEADER_LEN];
@@ -75,7 +75,7 @@ impl Chain {
     /// Appends a frame to a buffer.
     ///
     /// # Panics
-    /// If the body is longer than `RECORD_BYTES_MAX`: whoever makes one keeps below it.
+    /// If the body is longer than `RECORD_BYTES_MAX`. Callers must stay within that limit.
     pub fn push(&mut self, kind: u16, body: &[u8], out: &mut Vec<u8>) {
         assert!(body.len() <= RECORD_BYTES_MAX, "a record of {} bytes is too long", body.len());
         let len = body.len() as u32;
@@ -87,10 +87,10 @@ impl Chain {
     }
 }
 
-/// Reads a file.
+/// Parses the contents of a file.
 ///
 /// # Errors
-/// If it does not begin with this magic and a version that is known.
+/// If the header does not have this magic number, or its version is higher than `known`.
 pub fn scan(bytes: &[u8], magic: [u8; 8], known: u32) -> Result<Scan, FrameError> {
     let head = bytes.get(..HEADER_LEN).ok_or(FrameError::Header)?;
     let found = u32_at(head, 8).ok_or(FrameError::Header)?;
@@ -101,40 +101,42 @@ pub fn scan(bytes: &[u8], magic: [u8; 8], known: u32) -> Result<Scan, FrameError
     if found > known {
         return Err(FrameError::Version { found, known });
     }
-    let (mut frames, mut at) = (Vec::new(), HEADER_LEN);
-    while at < bytes.len() {
-        let Some((kind, body, crc)) = frame_at(bytes, at, chain) else {
-            let end = if goes_on(bytes, at) { End::Damaged } else { End::Torn };
-            return Ok(Scan { frames, end, len: at, chain });
+    let mut frames = Vec::new();
+    let mut offset = HEADER_LEN;
+    while offset < bytes.len() {
+        let Some((kind, body, crc)) = frame_at(bytes, offset, chain) else {
+            let end = if valid_frame_follows(bytes, offset) { End::Damaged } else { End::Torn };
+            return Ok(Scan { frames, end, len: offset, chain });
         };
-        (at, chain) = (body.end, Chain(crc));
+        (offset, chain) = (body.end, Chain(crc));
         frames.push((kind, body));
     }
-    Ok(Scan { frames, end: End::Clean, len: at, chain })
+    Ok(Scan { frames, end: End::Clean, len: offset, chain })
 }
 
-/// The frame at a position, if it is whole and continues the chain.
-fn frame_at(bytes: &[u8], at: usize, chain: Chain) -> Option<(u16, Range<usize>, u32)> {
-    let (len, kind, crc) = head_at(bytes, at)?;
-    let body = at + FRAME_LEN..at + FRAME_LEN + len;
+/// The kind, body range and checksum of the frame at `offset`, if it is complete and its checksum
+/// is valid.
+fn frame_at(bytes: &[u8], offset: usize, chain: Chain) -> Option<(u16, Range<usize>, u32)> {
+    let (len, kind, crc) = frame_header_at(bytes, offset)?;
+    let body = offset + FRAME_LEN..offset + FRAME_LEN + len;
     let content = bytes.get(body.clone())?;
     (checksum(chain.0, len as u32, kind, content) == crc).then_some((kind, body, crc))
 }
 
-/// Whether a good frame follows the bad one at `at`, going by the length that it claims.
-fn goes_on(bytes: &[u8], at: usize) -> bool {
-    let Some((len, _, crc)) = head_at(bytes, at) else { return false };
-    frame_at(bytes, at + FRAME_LEN + len, Chain(crc)).is_some()
+/// Whether a valid frame follows the invalid one at `offset`, judging by the latter's length field.
+fn valid_frame_follows(bytes: &[u8], offset: usize) -> bool {
+    let Some((len, _, crc)) = frame_header_at(bytes, offset) else { return false };
+    frame_at(bytes, offset + FRAME_LEN + len, Chain(crc)).is_some()
 }
 
-fn head_at(bytes: &[u8], at: usize) -> Option<(usize, u16, u32)> {
-    let len = u32_at(bytes, at)? as usize;
-    let kind = u16::from_le_bytes(bytes.get(at + 4..at + 6)?.try_into().ok()?);
-    (len <= RECORD_BYTES_MAX).then_some((len, kind, u32_at(bytes, at + 6)?))
+fn frame_header_at(bytes: &[u8], offset: usize) -> Option<(usize, u16, u32)> {
+    let len = u32_at(bytes, offset)? as usize;
+    let kind = u16::from_le_bytes(bytes.get(offset + 4..offset + 6)?.try_into().ok()?);
+    (len <= RECORD_BYTES_MAX).then_some((len, kind, u32_at(bytes, offset + 6)?))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
 }
 
 fn checksum(previous: u32, len: u32, kind: u16, body: &[u8]) -> u32 {
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn frames_round_trip() {
         let (bytes, _) = file(4);
         let scan = scan(&bytes, MAGIC, 3).unwrap();
         assert_eq!((scan.end, scan.len), (End::Clean, bytes.len()));
@@ -175,12 +177,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_ends_anywhere_keeps_its_whole_frames() {
+    fn a_truncated_file_keeps_its_complete_frames() {
         let (bytes, ends) = file(4);
         for len in HEADER_LEN..bytes.len() {
-            let whole = ends.iter().filter(|end| **end <= len).count();
+            let complete = ends.iter().filter(|end| **end <= len).count();
             let scan = scan(&bytes[..len], MAGIC, 3).unwrap();
-            assert_eq!(scan.frames.len(), whole, "{len}");
+            assert_eq!(scan.frames.len(), complete, "{len}");
             let clean = len == HEADER_LEN || ends.contains(&len);
             assert_eq!(scan.end, if clean { End::Clean } else { End::Torn }, "{len}");
         }
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_damage_if_something_follows() {
+    fn a_flipped_bit_is_damage_if_a_valid_frame_follows() {
         let (bytes, ends) = file(4);
         for bit in HEADER_LEN * 8..bytes.len() * 8 {
             let mut bad = bytes.clone();
@@ -205,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_frame_is_noticed() {
+    fn a_missing_frame_is_detected() {
         let (mut bytes, ends) = file(4);
         bytes.drain(ends[0]..ends[1]);
         assert_eq!(scan(&bytes, MAGIC, 3).unwrap().frames.len(), 1);

@@ -1,9 +1,9 @@
 //! The lease file: the deadlines of the node's lease, which the agent writes and every shim reads.
 //!
-//! It is shared memory in effect: written in place with each renewal, never flushed, and good for
-//! one boot only. A shim looks at it when the deadline that it knows has come, and before each
-//! start, so a renewal costs one write however many shims there are. A new agent finds in it what
-//! the shims count on.
+//! The file acts as shared memory: each renewal overwrites it in place, it is never flushed, and it
+//! is valid for one boot only. A shim reads it when its cached deadline passes, and before each
+//! start, so a renewal costs one write regardless of the number of shims. A restarted agent reads
+//! it to learn the deadlines that the shims rely on.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,13 +13,13 @@ use yard_agent_sys::boot_ms;
 use yard_common::id::{BootId, LeaseId};
 use yard_core::agent::Lease;
 
-const LEN: usize = 64;
-/// Where four bytes are that earlier agents leave 0, and earlier shims do not read.
-const GRACE: usize = 56;
-/// A reader that meets a writer tries again; a write takes microseconds.
-const TRIES: usize = 1_000;
+const FILE_BYTES: usize = 64;
+/// The offset of the 4-byte grace period. Older agents leave it 0, and older shims ignore it.
+const GRACE_OFFSET: usize = 56;
+/// How often a read that overlaps a write is tried. A write takes microseconds.
+const READ_TRIES: usize = 1_000;
 
-/// The file, opened by its writer or a reader.
+/// An open lease file, for reading or writing.
 #[derive(Debug)]
 pub struct LeaseFile {
     file: File,
@@ -27,10 +27,10 @@ pub struct LeaseFile {
 }
 
 impl LeaseFile {
-    /// Opens it, or makes it.
+    /// Opens the file, and creates it if it is missing.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If an I/O operation fails.
     pub fn create(path: &Path, boot: BootId) -> io::Result<LeaseFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -40,13 +40,13 @@ impl LeaseFile {
     /// The deadlines; none in a new boot, or before the first renewal.
     #[must_use]
     pub fn read(&self) -> Option<Lease> {
-        for _ in 0..TRIES {
-            let mut bytes = [0; LEN];
+        for _ in 0..READ_TRIES {
+            let mut bytes = [0; FILE_BYTES];
             match self.file.read_exact_at(&mut bytes, 0) {
-                // Also of a file that is empty yet.
+                // Includes a file that is still empty.
                 Err(_) => return None,
-                // A node may go over to its next lease before any was answered.
-                Ok(()) if is_whole(&bytes) => {
+                // A node may switch to its next lease before any renewal was granted.
+                Ok(()) if has_valid_checksum(&bytes) => {
                     return self.decode(&bytes).filter(|lease| lease.strict_ms > 0);
                 }
                 Ok(()) => std::hint::spin_loop(),
@@ -55,10 +55,11 @@ impl LeaseFile {
         None
     }
 
-    /// Writes deadlines down, as [`Lease::after`] has it.
+    /// Merges new deadlines with the stored ones by [`Lease::after`], then writes and returns the
+    /// result.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If an I/O operation fails.
     pub fn advance(&self, new: Lease) -> io::Result<Lease> {
         let lease = self.read().map_or(new, |old| new.after(old));
         let boot = self.boot.to_u128();
@@ -71,20 +72,21 @@ impl LeaseFile {
             lease.tolerant_ms,
             lease.maintenance_ms,
         ];
-        let mut bytes = [0; LEN];
-        for (at, field) in fields.iter().enumerate() {
-            bytes[at * 8..at * 8 + 8].copy_from_slice(&field.to_le_bytes());
+        let mut bytes = [0; FILE_BYTES];
+        for (index, field) in fields.iter().enumerate() {
+            bytes[index * 8..index * 8 + 8].copy_from_slice(&field.to_le_bytes());
         }
         let grace_ms = u32::try_from(lease.grace_ms).unwrap_or(u32::MAX);
-        bytes[GRACE..GRACE + 4].copy_from_slice(&grace_ms.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..LEN - 4]);
-        bytes[LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+        bytes[GRACE_OFFSET..GRACE_OFFSET + 4].copy_from_slice(&grace_ms.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..FILE_BYTES - 4]);
+        bytes[FILE_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         self.file.write_all_at(&bytes, 0)?;
         Ok(lease)
     }
 
-    fn decode(&self, bytes: &[u8; LEN]) -> Option<Lease> {
-        let field = |at: usize| bytes[at * 8..at * 8 + 8].try_into().map_or(0, u64::from_le_bytes);
+    fn decode(&self, bytes: &[u8; FILE_BYTES]) -> Option<Lease> {
+        let field =
+            |index: usize| bytes[index * 8..index * 8 + 8].try_into().map_or(0, u64::from_le_bytes);
         let boot = u128::from(field(0)) << 64 | u128::from(field(1));
         (boot == self.boot.to_u128()).then(|| Lease {
             id: LeaseId(field(2)),
@@ -92,22 +94,25 @@ impl LeaseFile {
             fenced_ms: field(4),
             tolerant_ms: field(5),
             maintenance_ms: field(6),
-            grace_ms: bytes[GRACE..GRACE + 4].try_into().map_or(0, u32::from_le_bytes).into(),
+            grace_ms: bytes[GRACE_OFFSET..GRACE_OFFSET + 4]
+                .try_into()
+                .map_or(0, u32::from_le_bytes)
+                .into(),
         })
     }
 }
 
-fn is_whole(bytes: &[u8; LEN]) -> bool {
-    let crc = crc32fast::hash(&bytes[..LEN - 4]);
-    bytes[LEN - 4..] == crc.to_le_bytes()
+fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
+    let crc = crc32fast::hash(&bytes[..FILE_BYTES - 4]);
+    bytes[FILE_BYTES - 4..] == crc.to_le_bytes()
 }
 
-/// The lease, if it is held now.
+/// The lease's id, if its strict deadline has not passed.
 pub fn held_now(lease: &Lease) -> Option<LeaseId> {
     (boot_ms() < lease.strict_ms).then_some(lease.id)
 }
 
-/// The deadlines of a lease for which no majority has answered yet.
+/// The deadlines of a lease that no majority has granted yet.
 pub fn not_held(id: LeaseId) -> Lease {
     Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0, grace_ms: 0 }
 }
@@ -117,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_late_takes_no_deadline_back_and_all_end_with_the_boot() {
+    fn a_late_reply_shortens_no_deadline_and_a_reboot_clears_all() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         let boot = BootId::from_u128(7);
@@ -136,16 +141,16 @@ mod tests {
         file.advance(older).unwrap();
         let reader = LeaseFile::create(&path, boot).unwrap();
         assert_eq!(reader.read(), Some(Lease { fenced_ms: 61_000, ..lease }));
-        // A later answer, by more coordinators.
+        // A later renewal, granted by more coordinators.
         let later = Lease { strict_ms: 3_500, fenced_ms: 60_500, ..lease };
         file.advance(later).unwrap();
         assert_eq!(reader.read(), Some(later));
-        let after = LeaseFile::create(&path, BootId::from_u128(8)).unwrap();
-        assert_eq!(after.read(), None);
+        let next_boot = LeaseFile::create(&path, BootId::from_u128(8)).unwrap();
+        assert_eq!(next_boot.read(), None);
     }
 
     #[test]
-    fn a_lease_that_nobody_answered_has_no_deadline_that_could_be_over() {
+    fn a_lease_that_was_never_granted_has_no_deadlines() {
         let directory = tempfile::tempdir().unwrap();
         let file = LeaseFile::create(&directory.path().join("lease"), BootId::from_u128(7));
         let file = file.unwrap();

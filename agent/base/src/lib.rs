@@ -1,4 +1,4 @@
-//! What all parts of the agent share: its directory, cgroups, processes, logs and caches.
+//! The foundations that all agent crates share: paths, cgroups, processes, logs and caches.
 //!
 //! - Layout on disk: `paths`, `shim_dir`, `task_files`.
 //! - `metric_spool`: the files in which shims leave metrics for the agent.

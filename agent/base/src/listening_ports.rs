@@ -4,26 +4,26 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// The state of a socket that listens, as `/proc/net/tcp` has it: TCP_LISTEN.
-const LISTENS: &str = "0A";
+/// The `TCP_LISTEN` state, as written in `/proc/net/tcp`.
+const LISTEN_STATE: &str = "0A";
 
 /// Addresses on which any of these processes listens.
 pub fn of(pids: &[i32]) -> Vec<SocketAddr> {
-    let theirs: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
+    let socket_inodes: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let tables = tables.iter().filter_map(|path| fs::read_to_string(path).ok());
-    let mut found: Vec<SocketAddr> = tables
+    let mut addresses: Vec<SocketAddr> = tables
         .flat_map(|table| listening(&table))
-        .filter(|(_, inode)| theirs.contains(inode))
+        .filter(|(_, inode)| socket_inodes.contains(inode))
         .map(|(address, _)| address)
         .collect();
-    // The same order whoever asks, so that the same one is reached.
-    found.sort_unstable();
-    found.dedup();
-    found
+    // Sort, so that every caller picks the same address.
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
 }
 
-/// How to reach from this machine whoever listens on an address.
+/// The address at which a local client can connect to a listener: a wildcard becomes loopback.
 pub fn reached_at(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -43,19 +43,19 @@ fn sockets(pid: i32) -> Vec<u64> {
     links.filter_map(inode).collect()
 }
 
-/// Addresses and inodes of the sockets in a table that listen.
+/// The addresses and inodes of the listening sockets in a `/proc/net/tcp` table.
 fn listening(table: &str) -> Vec<(SocketAddr, u64)> {
     let row = |line: &str| {
         let mut fields = line.split_whitespace();
         let address = fields.nth(1)?;
         let state = fields.nth(1)?;
         let inode = fields.nth(5)?.parse().ok()?;
-        (state == LISTENS).then_some((parse(address)?, inode))
+        (state == LISTEN_STATE).then_some((parse(address)?, inode))
     };
     table.lines().filter_map(row).collect()
 }
 
-/// An address as the kernel writes it: each 32 bits as a number of this machine, in hexadecimal.
+/// Parses an address in the kernel's format: 32-bit words in native byte order, in hexadecimal.
 fn parse(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
@@ -80,27 +80,28 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn what_this_process_listens_on_is_found() {
-        let own = [std::process::id() as i32];
+    fn the_listening_ports_of_this_process_are_found() {
+        let own_pids = [std::process::id() as i32];
         for bind in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
             let listener = TcpListener::bind(bind).expect("this test needs IPv6 on loopback");
             let address = listener.local_addr().unwrap();
-            assert!(of(&own).contains(&address), "{bind}");
-            assert!(!of(&[1]).contains(&address), "it is not the first process's");
-            let reached = std::net::TcpStream::connect(reached_at(address));
-            assert!(reached.is_ok(), "{bind}");
+            assert!(of(&own_pids).contains(&address), "{bind}");
+            assert!(!of(&[1]).contains(&address), "the socket does not belong to PID 1");
+            let connection = std::net::TcpStream::connect(reached_at(address));
+            assert!(connection.is_ok(), "{bind}");
             drop(listener);
-            assert!(!of(&own).contains(&address), "{bind} is closed");
+            assert!(!of(&own_pids).contains(&address), "{bind} is closed");
         }
     }
 
     #[test]
-    fn rows_that_are_none_are_passed_over() {
+    fn malformed_and_non_listening_rows_are_skipped() {
         let table = "  sl  local_address rem_address   st\n\
              0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 9 0 42 1\n\
              1: 0100007F:1F91 0100007F:1F90 01 00000000:00000000 00:00000000 00000000 9 0 43 1\n\
              2: 01:1F91 x 0A\n\n x";
-        let ours = if cfg!(target_endian = "little") { "127.0.0.1:8080" } else { "1.0.0.127:8080" };
-        assert_eq!(listening(table), [(ours.parse().unwrap(), 42)]);
+        let expected =
+            if cfg!(target_endian = "little") { "127.0.0.1:8080" } else { "1.0.0.127:8080" };
+        assert_eq!(listening(table), [(expected.parse().unwrap(), 42)]);
     }
 }

@@ -19,7 +19,7 @@ pub struct SpoolFile {
     pub attempt: AttemptNumber,
     /// The first rank of the assignment.
     pub rank: u32,
-    /// Counts the files of the shim.
+    /// The sequence number of the file within its shim.
     pub number: u64,
     /// Whether the ranks have exited, and the task waits for the upload.
     pub is_last: bool,
@@ -30,12 +30,12 @@ impl SpoolFile {
     pub fn list(directory: &Path) -> io::Result<Vec<SpoolFile>> {
         let entries = std::fs::read_dir(directory)?.flatten();
         let mut files: Vec<_> =
-            entries.filter_map(|it| SpoolFile::parse(it.file_name().to_str()?)).collect();
+            entries.filter_map(|entry| SpoolFile::parse(entry.file_name().to_str()?)).collect();
         files.sort_unstable();
         Ok(files)
     }
 
-    /// None: the name is not that of a complete file.
+    /// Parses a file name; `None` if it is not that of a complete file.
     #[must_use]
     pub fn parse(name: &str) -> Option<SpoolFile> {
         let [job, task, attempt, rank, number, end @ ("last" | "more")] =

@@ -1,24 +1,24 @@
-//! Durable state of the agent itself, in small files that outlast a crash.
+//! The agent's own durable state, in small files that survive a crash.
 //!
 //! ```text
 //! identity/        0700
-//!   ca.pem         whom it believes
-//!   identity.pem   its certificate and key, 0600
-//!   join           the request that it joins with, until it has joined
-//!   node           who it is; written last of all: with it the machine has joined
-//!   members        where the members are
-//!   lease          which lease it renews
-//!   arbiters       whom it asks while it has no lease, and for whom it vouches no more
-//!   inventory      what it told of the machine last
-//!   setup          what the pool wants of the machine, and what of it was done
-//!   heard          up to where errors of drivers were heard in the kernel's messages
-//!   boot           how this boot is called, if the agent had to begin anew in it
-//!   away           it asked to be left alone for a while
-//!   .spare-*       take the place of the others when the disk is full
+//!   ca.pem         the certificate authority that the agent trusts
+//!   identity.pem   the node's certificate and key, 0600
+//!   join           the pending join request
+//!   node           the node's identity; written last, so it marks a completed join
+//!   members        the addresses of the coordinators
+//!   lease          the lease that the node renews
+//!   arbiters       the arbiter terms: which arbiters to ask, and which nodes not to vouch for
+//!   inventory      the last reported inventory
+//!   setup          the pool's required setup, and its progress
+//!   heard          the position up to which the kernel log was scanned for driver errors
+//!   boot           a replacement boot id, if the agent had to reset its state during this boot
+//!   away           present until the agent announces its return from maintenance
+//!   .spare-*       preallocated replacements for the other files, for a full disk
 //! ```
 //!
-//! **Invariants:** a file is whole or not there. The request is on disk before it is sent, so that
-//! a retry finds the same node.
+//! **Invariants:** each file is either complete or absent. The join request is on disk before it is
+//! sent, so that a retry yields the same node.
 
 use minicbor::{Decode, Encode};
 use std::fs::DirBuilder;
@@ -34,34 +34,34 @@ use yard_core::agent::Fence;
 use yard_core::command::Inventory;
 use yard_runtime::files::{self, FileError};
 
-/// Who the machine is in its cluster.
+/// The node's identity in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeFile {
     /// The cluster.
     #[n(0)]
     pub cluster: ClusterId,
-    /// Its number.
+    /// The node's id.
     #[n(1)]
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     #[n(2)]
     pub name: String,
-    /// The lease that it got when it joined.
+    /// The lease that the node received when it joined.
     #[n(3)]
     pub lease: LeaseId,
-    /// The life of the cluster in which it joined.
+    /// The cluster's incarnation when the node joined.
     #[n(4)]
     pub incarnation: Incarnation,
-    /// The desired set that it began with, which was empty.
+    /// The generation of the node's initial, empty desired set.
     #[n(5)]
     pub generation: Generation,
-    /// What its lease is counted on for.
+    /// The lease duration, in milliseconds.
     #[n(6)]
     pub lease_ms: u64,
-    /// The token that it joined with.
+    /// The id of the join token.
     #[n(7)]
     pub token: TokenId,
-    /// Where it asked to join: tried when no member is where it was.
+    /// The addresses used for joining: the fallback if no coordinator is at its last known address.
     #[n(8)]
     pub addresses: Vec<String>,
     /// Whether a managed pool has created the machine.
@@ -71,13 +71,13 @@ pub struct NodeFile {
 }
 
 impl NodeFile {
-    /// Where an agent without memory begins.
+    /// The initial fence of an agent that has no stored state.
     pub fn fence(&self) -> Fence {
         Fence { incarnation: self.incarnation, generation: self.generation }
     }
 }
 
-/// The request to join, kept so that a retry asks for the very same.
+/// The join request, stored so that a retry sends an identical one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JoinFile {
     /// The id of the join token.
@@ -94,108 +94,109 @@ pub struct JoinFile {
     pub inventory: Inventory,
 }
 
-/// Where the members are.
+/// The addresses of the coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MembersFile {
-    /// The log position of the list.
+    /// The Raft log index of this list.
     #[n(0)]
     pub index: u64,
-    /// Member and `host:port`.
+    /// The id and `host:port` of each coordinator.
     #[n(1)]
     pub members: Vec<(u64, String)>,
 }
 
-/// Which lease the node renews. Written before the set that brings a new one is obeyed; which of
-/// the two counts after a crash is told by the fence that was obeyed.
+/// The lease that the node renews. The file is written before the agent applies a desired set with
+/// a new lease. After a crash, the last applied fence determines which of the two leases is
+/// current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LeaseFile {
-    /// The set that brings it.
+    /// The fence of the desired set that introduces the new lease.
     #[n(0)]
     pub fence: Fence,
-    /// The lease from that set on.
+    /// The lease from that fence on.
     #[n(1)]
     pub lease: LeaseId,
-    /// The lease before.
+    /// The previous lease.
     #[n(2)]
     pub before: LeaseId,
 }
 
 impl LeaseFile {
-    /// The lease of a node that obeys this set.
-    pub fn lease_at(&self, obeyed: Fence) -> LeaseId {
-        if obeyed >= self.fence { self.lease } else { self.before }
+    /// The current lease of a node whose last applied fence is `applied`.
+    pub fn lease_at(&self, applied: Fence) -> LeaseId {
+        if applied >= self.fence { self.lease } else { self.before }
     }
 }
 
-/// The agent had to begin anew in a boot: to the cluster, which ends whatever ran in it, it is
-/// another one.
+/// A replacement boot id, used after the agent had to reset its state without a reboot. The cluster
+/// treats it as a new boot, and ends all assignments of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BootFile {
-    /// The boot, as the kernel calls it.
+    /// The kernel's boot id.
     #[n(0)]
     pub boot: BootId,
-    /// As the cluster is told.
+    /// The boot id that is reported to the cluster.
     #[n(1)]
     pub told: BootId,
 }
 
-/// What went wrong with a file of the agent's own.
+/// A failure to access one of the agent's state files.
 #[derive(Debug, Error)]
 pub enum NodeFilesError {
-    /// It cannot be read or written.
+    /// A file cannot be read or written.
     #[error("cannot access an agent state file")]
     File(#[from] FileError),
-    /// The directory cannot be made.
+    /// The directory cannot be created.
     #[error("cannot create directory {path}")]
     Make {
         /// The directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying OS error.
         #[source]
         source: io::Error,
     },
-    /// It cannot be removed.
+    /// A file cannot be removed.
     #[error("cannot remove {path}")]
     Remove {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying OS error.
         #[source]
         source: io::Error,
     },
-    /// Certificate or key cannot be kept.
+    /// The certificate or key cannot be accessed.
     #[error("cannot access the node's certificate or key")]
     Identity(#[from] yard_runtime::identity::IdentityError),
-    /// Its bytes are not those that were written.
+    /// A file has a wrong checksum, or cannot be decoded.
     #[error("{} is damaged; move the agent's directory away and join the node again", .0.display())]
     Damaged(PathBuf),
 }
 
-/// The files.
+/// Reads and writes the files in the agent's `identity` directory.
 #[derive(Clone, Debug)]
 pub struct NodeFiles {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl NodeFiles {
     /// The files of the agent with this directory.
     pub fn new(root: &Path) -> NodeFiles {
-        NodeFiles { folder: root.join("identity") }
+        NodeFiles { directory: root.join("identity") }
     }
 
-    /// The same, with their folder made if need be.
+    /// Like [`NodeFiles::new`], but creates the directory if it is missing.
     pub fn create(root: &Path) -> Result<NodeFiles, NodeFilesError> {
-        // Ranks pass through the directory of the agent on their way to their own.
-        let made = DirBuilder::new().recursive(true).mode(0o711).create(root);
-        made.map_err(|source| NodeFilesError::Make { path: root.into(), source })?;
+        // Ranks must traverse the agent's directory to reach their own.
+        let created = DirBuilder::new().recursive(true).mode(0o711).create(root);
+        created.map_err(|source| NodeFilesError::Make { path: root.into(), source })?;
         let node_files = NodeFiles::new(root);
-        files::private_folder(&node_files.folder)?;
+        files::private_folder(&node_files.directory)?;
         Ok(node_files)
     }
 
-    /// The folder, which holds certificate and key too.
+    /// The directory, which also holds the certificate and key.
     pub fn folder(&self) -> &Path {
-        &self.folder
+        &self.directory
     }
 
     /// Reads the node's identity; none: the machine has not joined.
@@ -253,7 +254,7 @@ impl NodeFiles {
         self.write("inventory", inventory)
     }
 
-    /// The last check of itself that the node was asked for.
+    /// The number of the last self-check that was requested; 0 if there was none.
     pub fn asked(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
@@ -263,7 +264,7 @@ impl NodeFiles {
         self.write("check", &check)
     }
 
-    /// How the cluster is told this boot is called, if not as the kernel calls it.
+    /// The replacement for the kernel's boot id `boot`, if there is one.
     pub fn boot(&self, boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
         let file: Option<BootFile> = self.read("boot")?;
         Ok(file.filter(|file| file.boot == boot).map(|file| file.told))
@@ -276,12 +277,12 @@ impl NodeFiles {
 
     /// Whether the agent has yet to announce its return from maintenance.
     pub fn is_away(&self) -> bool {
-        self.folder.join("away").exists()
+        self.directory.join("away").exists()
     }
 
     /// Records that the next agent must announce its return.
     pub fn save_away(&self) -> Result<(), NodeFilesError> {
-        Ok(files::write_durably(&self.folder.join("away"), b"", files::PRIVATE)?)
+        Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE)?)
     }
 
     /// Records that the return was announced.
@@ -289,9 +290,9 @@ impl NodeFiles {
         self.remove("away")
     }
 
-    /// A file of a part of the agent; none: it is not there.
+    /// Reads and verifies the value in the file with this name; `None` if the file does not exist.
     pub fn read<T: for<'b> Decode<'b, ()>>(&self, name: &str) -> Result<Option<T>, NodeFilesError> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let bytes = match files::read(&path, SMALL_PAYLOAD_BYTES_MAX) {
             Ok(bytes) => bytes,
             Err(FileError::Open(_, error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -313,13 +314,13 @@ impl NodeFiles {
         let body = minicbor::to_vec(value).expect("a value is encoded into memory");
         let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
         bytes.extend_from_slice(&body);
-        Ok(files::write_durably(&self.folder.join(name), &bytes, files::PRIVATE)?)
+        Ok(files::write_durably(&self.directory.join(name), &bytes, files::PRIVATE)?)
     }
 
     fn remove(&self, name: &str) -> Result<(), NodeFilesError> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         match std::fs::remove_file(&path) {
-            Ok(()) => Ok(files::flush_folder(&self.folder)?),
+            Ok(()) => Ok(files::flush_folder(&self.directory)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(source) => Err(NodeFilesError::Remove { path, source }),
         }
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_back_and_damage_is_seen() {
+    fn a_file_is_read_back_and_damage_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(&directory.path().join("agent")).unwrap();
         assert_eq!(node_files.members().unwrap(), None);
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_lease_counts_once_its_set_is_obeyed() {
+    fn a_new_lease_is_current_once_its_desired_set_is_applied() {
         let file = LeaseFile { fence: fence(5), lease: LeaseId(3), before: LeaseId(2) };
         assert_eq!(file.lease_at(fence(4)), LeaseId(2));
         assert_eq!(file.lease_at(fence(5)), LeaseId(3));

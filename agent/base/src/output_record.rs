@@ -1,4 +1,4 @@
-//! The record of the files that a node keeps for an attempt that has ended. It is stored with the
+//! The record of the files that a node keeps for a finished attempt. It is stored with the
 //! attempt's logs, and is removed with them.
 
 use minicbor::{Decode, Encode};
@@ -38,24 +38,24 @@ pub struct KeptOutput {
     /// The name of the output.
     #[n(0)]
     pub name: String,
-    /// What went wrong when it was collected; empty: nothing.
+    /// The error from collecting the output; empty if there was none.
     #[n(1)]
     pub note: String,
     /// The coordinators that have received a copy.
     #[n(2)]
     pub holders: Vec<MemberId>,
-    /// Why the last copy failed; empty: it did not.
+    /// Why the last copy failed; empty if it succeeded.
     #[n(3)]
     pub copy_problem: String,
 }
 
-/// Files from the working directory that are in no output.
+/// Files from the working directory that belong to no declared output.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Undeclared {
     /// The name of their directory among the outputs.
     #[n(0)]
     pub name: String,
-    /// What went wrong when they were collected; empty: nothing.
+    /// The error from collecting the files; empty if there was none.
     #[n(1)]
     pub note: String,
     /// When they are deleted, in milliseconds since 1970.
@@ -64,16 +64,17 @@ pub struct Undeclared {
 }
 
 impl Record {
-    /// Reads the record in an attempt's directory; none: the attempt runs, or has left no files.
+    /// Reads the record in an attempt's directory; `None` if the attempt is still running, or has
+    /// left no files.
     pub fn read(attempt: &Path) -> Option<Record> {
         minicbor::decode(&files::read(&attempt.join(RECORD), DETAIL_BYTES_MAX).ok()?).ok()
     }
 
-    /// Replaces the record by a function of the stored one. Several assignments of one gang may
-    /// share the directory, so it is locked meanwhile.
+    /// Replaces the record with the result of `change`. The directory is locked meanwhile, since
+    /// several assignments of one gang may share it.
     pub fn update(attempt: &Path, change: impl FnOnce(Option<Record>) -> Record) -> io::Result<()> {
         let directory = File::open(attempt)?;
-        // The job's user can open the directory too, so the wait for its lock is bounded.
+        // The job's user can lock the directory too, so wait for one second at most.
         for _ in 0..100 {
             if directory.try_lock().is_ok() {
                 break;

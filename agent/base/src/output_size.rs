@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use yard_common::limits::{FILE_ENTRIES_SCAN_MAX, FILES_DEPTH_MAX};
 
-/// What an entry of a directory is.
+/// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// A directory.
@@ -16,7 +16,7 @@ pub enum EntryKind {
     File,
 }
 
-/// What a directory holds, including its subdirectories.
+/// The size of a directory's contents, including its subdirectories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectorySize {
     /// The total size of its regular files.
@@ -27,21 +27,22 @@ pub struct DirectorySize {
 
 /// Whether a directory is known to hold nothing but empty directories, or does not exist.
 pub fn is_empty(path: &Path) -> bool {
-    let open = match Root::of(path).and_then(|root| root.entry().enter()) {
-        Ok(open) => open,
+    let directory = match Root::of(path).and_then(|root| root.entry().enter()) {
+        Ok(directory) => directory,
         Err(errno) => return errno == Errno::NOENT,
     };
-    let walked = walk(open, FILES_DEPTH_MAX, &mut |_, event| match event {
+    let outcome = walk(directory, FILES_DEPTH_MAX, &mut |_, event| match event {
         WalkEvent::Directory | WalkEvent::Left => ControlFlow::Continue(()),
         WalkEvent::Other | WalkEvent::Deep | WalkEvent::Closed(_) => ControlFlow::Break(()),
     });
-    walked.is_continue()
+    outcome.is_continue()
 }
 
 /// The bytes below a directory, and the number of its files and links. The count stops after
 /// `FILE_ENTRIES_SCAN_MAX` entries.
 pub fn size_of(path: &Path) -> DirectorySize {
-    let (mut bytes, mut files) = (0u64, 0u32);
+    let mut bytes = 0u64;
+    let mut files = 0u32;
     visit_sizes(path, &mut |_, kind, size| {
         bytes = bytes.saturating_add(size);
         files += u32::from(kind != EntryKind::Directory);
@@ -51,9 +52,10 @@ pub fn size_of(path: &Path) -> DirectorySize {
 
 /// Visits each entry, depth first, with its name if it is at the top level, its kind and its size.
 pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
-    let Ok(open) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
-    let (mut depth, mut count) = (0usize, 0);
-    let _ = walk(open, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
+    let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
+    let mut depth = 0usize;
+    let mut count = 0;
+    let _ = walk(directory, FILES_DEPTH_MAX, &mut |Entry { above, name }, event| {
         let top_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
         match event {
             WalkEvent::Directory => {
@@ -61,9 +63,9 @@ pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind,
                 (depth, count) = (depth + 1, count + 1);
             }
             WalkEvent::Other => {
-                let found = stat_at(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
-                let file = found.filter(|found| {
-                    FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
+                let stat = stat_at(above, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
+                let file = stat.filter(|stat| {
+                    FileType::from_raw_mode(stat.stx_mode.into()) == FileType::RegularFile
                 });
                 visit(top_name, EntryKind::File, file.map_or(0, |file| file.stx_size));
                 count += 1;

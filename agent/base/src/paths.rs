@@ -1,26 +1,26 @@
-//! Paths in the agent's directory.
+//! The layout of the agent's data directory.
 //!
 //! ```text
-//! state/           0711, of the agent
-//!   store          what the automaton keeps (CRC'd log)
-//!   store.spare    takes its place when the disk is full
+//! state/           0711, owned by the agent
+//!   store          the automaton's persistent state (a checksummed log)
+//!   store.spare    replaces `store` when the disk is full
 //!   lease          the deadlines of the lease, shared with the shims
 //!   shims/57-0/    one assignment: detail, record, lock, sock, job.sock,
 //!                  visit.sock, shim.log
-//!   jobs/812/57-0/ its scratch directory, of the job's user
-//!   logs/812/3.1/  output of the ranks of task 3, attempt 1
+//!   jobs/812/57-0/ the assignment's scratch directory, owned by the job's user
+//!   logs/812/3.1/  the logs of job 812, task 3, attempt 1
 //!   copy-queue/    attempts whose outputs still lack copies on coordinators
 //!   receipts/      attempts whose outputs and logs the coordinators have in full
-//!   trees/         files that travel with jobs, as they were fetched
+//!   trees/         downloaded code bundles
 //!   cache/         packages and copies of inputs, see `cache`
-//!   locality/      by which names the leader knows what is in it
-//!   images/        what references have named, and those of the pool, see `images`
-//!   setup/         what runs of the pool's setup wrote
-//!   volumes/       what clients of volumes have not handed on yet
-//!   file-server/   settings and log of what this node serves to others, and who has locks there
-//!   identity/      who the node is: certificate, key, and what the agent knows of itself
+//!   locality/      the locality keys of the cache entries
+//!   images/        resolved image references, and the pool's images, see `images`
+//!   setup/         files written by runs of the pool's setup
+//!   volumes/       data that volume clients have not uploaded yet
+//!   file-server/   the file server's configuration, log and lock holders
+//!   identity/      the node's certificate, key and state files, see `node_files`
 //!   lock           held by the agent
-//!   trash/         what is being removed; `.now` and `.aside` are marks of `tree::sweep`
+//!   trash/         directories to remove; `tree::sweep` uses the suffixes `.now` and `.aside`
 //! ```
 
 use std::os::unix::ffi::OsStrExt;
@@ -36,37 +36,37 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Everything below this directory, which is absolute.
+    /// The paths below the data directory `root`, which must be absolute.
     #[must_use]
     pub fn new(root: impl Into<PathBuf>) -> Paths {
         Paths { root: root.into() }
     }
 
-    /// The whole.
+    /// The data directory.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The log of the store.
+    /// The automaton's state log.
     #[must_use]
     pub fn store(&self) -> PathBuf {
         self.root.join("store")
     }
 
-    /// The deadlines of the lease.
+    /// The lease file.
     #[must_use]
     pub fn lease(&self) -> PathBuf {
         self.root.join("lease")
     }
 
-    /// All assignments.
+    /// The parent of all shim directories.
     #[must_use]
     pub fn shims(&self) -> PathBuf {
         self.root.join("shims")
     }
 
-    /// One assignment.
+    /// The shim directory of one assignment.
     #[must_use]
     pub fn shim(&self, id: AssignmentId) -> PathBuf {
         self.shims().join(tag(id))
@@ -84,7 +84,7 @@ impl Paths {
         self.jobs().join(job.to_string()).join(tag(id))
     }
 
-    /// Output of all jobs.
+    /// The logs of all jobs.
     #[must_use]
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
@@ -108,92 +108,93 @@ impl Paths {
         self.root.join("metrics")
     }
 
-    /// Has a link named `yard`, and is last on the `PATH` of jobs.
+    /// The directory with a link named `yard`, which comes last on the `PATH` of jobs.
     #[must_use]
     pub fn programs(&self) -> PathBuf {
         self.root.join("bin")
     }
 
-    /// What is being removed.
+    /// Directories that are waiting to be removed.
     #[must_use]
     pub fn trash(&self) -> PathBuf {
         self.root.join("trash")
     }
 
-    /// Files of jobs, as they were fetched.
+    /// Downloaded code bundles.
     #[must_use]
     pub fn trees(&self) -> PathBuf {
         self.root.join("trees")
     }
 
-    /// What stays for the next jobs of an account.
+    /// The cache of data for later jobs.
     #[must_use]
     pub fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
 
-    /// By which names the leader knows what stays.
+    /// The locality keys of the cache entries.
     #[must_use]
     pub fn locality(&self) -> PathBuf {
         self.root.join("locality")
     }
 
-    /// What the node knows of images, beside their layers.
+    /// Image metadata. The layers are in the cache.
     #[must_use]
     pub fn images(&self) -> PathBuf {
         self.root.join("images")
     }
 
-    /// What runs of the pool's setup wrote.
+    /// Files written by runs of the pool's setup.
     #[must_use]
     pub fn setup(&self) -> PathBuf {
         self.root.join("setup")
     }
 
-    /// What clients of volumes have not handed on yet.
+    /// Data that volume clients have not uploaded yet.
     #[must_use]
     pub fn volume_caches(&self) -> PathBuf {
         self.root.join("volumes")
     }
 
-    /// What the file server of this node needs.
+    /// The state of this node's file server.
     #[must_use]
     pub fn file_server(&self) -> PathBuf {
         self.root.join("file-server")
     }
 
-    /// Where volumes of jobs are mounted: in memory, and gone with the boot.
+    /// The mount points of volumes. The directory is in memory, so a reboot clears it.
     #[must_use]
     pub fn volumes(&self) -> PathBuf {
         let mut hash = Sha256::default();
         hash.update(self.root.as_os_str().as_bytes());
-        let own: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-        Path::new("/run/yard").join(own).join("volumes")
+        let root_hash: String =
+            hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        Path::new("/run/yard").join(root_hash).join("volumes")
     }
 
-    /// Output of one attempt on this node.
+    /// The logs of one attempt on this node.
     #[must_use]
     pub fn attempt_logs(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         self.logs().join(job.to_string()).join(format!("{task}.{attempt}"))
     }
 
-    /// What one attempt leaves on this node, by names: kept as long as its output.
+    /// The outputs of one attempt on this node, by name. They are kept as long as its logs.
     #[must_use]
     pub fn outputs(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         self.attempt_logs(job, task, attempt).join(OUTPUTS)
     }
 }
 
-/// The directory with what an attempt leaves, beside what its ranks write.
+/// The name of the subdirectory for outputs in an attempt's log directory.
 pub const OUTPUTS: &str = "outputs";
 
-/// An assignment as a name of a directory: `57-0`.
+/// The directory name of an assignment, such as `57-0`.
 #[must_use]
 pub fn tag(id: AssignmentId) -> String {
     format!("{}-{}", id.allocation, id.group)
 }
 
-/// The assignment of a directory's name.
+/// Parses a directory name that [`tag`] produced.
 #[must_use]
 pub fn from_tag(tag: &str) -> Option<AssignmentId> {
     let (allocation, group) = tag.split_once('-')?;
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_directories_are_those_of_assignments() {
+    fn only_canonical_tags_are_parsed() {
         let id = AssignmentId { allocation: AllocationId(57), group: 3 };
         assert_eq!(from_tag(&tag(id)), Some(id));
         for other in ["57", "057-0", "57-0x", "57-256", "-", "lost+found"] {

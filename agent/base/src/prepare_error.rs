@@ -1,4 +1,5 @@
-//! Why an assignment cannot be prepared on this node: each names the value and the fix.
+//! The reasons why an assignment cannot be prepared on this node. Each message names the value and
+//! the fix.
 
 use std::path::PathBuf;
 use thiserror::Error;
@@ -12,17 +13,17 @@ pub enum PrepareError {
     /// The stored details cannot be read.
     #[error("cannot read the assignment details: {0}")]
     Details(String),
-    /// The job file is none that this release understands: a later one will have taken it.
+    /// This release cannot parse the job spec, probably because a newer one accepted it.
     #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
     Spec(String),
     /// The details do not fit the spec.
     #[error("the assignment (node {node} of {nodes}, group {group}) does not match the job spec")]
     Shape {
-        /// Position of the node.
+        /// The node's position in the gang.
         node: u32,
-        /// Nodes of the gang.
+        /// The number of nodes in the gang.
         nodes: usize,
-        /// The group.
+        /// The assignment's group.
         group: u8,
     },
     /// The owner has no unix account.
@@ -31,7 +32,7 @@ pub enum PrepareError {
          --unix LOGIN, or for a pool with a provider: yard pool set POOL --create-accounts"
     )]
     NoLogin,
-    /// The login is unknown here.
+    /// The login does not exist on this node.
     #[error(
         "there is no account {login} on node {node}; create it, give the owner another login, \
          or for a pool with a provider run: yard pool set POOL --create-accounts"
@@ -42,20 +43,20 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
-    /// Only root becomes somebody else.
+    /// The job needs another account, but the agent is not root.
     #[error(
         "the agent on node {node} runs as {own} and cannot start processes as {login}; run \
          the agent as root, or submit as {own}"
     )]
     OtherAccount {
-        /// The login that is asked for.
+        /// The requested login.
         login: String,
-        /// The agent's own.
+        /// The agent's login.
         own: String,
         /// The node.
         node: String,
     },
-    /// The account has the rights of root.
+    /// The account has root privileges.
     #[error(
         "cannot run jobs as {login} on node {node}: the account has root privileges; give \
          the owner another login, or add this one to root_logins in the node's agent.toml"
@@ -66,15 +67,15 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
-    /// The name service does not answer.
+    /// The name service lookup failed.
     #[error("cannot look up account {login}: {errno}")]
     Lookup {
         /// The login.
         login: String,
-        /// The system's answer.
+        /// The underlying OS error.
         errno: nix::errno::Errno,
     },
-    /// The working directory is not there.
+    /// The working directory does not exist.
     #[error(
         "the working directory {path} does not exist on node {node}; set workdir: to a \
          directory that every node has, or use a shared file system"
@@ -85,7 +86,7 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
-    /// No mount namespace can be made or entered.
+    /// A mount namespace cannot be created or entered.
     #[error(
         "node {node} cannot mount volumes privately for a job; run its agent as root, with \
          permission to create mount namespaces"
@@ -94,42 +95,42 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
-    /// The job must not run without them.
+    /// The pool's network restrictions, which are mandatory, cannot be applied.
     #[error("cannot apply the pool's network restrictions: {0}")]
     Egress(std::io::Error),
-    /// Secrets cannot be handed over.
+    /// The secrets cannot be passed to the job.
     #[error("cannot pass the secrets to the job: {0}")]
     Secret(std::io::Error),
-    /// A directory or file of the attempt cannot be made.
+    /// A directory or file of the attempt cannot be created.
     #[error("cannot create {path}: {source}")]
     Scratch {
-        /// Which.
+        /// The directory or file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying OS error.
         source: std::io::Error,
     },
-    /// What was fetched of the job's files is gone.
+    /// The job's downloaded code is missing.
     #[error("the job's code is missing on the node: {0}")]
     Code(std::io::Error),
-    /// What was fetched or made of the job's image is gone.
+    /// The job's downloaded or unpacked image is missing.
     #[error("the job's image is not ready on the node: {0}")]
     Image(std::io::Error),
-    /// An input is not on the node, and others may have it.
+    /// An input is missing on this node; other nodes may have it.
     #[error("{why}")]
     Input {
-        /// Its position among all of them.
+        /// The input's index in the job's list of inputs.
         at: u16,
-        /// Which, and what is there instead.
+        /// A message that names the input and the problem.
         why: String,
     },
     /// A limit cannot be set.
     #[error("{0}: {source}", source = std::error::Error::source(.0).map_or(String::new(),
         ToString::to_string))]
     Limits(#[from] crate::cgroup::CgroupError),
-    /// A text holds a NUL.
+    /// An argument or environment variable contains a NUL byte.
     #[error("an argument or environment variable of the job contains a NUL byte: {0}")]
     Nul(String),
-    /// Somebody else listens where the ranks are to meet.
+    /// Another process listens on the rendezvous port.
     #[error(
         "rendezvous port {port} is in use on node {node}; the next attempt gets another \
          port, unless launch_options.port is set"
@@ -150,13 +151,13 @@ pub enum PrepareError {
         name: String,
         /// The node.
         node: String,
-        /// What is wrong with it there.
+        /// Why the interface is unusable on that node.
         why: String,
     },
-    /// Its MPI is not the one that its ranks are started for.
+    /// The program uses a different MPI than its ranks are launched for.
     #[error(transparent)]
     Mpi(#[from] MpiError),
-    /// Its ranks would not find each other.
+    /// The server through which Open MPI ranks find each other is unavailable.
     #[error(
         "cannot launch Open MPI ranks on node {node}: {why}; the next attempt may run \
          elsewhere, or use launch: custom to run your own mpirun"
@@ -164,10 +165,10 @@ pub enum PrepareError {
     RankServer {
         /// The node.
         node: String,
-        /// What is wrong there.
+        /// The cause.
         why: String,
     },
-    /// An agent of the gang does not listen.
+    /// An agent of the gang does not accept connections from its peers.
     #[error(
         "node {node} does not accept connections from other nodes, which this launcher needs \
          for multi-node jobs; set listen in its agent.toml, or use nodes: 1"
@@ -176,13 +177,13 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
-    /// An agent of the gang is not reached: which, from where and why.
+    /// An agent of the gang is unreachable. The text names both nodes and the cause.
     #[error("{0}; allow agents to connect to each other's listen port")]
     Unreached(String),
 }
 
 impl PrepareError {
-    /// The step that failed, as the coordinator counts it.
+    /// The prepare step that the failure is reported under.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {
@@ -206,7 +207,7 @@ impl PrepareError {
             PrepareError::Port { .. }
             | PrepareError::Unreached(_)
             | PrepareError::RankServer { .. } => PrepareStep::Barrier,
-            // What no other try and no other machine would change.
+            // A retry would fail in the same way on any node.
             PrepareError::Mpi(_)
             | PrepareError::Interface { .. }
             | PrepareError::Unlinked { .. }
@@ -215,7 +216,7 @@ impl PrepareError {
         }
     }
 
-    /// How an attempt ends for it.
+    /// The exit cause of an attempt that fails with this error.
     #[must_use]
     pub fn cause(&self) -> ExitCause {
         match self {
@@ -225,10 +226,10 @@ impl PrepareError {
     }
 }
 
-/// Why ranks are not started.
+/// A mismatch between a program's MPI library and its launcher.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MpiError {
-    /// The job, or whoever starts its ranks, has another one than its program.
+    /// The job or its launcher uses a different MPI implementation than the program.
     #[error(
         "{program} uses {built} ({library}), but its ranks are started for {started}: set \
          launch_options.mpi: {word}"
@@ -236,16 +237,17 @@ pub enum MpiError {
     Other {
         /// The program.
         program: PathBuf,
-        /// What it is linked against.
+        /// The MPI library that the program is linked against.
         library: String,
-        /// Its family, as people know it.
+        /// The display name of that library's MPI implementation.
         built: &'static str,
-        /// The same as job files have it.
+        /// The value of `launch_options.mpi` for that implementation.
         word: &'static str,
-        /// The family of whoever starts it.
+        /// The MPI implementation that the ranks are launched for.
         started: &'static str,
     },
-    /// A rank has loaded another Open MPI than the one that was found, and finds nobody.
+    /// A rank has loaded a different Open MPI installation than the detected one, so it cannot find
+    /// its peers.
     #[error(
         "{program} uses the Open MPI in {library}, but its ranks are started for the one in \
          {known}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
@@ -253,9 +255,9 @@ pub enum MpiError {
     Elsewhere {
         /// The program.
         program: PathBuf,
-        /// The library that it has loaded.
+        /// The library that the rank has loaded.
         library: PathBuf,
-        /// The one that was found before.
+        /// The library that was detected before the launch.
         known: PathBuf,
     },
 }

@@ -1,5 +1,6 @@
-//! Processes by `/proc`: who descends from whom, and who carries a mark. No crate reads it here:
-//! some of these files may never answer, and of fifty fields a few are needed.
+//! Inspects processes through `/proc`: their ancestry, usage and environment markers. No
+//! third-party crate is used, because reads of some of these files can hang, and only a few of
+//! their fifty fields are needed.
 
 mod may_hang;
 
@@ -19,22 +20,23 @@ const COMMAND_LINE_BYTES_MAX: u64 = 8 * 1024;
 /// it afterwards.
 const ENVIRONMENT_BYTES_MAX: u64 = 6 << 20;
 
-/// How long the kernel is waited for while it puts a new program into a process.
-const EXEC_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for a process to finish an `exec`.
+const EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kernel's flag of a process that has not called `exec` since its fork.
 const PF_FORKNOEXEC: u64 = 0x40;
 
-/// The facts of one process that matter here.
+/// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessStat {
-    /// Its parent.
+    /// The parent's PID.
     pub parent: i32,
-    /// Its session.
+    /// The session id.
     pub session: i32,
-    /// When it started, in ticks since the boot: tells it from a later one of the same id.
+    /// The start time, in ticks since boot. Distinguishes the process from a later one with the
+    /// same PID.
     pub started: u64,
-    /// Whether only its wait status is left.
+    /// Whether the process has exited and is not yet reaped.
     pub zombie: bool,
     /// Whether it was forked and has not called `exec` since.
     pub is_fork: bool,
@@ -42,11 +44,11 @@ pub struct ProcessStat {
     pub threads: u32,
 }
 
-/// The facts of a process; none if there is no such process.
+/// Reads the status of a process; `None` if it does not exist.
 #[must_use]
 pub fn stat(pid: i32) -> Option<ProcessStat> {
     let text = read_kernel_file(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may hold anything.
+    // The name, in parentheses, may contain any character.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     Some(ProcessStat {
@@ -59,44 +61,43 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
     })
 }
 
-/// CPU time of a process and of its children that were waited for, in microseconds; 0 if it is
-/// gone.
+/// The CPU time of a process and its reaped children, in microseconds; 0 if the process is gone.
 pub(crate) fn cpu_us(pid: i32) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let Some((_, rest)) = text.rsplit_once(") ") else { return 0 };
-    // utime, stime, cutime, cstime, in ticks: a hundred of them are a second on every Linux.
+    // utime, stime, cutime and cstime, in ticks. Linux always reports 100 ticks per second.
     let ticks = rest.split(' ').skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok());
     ticks.sum::<u64>().saturating_mul(10_000)
 }
 
-/// What one process has used, and its children that were waited for.
+/// The resource usage of a process and its reaped children.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessUsage {
-    /// Its parent.
+    /// The parent's PID.
     pub parent: i32,
-    /// When it started, in ticks since the boot.
+    /// The start time, in ticks since boot.
     pub started: u64,
     /// CPU time in microseconds.
     pub cpu_us: u64,
-    /// Bytes that it read and wrote, whatever from and to; 0: the kernel does not tell.
+    /// Bytes read and written through any descriptor; 0 if the kernel does not report them.
     pub io_bytes: u64,
-    /// Those of them that came from disks.
+    /// Bytes read from disks.
     pub read_bytes: u64,
-    /// Those that went to disks.
+    /// Bytes written to disks.
     pub written_bytes: u64,
 }
 
-/// What a process has used; none if it is gone.
+/// Reads the usage of a process; `None` if it is gone.
 pub fn usage(pid: i32) -> Option<ProcessUsage> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
-    let number = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
+    let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
     let ticks = (11..15).filter_map(number).fold(0, u64::saturating_add);
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     let count = |name: &str| {
-        let found = io.lines().find_map(|line| line.strip_prefix(name));
-        found.and_then(|number| number.trim().parse::<u64>().ok()).unwrap_or(0)
+        let value = io.lines().find_map(|line| line.strip_prefix(name));
+        value.and_then(|number| number.trim().parse::<u64>().ok()).unwrap_or(0)
     };
     Some(ProcessUsage {
         parent: fields.get(1)?.parse().ok()?,
@@ -110,7 +111,7 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
 
 /// The value of the first of these variables that a process was started with.
 pub fn variable(pid: i32, names: &[&str]) -> Option<String> {
-    let (_, bytes) = may_hang::ask(&[pid], environment).pop()?;
+    let (_, bytes) = may_hang::read_each(&[pid], environment).pop()?;
     let bytes = bytes?;
     let entries = || bytes.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
     let value = |name: &&str| {
@@ -126,31 +127,38 @@ pub fn all() -> BTreeMap<i32, ProcessStat> {
     pids.filter_map(|pid: i32| Some((pid, stat(pid)?))).collect()
 }
 
-/// Every living process below this one, itself left out.
-pub fn descendants(of: i32) -> Vec<i32> {
-    let all = all();
-    let below = |pid: i32| {
-        let mut at = pid;
+/// All descendants of a process, except zombies.
+pub fn descendants(root_pid: i32) -> Vec<i32> {
+    let processes = all();
+    let is_descendant = |pid: i32| {
+        let mut current = pid;
         // A chain of parents is no longer than there are processes.
-        for _ in 0..all.len() {
-            match all.get(&at) {
-                Some(stat) if stat.parent == of => return true,
-                Some(stat) => at = stat.parent,
+        for _ in 0..processes.len() {
+            match processes.get(&current) {
+                Some(stat) if stat.parent == root_pid => return true,
+                Some(stat) => current = stat.parent,
                 None => return false,
             }
         }
         false
     };
-    all.iter().filter(|(_, stat)| !stat.zombie).map(|(pid, _)| *pid).filter(|p| below(*p)).collect()
+    processes
+        .iter()
+        .filter(|(_, stat)| !stat.zombie)
+        .map(|(pid, _)| *pid)
+        .filter(|pid| is_descendant(*pid))
+        .collect()
 }
 
-/// Direct children of a process of one thread, zombies too.
-pub fn children(of: i32) -> Vec<i32> {
-    let list = read_kernel_file(format!("/proc/{of}/task/{of}/children"));
+/// The direct children of a single-threaded process, including zombies.
+pub fn children(root_pid: i32) -> Vec<i32> {
+    let list = read_kernel_file(format!("/proc/{root_pid}/task/{root_pid}/children"));
     match list {
         Ok(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
         // A kernel without that file.
-        Err(_) => all().iter().filter(|(_, stat)| stat.parent == of).map(|(pid, _)| *pid).collect(),
+        Err(_) => {
+            all().iter().filter(|(_, stat)| stat.parent == root_pid).map(|(pid, _)| *pid).collect()
+        }
     }
 }
 
@@ -161,57 +169,59 @@ pub(crate) fn read_kernel_file(path: impl AsRef<Path>) -> std::io::Result<String
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Sends a signal by its number; a process that is gone already does not matter.
+/// Sends a signal by its number, and ignores errors such as a process that has exited.
 pub fn send(pid: i32, signal: i32) {
     if let Ok(signal) = Signal::try_from(signal) {
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }
 
-/// Whether a process lives that started at this time. Another one may have its id by now.
+/// Whether the process with this PID and start time is still running. The start time guards against
+/// PID reuse.
 pub fn is_still(pid: i32, started: u64) -> bool {
     stat(pid).is_some_and(|stat| stat.started == started && !stat.zombie)
 }
 
-/// What a search for a mark comes to: living processes, and when they started.
+/// The result of a search for an environment marker. Each process is a PID with its start time.
 #[derive(Debug, Default)]
 pub struct Marked {
-    /// Those that carry it.
+    /// The processes that have the marker.
     pub found: Vec<(i32, u64)>,
-    /// Those of which nobody could tell in time.
+    /// The processes whose environment could not be read in time.
     pub unknown: Vec<(i32, u64)>,
 }
 
-/// Living processes that were started with this variable in their environment. What cleared it is
-/// not found.
+/// Finds the live processes whose environment contains this `NAME=value` entry. A process that
+/// cleared its environment is not found.
 pub fn marked(variable: &str) -> Marked {
     let variable = variable.to_string();
-    living_with(move |entry| entry == variable.as_bytes())
+    find_by_environment(move |entry| entry == variable.as_bytes())
 }
 
-/// Living processes that were started with a variable that begins so.
-pub fn marked_below(begin: &str) -> Vec<i32> {
-    let begin = begin.to_string();
-    let marked = living_with(move |entry| entry.starts_with(begin.as_bytes()));
+/// Finds the live processes with an environment entry that starts with `prefix`.
+pub fn marked_below(prefix: &str) -> Vec<i32> {
+    let prefix = prefix.to_string();
+    let marked = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
     marked.found.into_iter().map(|(pid, _)| pid).collect()
 }
 
-fn living_with(is_mark: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Marked {
-    let mut living = all();
-    living.retain(|_, stat| !stat.zombie);
+fn find_by_environment(is_mark: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Marked {
+    let mut live = all();
+    live.retain(|_, stat| !stat.zombie);
     let has_mark = move |pid: i32| {
         let bytes = environment(pid).unwrap_or_default();
         bytes.split(|byte| *byte == 0).any(&is_mark)
     };
     let mut marked = Marked::default();
-    for (pid, has_mark) in may_hang::ask(&living.keys().copied().collect::<Vec<_>>(), has_mark) {
-        marked.found.extend(living.remove(&pid).filter(|_| has_mark).map(|f| (pid, f.started)));
+    for (pid, has_mark) in may_hang::read_each(&live.keys().copied().collect::<Vec<_>>(), has_mark)
+    {
+        marked.found.extend(live.remove(&pid).filter(|_| has_mark).map(|stat| (pid, stat.started)));
     }
-    marked.unknown.extend(living.into_iter().map(|(pid, stat)| (pid, stat.started)));
+    marked.unknown.extend(live.into_iter().map(|(pid, stat)| (pid, stat.started)));
     marked
 }
 
-/// Whom a process runs as; none if it is gone.
+/// The UID that a process runs as; `None` if it is gone.
 pub fn user(pid: i32) -> Option<u32> {
     Some(std::fs::metadata(format!("/proc/{pid}")).ok()?.uid())
 }
@@ -225,59 +235,61 @@ pub fn command_line_start(file: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Whether the first argument of a process is this word.
-pub fn runs_as(pid: i32, word: &str) -> bool {
+/// Whether the first argument of a process is `subcommand`.
+pub fn runs_as(pid: i32, subcommand: &str) -> bool {
     let read = |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
-    let told = may_hang::ask(&[pid], read).pop();
-    told.is_some_and(|(_, line)| line.split(|byte| *byte == 0).nth(1) == Some(word.as_bytes()))
+    let result = may_hang::read_each(&[pid], read).pop();
+    result.is_some_and(|(_, line)| {
+        line.split(|byte| *byte == 0).nth(1) == Some(subcommand.as_bytes())
+    })
 }
 
-/// What a process was started with; none if that cannot be read.
+/// The raw initial environment of a process; `None` if it cannot be opened.
 fn environment(pid: i32) -> Option<Vec<u8>> {
-    let end = Instant::now() + EXEC_MAX;
-    let mut settled = false;
+    let deadline = Instant::now() + EXEC_TIMEOUT;
+    let mut is_exec_done = false;
     loop {
         let file = std::fs::File::open(format!("/proc/{pid}/environ")).ok()?;
         let mut bytes = Vec::new();
         let _ = file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut bytes);
-        if !bytes.is_empty() || settled || Instant::now() >= end {
+        if !bytes.is_empty() || is_exec_done || Instant::now() >= deadline {
             return Some(bytes);
         }
-        // It may have come since it was read, so it is read once more.
-        settled = !is_in_exec(pid);
-        if !settled {
+        // The `exec` may have finished since the read, so read once more in either case.
+        is_exec_done = !is_in_exec(pid);
+        if !is_exec_done {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// Whether a process has left its old program, and has no arguments and no environment yet: whoever
-/// started it goes on at this moment, and would not find it.
+/// Whether a process is in the middle of an `exec`, and has no arguments or environment yet. Its
+/// parent already resumes at this point, and would fail to find it by its marker.
 fn is_in_exec(pid: i32) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let Some((_, rest)) = text.rsplit_once(") ") else { return false };
     let field = |number: usize| rest.split(' ').nth(number - 3);
-    // Memory, where its environment ends; threads of the kernel have neither.
+    // The fields `vsize` and `env_end`. Kernel threads have neither memory nor an environment.
     field(23).is_some_and(|bytes| bytes != "0") && field(51) == Some("0")
 }
 
-/// Kills processes; those that are gone already do not matter.
+/// Sends `SIGKILL` to processes, and ignores errors.
 pub fn kill_all(pids: &[i32]) {
     for pid in pids {
         let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 }
 
-/// What processes wait for, for people: of a few of them.
+/// A human-readable description of the first few processes: name, state and wait channel.
 pub fn describe(pids: &[i32]) -> String {
     const SHOWN: usize = 4;
     let mut pids = pids.to_vec();
     pids.sort_unstable();
     pids.dedup();
-    let one = |pid: &i32| {
+    let describe_process = |pid: &i32| {
         let read = |file: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-            let shown = text.trim().chars().filter(|letter| !letter.is_control());
+            let shown = text.trim().chars().filter(|character| !character.is_control());
             shown.take(32).collect::<String>()
         };
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -285,21 +297,21 @@ pub fn describe(pids: &[i32]) -> String {
         let state = state.unwrap_or('?');
         format!("{} ({pid}) in state {state}, {}", read("comm"), read("wchan"))
     };
-    let shown: Vec<String> = pids.iter().take(SHOWN).map(one).collect();
-    let more = match pids.len().saturating_sub(SHOWN) {
+    let shown: Vec<String> = pids.iter().take(SHOWN).map(describe_process).collect();
+    let remainder = match pids.len().saturating_sub(SHOWN) {
         0 => String::new(),
-        more => format!("; and {more} more"),
+        remainder => format!("; and {remainder} more"),
     };
-    format!("{}{more}", shown.join("; "))
+    format!("{}{remainder}", shown.join("; "))
 }
 
-/// The program that a process runs, as the kernel calls it.
+/// The name of a process, from `/proc/PID/comm`.
 pub fn name(pid: i32) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    Some(text.trim().chars().filter(|letter| !letter.is_control()).collect())
+    Some(text.trim().chars().filter(|character| !character.is_control()).collect())
 }
 
-/// This boot of the kernel.
+/// The kernel's id of the current boot.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
@@ -322,33 +334,33 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_its_facts() {
-        let own = std::process::id() as i32;
-        let stat = stat(own).unwrap();
+    fn stat_describes_this_process() {
+        let own_pid = std::process::id() as i32;
+        let stat = stat(own_pid).unwrap();
         assert_eq!(stat.parent, nix::unistd::getppid().as_raw());
         assert!(!stat.zombie && stat.started > 0);
-        assert!(descendants(stat.parent).contains(&own));
+        assert!(descendants(stat.parent).contains(&own_pid));
     }
 
     #[test]
-    fn a_process_is_found_from_its_first_moment() {
+    fn the_environment_is_readable_immediately_after_spawn() {
         for _ in 0..50 {
             let mut command = std::process::Command::new("sleep");
             let mut child = command.arg("1000").env("YARD_TEST_MARK", "1").spawn().unwrap();
-            let found = variable(child.id() as i32, &["YARD_TEST_MARK"]);
+            let value = variable(child.id() as i32, &["YARD_TEST_MARK"]);
             child.kill().unwrap();
             child.wait().unwrap();
-            assert_eq!(found.as_deref(), Some("1"));
+            assert_eq!(value.as_deref(), Some("1"));
         }
     }
 
     #[test]
-    fn what_a_process_waits_for_is_said() {
+    fn describe_shows_the_state_of_a_process() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = child.id() as i32;
-        let end = std::time::Instant::now() + std::time::Duration::from_secs(20);
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
         while !describe(&[pid, pid]).starts_with(&format!("sleep ({pid}) in state S")) {
-            assert!(std::time::Instant::now() < end, "{}", describe(&[pid]));
+            assert!(std::time::Instant::now() < deadline, "{}", describe(&[pid]));
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(describe(&[pid, 1, 2, 3, 4, 5]).ends_with("; and 2 more"));

@@ -18,7 +18,8 @@ pub fn search_path(programs: &Path) -> PathBuf {
     programs.join("yard-python")
 }
 
-/// Writes the package there. Running jobs may import it meanwhile.
+/// Writes the package below [`search_path`]. Each file is replaced atomically, since running jobs
+/// may be importing it.
 ///
 /// # Errors
 /// If a file cannot be written.
@@ -28,11 +29,11 @@ pub fn install(programs: &Path) -> io::Result<()> {
     for directory in package.ancestors().take(2) {
         fs::set_permissions(directory, Permissions::from_mode(0o755))?;
     }
-    let new = package.join(".new");
+    let temporary = package.join(".new");
     for (name, text) in FILES {
-        fs::write(&new, text)?;
-        fs::set_permissions(&new, Permissions::from_mode(0o644))?;
-        fs::rename(&new, package.join(name))?;
+        fs::write(&temporary, text)?;
+        fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
+        fs::rename(&temporary, package.join(name))?;
     }
     Ok(())
 }

@@ -2,13 +2,16 @@
 
 use std::path::Path;
 
-/// Where a program may be: itself if it is a path, else in each directory of `PATH`.
+/// The candidate paths of a program: the name itself if it contains a slash, or else the name in
+/// each absolute directory of `path`.
 pub fn paths(program: &str, path: &str) -> Vec<String> {
     if program.contains('/') {
         return vec![program.to_string()];
     }
     let directories = path.split(':').filter(|directory| directory.starts_with('/'));
-    directories.map(|at| Path::new(at).join(program).to_string_lossy().into_owned()).collect()
+    directories
+        .map(|directory| Path::new(directory).join(program).to_string_lossy().into_owned())
+        .collect()
 }
 
 #[cfg(test)]
@@ -16,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_looked_for_in_absolute_directories() {
+    fn only_absolute_directories_are_searched() {
         assert_eq!(paths("./x", "/bin"), ["./x"]);
         assert_eq!(paths("x", "/bin:.::/usr/bin"), ["/bin/x", "/usr/bin/x"]);
     }

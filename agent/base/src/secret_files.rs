@@ -1,15 +1,16 @@
-//! Secrets on a machine: in memory alone, from when an assignment is brought to its end.
+//! A job's secrets on a node. They are stored only in memory, from the assignment's arrival until
+//! its cleanup.
 //!
 //! ```text
-//! /run/yard-secrets-<agent>/57-0/values   the agent's: what the coordinator gave
-//!                               files/    the job's user's: one file for each, 0400
+//! /run/yard-secrets-<agent>/57-0/values   owned by the agent: the values from the coordinator
+//!                               files/    owned by the job's user: one file per secret, 0400
 //! ```
 //!
-//! The agent writes `values`, and the shim hands them to a program that writes the files as the
-//! job's user. A job with a `/dev/shm` of its own sees no other: there the program makes the same
-//! path anew, and it ends with the job's last process.
+//! The agent writes `values`, and the shim passes that file to a program that writes the files as
+//! the job's user. A job with a private `/dev/shm` cannot see the node's. The program then creates
+//! the same path in the private one, which disappears with the job's last process.
 //!
-//! **Invariant.** Nothing is written before the file system has said that it is memory.
+//! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
 
 use crate::paths::{from_tag, tag};
 use crate::tree::{self, Removed};
@@ -27,22 +28,22 @@ use yard_runtime::digest::Sha256;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::secret_files";
 
-/// Where machines have memory that looks like a disk; the first that is one and can be written to.
-const PLACES: [&str; 2] = ["/run", "/dev/shm"];
+/// The usual locations of in-memory file systems. The first that is in memory and writable is used.
+const MOUNT_POINTS: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
-const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
-/// How often a directory is made whose parent goes meanwhile.
-const MAKE_TRIES: u32 = 100;
-/// What the agent left.
+const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
+/// How often creating a directory is tried if its parent is removed concurrently.
+const CREATE_TRIES: u32 = 100;
+/// The file in which the agent stores all values.
 const VALUES: &str = "values";
-/// Where the job finds them.
+/// The directory in which the job finds its secrets.
 const FILES: &str = "files";
 
-/// What a job is told in confidence, by name.
+/// The secrets of one assignment.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Values(#[n(0)] pub Vec<Value>);
 
-/// One of them.
+/// One secret.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Value {
     /// The name of the secret.
@@ -54,41 +55,45 @@ pub struct Value {
     pub data: Vec<u8>,
 }
 
-/// The place of one assignment.
+/// The directory that holds one assignment's secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place(PathBuf);
 
-/// What a machine lacks that cannot keep secrets.
+/// The error message for a node that cannot store secrets.
 pub const LACKS: &str = "no in-memory file system is available for secrets: mount a tmpfs at /run";
 
-/// The directories in which an agent may keep secrets. `root`: its own.
-fn homes(root: &Path) -> impl Iterator<Item = PathBuf> {
+/// The directories in which the agent with data directory `root` may store secrets.
+fn agent_directories(root: &Path) -> impl Iterator<Item = PathBuf> {
     let mut hash = Sha256::default();
     hash.update(root.as_os_str().as_bytes());
-    let own: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    PLACES.iter().map(move |place| Path::new(place).join(format!("yard-secrets-{own}")))
+    let root_hash: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    MOUNT_POINTS
+        .iter()
+        .map(move |mount_point| Path::new(mount_point).join(format!("yard-secrets-{root_hash}")))
 }
 
-/// Whether what is written below a directory stays in memory.
+/// Whether a path is on an in-memory file system.
 fn is_memory(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| IN_MEMORY.contains(&(found.f_type as u64)))
+    statfs(path).is_ok_and(|stat| IN_MEMORY_MAGICS.contains(&(stat.f_type as u64)))
 }
 
-/// Whether this machine can keep secrets.
+/// Whether this node can store secrets.
 pub fn is_possible() -> bool {
-    PLACES.iter().any(|place| is_writable(Path::new(place)))
+    MOUNT_POINTS.iter().any(|mount_point| is_writable(Path::new(mount_point)))
 }
 
-fn is_writable(place: &Path) -> bool {
-    let access = rustix::fs::access(place, rustix::fs::Access::WRITE_OK);
-    is_memory(place) && access.is_ok()
+fn is_writable(mount_point: &Path) -> bool {
+    let access = rustix::fs::access(mount_point, rustix::fs::Access::WRITE_OK);
+    is_memory(mount_point) && access.is_ok()
 }
 
 impl Place {
-    /// That of an assignment; none: the machine has no such memory.
+    /// The directory for an assignment; `None` if the node has no writable in-memory file system.
     pub fn of(root: &Path, id: AssignmentId) -> Option<Place> {
-        let mut good = homes(root).zip(PLACES).filter(|(_, place)| is_writable(Path::new(place)));
-        good.next().map(|(home, _)| Place(home.join(tag(id))))
+        let mut usable = agent_directories(root)
+            .zip(MOUNT_POINTS)
+            .filter(|(_, mount_point)| is_writable(Path::new(mount_point)));
+        usable.next().map(|(agent_directory, _)| Place(agent_directory.join(tag(id))))
     }
 
     /// Where the job finds a secret.
@@ -96,24 +101,24 @@ impl Place {
         self.files().join(name)
     }
 
-    /// Where it finds all of them.
+    /// The directory in which the job finds all its secrets.
     pub fn files(&self) -> PathBuf {
         self.0.join(FILES)
     }
 
-    /// What the agent left, as a file for the program.
+    /// Opens the stored values, as input for the program that writes the files.
     pub fn open(&self) -> io::Result<fs::File> {
         fs::File::open(self.0.join(VALUES))
     }
 
-    /// The same, read.
+    /// Reads the stored values.
     pub fn read(&self) -> io::Result<Values> {
         minicbor::decode(&fs::read(self.0.join(VALUES))?).map_err(io::Error::other)
     }
 
-    /// Leaves what a job is told. An agent that died may have left it already.
+    /// Stores the values. Replaces any that an agent wrote before it crashed.
     pub fn write(&self, values: &Values) -> io::Result<()> {
-        self.make()?;
+        self.create_directory()?;
         let path = self.0.join(VALUES);
         let _ = fs::remove_file(&path);
         let bytes = minicbor::to_vec(values).map_err(io::Error::other)?;
@@ -122,55 +127,58 @@ impl Place {
 }
 
 impl Place {
-    /// Makes the directory. The one above it goes with the last assignment, and so perhaps now.
-    fn make(&self) -> io::Result<()> {
-        let mut made = Ok(());
-        for _ in 0..MAKE_TRIES {
-            self.0.parent().map_or(Ok(()), make_own)?;
-            made = make_own(&self.0);
-            if !made.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+    /// Creates the directory. Retries, because the parent is removed with the last assignment,
+    /// possibly concurrently.
+    fn create_directory(&self) -> io::Result<()> {
+        let mut created = Ok(());
+        for _ in 0..CREATE_TRIES {
+            self.0.parent().map_or(Ok(()), create_private)?;
+            created = create_private(&self.0);
+            if !created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 break;
             }
         }
-        made
+        created
     }
 }
 
-/// Makes a directory that everybody may pass and only this account may change. One that somebody
-/// else made is refused: `/dev/shm` is everybody's.
-fn make_own(path: &Path) -> io::Result<()> {
+/// Creates a directory that all users may traverse and only this account may change. Rejects one
+/// that another user created, since `/dev/shm` is world-writable.
+fn create_private(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o711).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => made?,
+        created => created?,
     }
-    match is_own(path)? {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
-            "{} is not a private directory of the agent: remove it",
-            path.display()
-        ))),
+    if is_private(path)? {
+        return Ok(());
     }
+    Err(io::Error::other(format!(
+        "{} is not a private directory of the agent: remove it",
+        path.display()
+    )))
 }
 
 /// Whether a path is a directory that only this account may change.
-fn is_own(path: &Path) -> io::Result<bool> {
-    let found = fs::symlink_metadata(path)?;
-    let is_ours = found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
-    Ok(is_ours && found.mode() & 0o022 == 0)
+fn is_private(path: &Path) -> io::Result<bool> {
+    let metadata = fs::symlink_metadata(path)?;
+    let is_owned = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
+    Ok(is_owned && metadata.mode() & 0o022 == 0)
 }
 
-/// Removes what there is of an assignment.
+/// Removes the secrets of an assignment.
 pub fn remove(root: &Path, id: AssignmentId) {
     sweep(root, |other| other != id);
 }
 
-/// Removes what there is of assignments, but for those that `stay`. A job may have left a tree of
-/// any depth, and a link in the place of all may lead anywhere.
-pub fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
-    for home in homes(root).filter(|home| is_own(home).unwrap_or(false)) {
-        for entry in fs::read_dir(&home).into_iter().flatten().flatten() {
+/// Removes the secrets of all assignments except those for which `should_keep` is true. A job may
+/// have left a tree of any depth, and the agent's directory may have been replaced by a symlink.
+pub fn sweep(root: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
+    for agent_directory in agent_directories(root)
+        .filter(|agent_directory| is_private(agent_directory).unwrap_or(false))
+    {
+        for entry in fs::read_dir(&agent_directory).into_iter().flatten().flatten() {
             let id = entry.file_name().to_str().and_then(from_tag);
-            if id.is_some_and(&stay) {
+            if id.is_some_and(&should_keep) {
                 continue;
             }
             if let Removed::Refused(why) = tree::remove(&entry.path(), &mut || true) {
@@ -183,17 +191,17 @@ pub fn sweep(root: &Path, stay: impl Fn(AssignmentId) -> bool) {
                 );
             }
         }
-        // Unless there are others.
-        let _ = fs::remove_dir(&home);
+        // Fails harmlessly if other assignments remain.
+        let _ = fs::remove_dir(&agent_directory);
     }
 }
 
-/// Writes the secrets that the arguments name into the directory before them, as whoever it runs
-/// as. Their values come by standard input.
+/// The `secret-files DIRECTORY NAME...` program: writes the named secrets into the directory, as
+/// the current user. Reads the values from standard input.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let words: Vec<String> = arguments.collect();
-    let Some((directory, names)) = words.split_first() else {
+    let arguments: Vec<String> = arguments.collect();
+    let Some((directory, names)) = arguments.split_first() else {
         eprintln!("usage: secret-files DIRECTORY NAME...");
         return ExitCode::from(64);
     };
@@ -229,10 +237,10 @@ mod tests {
     use yard_common::id::AllocationId;
 
     #[test]
-    fn secrets_are_in_memory_and_go_with_their_assignment() {
+    fn secrets_are_stored_in_memory_and_removed_with_their_assignment() {
         let root = tempfile::tempdir().unwrap();
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
-        // A machine without such memory says so, and gets no such job.
+        // A node without an in-memory file system reports that, and gets no jobs with secrets.
         let Some(place) = Place::of(root.path(), id) else { return assert!(!is_possible()) };
         let values = Values(vec![Value { name: "hub".into(), data: vec![0, 255] }]);
         place.write(&values).unwrap();
@@ -240,12 +248,12 @@ mod tests {
         assert!(place.read().unwrap() == values);
         let mode = place.open().unwrap().metadata().unwrap().mode();
         assert_eq!(mode & 0o777, 0o600);
-        // Its user may fill the directory.
+        // The job's user may create a deep tree in the directory.
         fs::create_dir(place.files()).unwrap();
-        let mut at = fs::File::open(place.files()).unwrap();
+        let mut directory = fs::File::open(place.files()).unwrap();
         for _ in 0..5_000 {
-            mkdirat(&at, "d", Mode::RWXU).unwrap();
-            at = openat(&at, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
+            mkdirat(&directory, "d", Mode::RWXU).unwrap();
+            directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
         let other = AssignmentId { group: 1, ..id };
         Place::of(root.path(), other).unwrap().write(&values).unwrap();

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-/// The encoded orders of the assignment.
+/// The encoded details of the assignment.
 pub const DETAIL: &str = "detail";
 
 /// The shim's journal of starts and exits.
@@ -28,25 +28,25 @@ pub const LOCK: &str = "lock";
 /// The shim's standard error.
 pub const LOG: &str = "shim.log";
 
-/// The CPUs that the agent has chosen, if the job has some for itself.
+/// The CPUs that the agent has chosen, if the job has exclusive CPUs.
 pub const CPUS: &str = "cpus";
 
-/// The stream of the files, in the directory of the shim.
+/// The job's code bundle.
 pub const STREAM: &str = "code";
 
-/// What a stage has brought of an image, in the directory of the shim.
+/// The description of the image that was staged for the job.
 pub const STAGED_IMAGE: &str = "image";
 
-/// What ranks write over their image, in the directory of the shim.
+/// The writable layer of the job's image.
 pub const TOP: &str = "top";
 
-/// Holds one directory for each input, in the directory of the shim.
+/// Holds one directory for each input.
 pub const JOB_INPUTS: &str = "job-inputs";
 
-/// Lines for the preparation log, in the directory of the shim.
+/// Lines for the preparation log.
 pub const JOB_INPUT_NOTES: &str = "job-input-notes";
 
-/// Says something in the log of the shim. `eprintln!` would end it where the disk is full.
+/// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.
 pub fn log(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }

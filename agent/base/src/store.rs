@@ -1,17 +1,17 @@
-//! Durable state of the agent's automaton: an append-only log of changes, written anew when it has
+//! The durable state of the agent's automaton: an append-only log of changes, compacted when it has
 //! grown.
 //!
-//! Format 1: see [`crate::frames`]; magic `yardkept`. A list of changes is one or more frames of
-//! kind 2 with a last one of kind 3; a list without its end never happened. The first frame, of
-//! kind 1, is what there was without records and reports.
+//! Format 1: see [`crate::frames`]; the magic is `yardkept`. The first frame, of kind 1, is the
+//! base state without records and reports. A batch of changes is any number of frames of kind 2
+//! followed by one of kind 3. A batch without its last frame is ignored.
 //!
-//! On a full disk it goes on in a file that was kept for that, `store.spare`, which is written over
-//! and changes places with the log. Both have room for a while of changes, and what is kept takes
-//! less than how it came about: so this may go on for as long as the disk is full. The log is
-//! written anew before it outgrows its spare, and soon if there was no room for either.
+//! On a full disk, the state is written over the preallocated `store.spare`, which is then swapped
+//! with the log. Both files have space for further changes, and the compacted state is smaller than
+//! its history, so this can repeat for as long as the disk is full. The log is compacted before it
+//! outgrows its spare, and sooner if space could not be reserved for either file.
 //!
-//! **Invariants:** what [`Store::persist`] has returned from is found again. A file with damage
-//! before its end is refused: an agent must not go on under its old fence without its memory.
+//! **Invariants:** changes are durable once [`Store::persist`] returns. A file with damage before
+//! its end is rejected: an agent must not continue under its old fence after losing state.
 
 use crate::frames::{self, Chain, End};
 use crate::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES_MAX};
@@ -31,38 +31,38 @@ const LOG_TARGET: &str = "yard_agent::store";
 
 const MAGIC: [u8; 8] = *b"yardkept";
 const VERSION: u32 = 1;
-const BASE: u16 = 1;
-const MORE: u16 = 2;
-const LAST: u16 = 3;
-/// Changes of one frame: each is far below what a frame holds.
+const BASE_FRAME: u16 = 1;
+const CONTINUED_FRAME: u16 = 2;
+const FINAL_FRAME: u16 = 3;
+/// The size above which a batch is split into several frames. A single change is far smaller.
 const FRAME_BYTES: usize = RECORD_BYTES_MAX / 4;
-/// Bytes of changes after which a log that lacks room is written anew: there may be some by then.
-const SHORT_BYTES: u64 = AGENT_RESERVE_BYTES / 16;
+/// The growth after which a log without reserved space is compacted, in case space is free by then.
+const LOW_SPACE_GROWTH_BYTES: u64 = AGENT_RESERVE_BYTES / 16;
 
-/// Why the store cannot be used. All of them end the agent.
+/// Why the store cannot be used. Every such error is fatal for the agent.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The system's answer.
+    /// A file operation failed.
     #[error("{path}: cannot {what}")]
     Io {
         /// The file.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// The system's answer.
+        /// The underlying OS error.
         #[source]
         source: io::Error,
     },
-    /// It is no store, or of a later release.
+    /// The file is not a store, or was written by a newer release.
     #[error("cannot load {path}")]
     Frame {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The header error.
         #[source]
         source: frames::FrameError,
     },
-    /// A part that was on disk is gone.
+    /// Data that had been written is corrupt or missing.
     #[error(
         "{path} is damaged at byte {at}; move the file away and restart the agent: jobs on \
          this node are then killed, and the node returns to service"
@@ -70,52 +70,53 @@ pub enum StoreError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where.
+        /// The byte offset of the damage.
         at: usize,
     },
-    /// A frame holds something that this release does not know.
+    /// A frame contains a record that this release cannot decode.
     #[error("{path} contains a record that this release does not support")]
     Record {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: minicbor::decode::Error,
     },
 }
 
-/// The log of an agent.
+/// The agent's open state log.
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
     file: File,
     chain: Chain,
-    /// Where the next frame goes.
-    at: u64,
-    /// Bytes since the file was written anew.
+    /// The file offset of the next frame.
+    end_offset: u64,
+    /// The bytes appended since the last compaction.
     grown: u64,
-    /// How many there may be until it is again.
+    /// The growth at which the log is compacted again.
     grown_max: u64,
-    /// It is one that was kept for a full disk: zeros follow, and the file does not grow. So a loss
-    /// of power may leave a later frame and take an earlier one, unless each is flushed at once.
+    /// Whether the log is a former spare file, which is padded with zeros and does not grow. A
+    /// power loss could then keep a later frame and lose an earlier one, so each write is flushed
+    /// immediately.
     is_spare: bool,
 }
 
 impl Store {
-    /// Opens the log of an agent that starts, or makes it with what a new one keeps.
+    /// Opens the log when the agent starts. If there is none, creates it from `initial_state`.
     ///
     /// # Errors
-    /// If the system refuses, or the file is damaged.
+    /// If an I/O operation fails, or the file is damaged.
     pub fn open(
         path: &Path,
-        fresh: impl FnOnce() -> PersistentState,
+        initial_state: impl FnOnce() -> PersistentState,
     ) -> Result<(Store, PersistentState), StoreError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let mut kept = fresh();
-                kept.begin();
-                return Ok((Store::write(path, &kept)?, kept));
+                let mut state = initial_state();
+                state.begin();
+                return Ok((Store::write(path, &state)?, state));
             }
             Err(source) => return Err(io_error(path, "read", source)),
         };
@@ -127,53 +128,60 @@ impl Store {
         let damaged = || StoreError::Damaged { path: path.into(), at: frames::HEADER_LEN };
         let mut frames = scan.frames.into_iter();
         let (kind, body) = frames.next().ok_or_else(damaged)?;
-        if kind != BASE {
+        if kind != BASE_FRAME {
             return Err(damaged());
         }
         let unknown = |source| StoreError::Record { path: path.into(), source };
-        let mut kept: PersistentState = minicbor::decode(&bytes[body]).map_err(unknown)?;
+        let mut state: PersistentState = minicbor::decode(&bytes[body]).map_err(unknown)?;
         let mut pending: Vec<Change> = Vec::new();
         for (kind, body) in frames {
             let changes: Vec<Change> = minicbor::decode(&bytes[body]).map_err(unknown)?;
             pending.extend(changes);
-            if kind == LAST {
-                pending.drain(..).for_each(|change| kept.apply(change));
+            if kind == FINAL_FRAME {
+                pending.drain(..).for_each(|change| state.apply(change));
             }
         }
-        kept.begin();
-        // Written anew rather than cut at the torn end: it is short, and surely whole.
-        Ok((Store::write(path, &kept)?, kept))
+        state.begin();
+        // Compact instead of truncating a torn tail: the result is small and known to be complete.
+        Ok((Store::write(path, &state)?, state))
     }
 
-    /// Puts this in the place of whatever is on disk, damaged or not.
+    /// Replaces the file on disk, even a damaged one, with this state.
     ///
     /// # Errors
-    /// If the system refuses; what was there is then still there.
-    pub fn replace(path: &Path, kept: &PersistentState) -> Result<(), StoreError> {
-        Store::write(path, kept).map(drop)
+    /// If an I/O operation fails. The old file then remains.
+    pub fn replace(path: &Path, state: &PersistentState) -> Result<(), StoreError> {
+        Store::write(path, state).map(drop)
     }
 
-    /// Puts changes on disk, all or none. `after` is what is kept with them.
+    /// Writes changes atomically, and flushes them. `new_state` is the state with the changes
+    /// applied.
     ///
     /// # Errors
-    /// If the system refuses. What is on disk is then unknown, and the agent must end.
+    /// If an I/O operation fails. The contents of the disk are then unknown, and the agent must
+    /// exit.
     pub fn persist(
         &mut self,
         changes: &[Change],
-        after: &PersistentState,
+        new_state: &PersistentState,
     ) -> Result<(), StoreError> {
-        self.note(changes, after)?;
+        self.note(changes, new_state)?;
         self.file.sync_data().map_err(|source| io_error(&self.path, "flush", source))
     }
 
-    /// Writes changes, all or none, so that they survive this process; they are on disk after the
-    /// next [`Store::persist`]. `after` is what is kept with them.
+    /// Writes changes atomically, without flushing. They survive a crash of this process, and are
+    /// durable after the next [`Store::persist`]. `new_state` is the state with the changes
+    /// applied.
     ///
     /// # Errors
     /// As for [`Store::persist`].
-    pub fn note(&mut self, changes: &[Change], after: &PersistentState) -> Result<(), StoreError> {
+    pub fn note(
+        &mut self,
+        changes: &[Change],
+        new_state: &PersistentState,
+    ) -> Result<(), StoreError> {
         let mut bytes = Vec::new();
-        push_changes(changes, LAST, &mut self.chain, &mut bytes);
+        push_changes(changes, FINAL_FRAME, &mut self.chain, &mut bytes);
         self.grown += bytes.len() as u64;
         if self.grown <= self.grown_max {
             match self.append(&bytes) {
@@ -183,101 +191,108 @@ impl Store {
                 }
             }
         }
-        *self = Store::write(&self.path, after)?;
+        *self = Store::write(&self.path, new_state)?;
         Ok(())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.at)?;
-        self.at += bytes.len() as u64;
+        self.file.write_all_at(bytes, self.end_offset)?;
+        self.end_offset += bytes.len() as u64;
         if self.is_spare { self.file.sync_data() } else { Ok(()) }
     }
 
-    /// Writes the file anew: what is there now, without how it came about.
-    fn write(path: &Path, kept: &PersistentState) -> Result<Store, StoreError> {
-        let (bytes, chain) = image(kept);
-        let at = bytes.len() as u64;
-        let (file, is_spare) = match write_new(path, &bytes, room(at)) {
+    /// Compacts the log: replaces it with a snapshot of the state.
+    fn write(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
+        let (bytes, chain) = encode_snapshot(state);
+        let end_offset = bytes.len() as u64;
+        let (file, is_spare) = match write_new(path, &bytes, reserve_bytes(end_offset)) {
             Err(StoreError::Io { source, .. }) if is_full(&source) => {
                 match write_spare(&spare(path), path, &bytes) {
                     Ok(file) => (file, true),
-                    // No room was kept yet, or too little: there may be enough for the log alone.
+                    // The spare is missing or too small. There may still be space for the log
+                    // without a reserve.
                     Err(_) => (write_new(path, &bytes, 0)?, false),
                 }
             }
             written => (written?, false),
         };
         flush_directory(path)?;
-        // Without it, a full disk may end the agent; there is nothing that could be done instead.
-        let kept = keep_spare(path, at);
-        if let Err(error) = &kept {
+        // Without a spare, a full disk may be fatal later, but there is no alternative to
+        // continuing.
+        let reserved = reserve_spare(path, end_offset);
+        if let Err(error) = &reserved {
             tracing::warn!(
                 target: LOG_TARGET,
                 %error,
                 "cannot reserve disk space for the agent's state"
             );
         }
-        let grown_max = if is_spare || kept.is_err() { SHORT_BYTES } else { room(at) };
-        Ok(Store { path: path.into(), file, chain, at, grown: 0, grown_max, is_spare })
+        let grown_max = if is_spare || reserved.is_err() {
+            LOW_SPACE_GROWTH_BYTES
+        } else {
+            reserve_bytes(end_offset)
+        };
+        Ok(Store { path: path.into(), file, chain, end_offset, grown: 0, grown_max, is_spare })
     }
 }
 
-/// A whole file with what is kept, and what its next frame continues.
-fn image(kept: &PersistentState) -> (Vec<u8>, Chain) {
+/// Encodes a complete log file for a state. Also returns the checksum state for the next frame.
+fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, Chain) {
     let (header, mut chain) = frames::header(MAGIC, VERSION);
     let mut bytes = header.to_vec();
-    let mut base = PersistentState::new(kept.boot, kept.fence, kept.last);
-    (base.lease, base.unconfirmed) = (kept.lease, kept.unconfirmed);
-    if let Some(first) = kept.outbox.front() {
+    let mut base = PersistentState::new(state.boot, state.fence, state.last);
+    (base.lease, base.unconfirmed) = (state.lease, state.unconfirmed);
+    if let Some(first) = state.outbox.front() {
         base.last = Sequence(first.sequence.0 - 1);
     }
-    chain.push(BASE, &encoded(&base), &mut bytes);
-    let records = kept.records.values().cloned().map(Change::Recorded);
-    let reports = kept.outbox.iter().cloned().map(Change::Reported);
+    chain.push(BASE_FRAME, &encoded(&base), &mut bytes);
+    let records = state.records.values().cloned().map(Change::Recorded);
+    let reports = state.outbox.iter().cloned().map(Change::Reported);
     let changes: Vec<Change> = records.chain(reports).collect();
-    push_changes(&changes, LAST, &mut chain, &mut bytes);
+    push_changes(&changes, FINAL_FRAME, &mut chain, &mut bytes);
     (bytes, chain)
 }
 
-/// Puts a new file in the place of the log, with so much room behind its end that nobody else can
-/// take.
-fn write_new(path: &Path, bytes: &[u8], room: u64) -> Result<File, StoreError> {
-    let new = path.with_extension("new");
+/// Replaces the log with a new file, and preallocates `reserved_bytes` after its end.
+fn write_new(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File, StoreError> {
+    let temporary = path.with_extension("new");
     let write = || {
         let failed = |what| {
-            let new = new.clone();
-            move |source| io_error(&new, what, source)
+            let temporary = temporary.clone();
+            move |source| io_error(&temporary, what, source)
         };
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(&new).map_err(failed("create"))?;
+        let mut file = options.open(&temporary).map_err(failed("create"))?;
         file.write_all(bytes).map_err(failed("write"))?;
-        if room > 0 {
-            match fallocate(&file, FallocateFlags::KEEP_SIZE, bytes.len() as u64, room) {
-                // A file system that cannot do so has what it has.
+        if reserved_bytes > 0 {
+            match fallocate(&file, FallocateFlags::KEEP_SIZE, bytes.len() as u64, reserved_bytes) {
+                // On a file system without preallocation, continue without a reserve.
                 Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
                 Err(errno) => return Err(failed("reserve space")(errno.into())),
             }
         }
         file.sync_all().map_err(failed("flush"))?;
-        std::fs::rename(&new, path).map_err(failed("rename"))?;
+        std::fs::rename(&temporary, path).map_err(failed("rename"))?;
         Ok(file)
     };
     write().inspect_err(|_| {
-        // Half of it is of no use, and takes room that somebody may need.
-        let _ = std::fs::remove_file(&new);
+        // A partial file is useless, and occupies scarce space.
+        let _ = std::fs::remove_file(&temporary);
     })
 }
 
-/// Writes over the file that was kept for a full disk, and has it change places with the log.
+/// Overwrites the spare file, and swaps it with the log.
 fn write_spare(spare: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
-    let found = std::fs::metadata(spare)?;
+    let metadata = std::fs::metadata(spare)?;
     let mut file = write_over(spare, bytes)?;
-    // What it held before must not pass for what follows. Behind its end there may be more room.
-    let rest = found.len().saturating_sub(bytes.len() as u64) as usize;
-    file.write_all(&vec![0; rest])?;
-    let more = (found.blocks() * 512).saturating_sub(found.len().max(bytes.len() as u64)) as usize;
-    match file.write_all(&vec![0; more]) {
+    // Zero the old contents, so that they are not parsed as frames. Then extend the file over any
+    // blocks that are preallocated after its end.
+    let stale_bytes = metadata.len().saturating_sub(bytes.len() as u64) as usize;
+    file.write_all(&vec![0; stale_bytes])?;
+    let preallocated_bytes =
+        (metadata.blocks() * 512).saturating_sub(metadata.len().max(bytes.len() as u64)) as usize;
+    match file.write_all(&vec![0; preallocated_bytes]) {
         Err(error) if !is_full(&error) => return Err(error),
         Ok(()) | Err(_) => {}
     }
@@ -286,11 +301,12 @@ fn write_spare(spare: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Makes the file that is kept for a full disk, if it is missing or too short for so much.
-fn keep_spare(path: &Path, len: u64) -> io::Result<()> {
-    let (spare, wanted) = (spare(path), len + room(len));
+/// Creates the spare file, if it is missing or too small for a log of `len` bytes and its reserve.
+fn reserve_spare(path: &Path, len: u64) -> io::Result<()> {
+    let spare = spare(path);
+    let wanted = len + reserve_bytes(len);
     match std::fs::metadata(&spare) {
-        Ok(found) if found.len().max(found.blocks() * 512) >= wanted => Ok(()),
+        Ok(metadata) if metadata.len().max(metadata.blocks() * 512) >= wanted => Ok(()),
         Ok(_) | Err(_) => write_over(&spare, &vec![0; wanted as usize]).map(drop),
     }
 }
@@ -299,8 +315,9 @@ fn spare(path: &Path) -> PathBuf {
     path.with_extension("spare")
 }
 
-/// Room for changes behind so many bytes: what is kept may double, and more.
-fn room(len: u64) -> u64 {
+/// The space to reserve for changes after a snapshot of `len` bytes: enough for the state to more
+/// than double.
+fn reserve_bytes(len: u64) -> u64 {
     (len + AGENT_RESERVE_BYTES).min(AGENT_LOG_BYTES_MAX)
 }
 
@@ -310,14 +327,14 @@ fn flush_directory(path: &Path) -> Result<(), StoreError> {
     opened.map_err(|source| io_error(directory, "flush", source))
 }
 
-/// Changes as frames, the last of them of this kind.
+/// Appends changes as one or more frames, of which the last has this `kind`.
 fn push_changes(changes: &[Change], kind: u16, chain: &mut Chain, bytes: &mut Vec<u8>) {
     let body = encoded(&changes);
     if body.len() <= FRAME_BYTES || changes.len() < 2 {
         return chain.push(kind, &body, bytes);
     }
     let (first, rest) = changes.split_at(changes.len() / 2);
-    push_changes(first, MORE, chain, bytes);
+    push_changes(first, CONTINUED_FRAME, chain, bytes);
     push_changes(rest, kind, chain, bytes);
 }
 
@@ -335,7 +352,7 @@ mod tests {
     use yard_common::id::{AllocationId, BootId, Generation, Incarnation, LeaseId};
     use yard_core::agent::{AssignmentId, Fence, Report, ReportKind};
 
-    fn fresh() -> PersistentState {
+    fn initial_state() -> PersistentState {
         PersistentState::new(BootId::from_u128(7), Fence::NONE, Sequence(0))
     }
 
@@ -350,64 +367,65 @@ mod tests {
         Change::Reported(Report { sequence: Sequence(sequence), assignment, what })
     }
 
-    fn persist(store: &mut Store, kept: &mut PersistentState, changes: &[Change]) {
-        changes.iter().for_each(|change| kept.apply(change.clone()));
-        store.persist(changes, kept).unwrap();
+    fn persist(store: &mut Store, state: &mut PersistentState, changes: &[Change]) {
+        changes.iter().for_each(|change| state.apply(change.clone()));
+        store.persist(changes, state).unwrap();
     }
 
     #[test]
-    fn what_was_persisted_is_found_again() {
+    fn persisted_changes_survive_reopening() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         for round in 1..20 {
-            persist(&mut store, &mut kept, &[obeyed(round), reported(round)]);
-            let (again, found) = Store::open(&path, || panic!("there is one")).unwrap();
-            kept.begin();
-            assert_eq!(found, kept, "round {round}");
-            store = again;
+            persist(&mut store, &mut state, &[obeyed(round), reported(round)]);
+            let (reopened, loaded) = Store::open(&path, || panic!("there is one")).unwrap();
+            state.begin();
+            assert_eq!(loaded, state, "round {round}");
+            store = reopened;
         }
-        persist(&mut store, &mut kept, &[Change::Acknowledged(Sequence(19))]);
-        kept.begin();
-        assert_eq!(Store::open(&path, fresh).unwrap().1, kept);
+        persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(19))]);
+        state.begin();
+        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
     }
 
     #[test]
-    fn a_list_is_there_whole_or_not_at_all() {
+    fn a_batch_of_changes_is_atomic() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
-        persist(&mut store, &mut kept, &[obeyed(1), reported(1)]);
-        let (before, len) = (kept.clone(), std::fs::read(&path).unwrap().len());
-        persist(&mut store, &mut kept, &[obeyed(2), reported(2)]);
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
+        persist(&mut store, &mut state, &[obeyed(1), reported(1)]);
+        let before = state.clone();
+        let len = std::fs::read(&path).unwrap().len();
+        persist(&mut store, &mut state, &[obeyed(2), reported(2)]);
         let bytes = std::fs::read(&path).unwrap();
         for cut in len..bytes.len() {
             std::fs::write(&path, &bytes[..cut]).unwrap();
-            assert_eq!(Store::open(&path, fresh).unwrap().1, before, "cut at {cut}");
+            assert_eq!(Store::open(&path, initial_state).unwrap().1, before, "cut at {cut}");
         }
         std::fs::write(&path, &bytes).unwrap();
-        assert_eq!(Store::open(&path, fresh).unwrap().1, kept);
+        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
     }
 
     #[test]
     fn damage_in_the_middle_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
-        persist(&mut store, &mut kept, &[obeyed(1)]);
-        let at = std::fs::read(&path).unwrap().len() - 1;
-        persist(&mut store, &mut kept, &[obeyed(2)]);
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
+        persist(&mut store, &mut state, &[obeyed(1)]);
+        let offset = std::fs::read(&path).unwrap().len() - 1;
+        persist(&mut store, &mut state, &[obeyed(2)]);
         let mut bytes = std::fs::read(&path).unwrap();
-        bytes[at] ^= 1;
+        bytes[offset] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        assert!(matches!(Store::open(&path, fresh), Err(StoreError::Damaged { .. })));
+        assert!(matches!(Store::open(&path, initial_state), Err(StoreError::Damaged { .. })));
     }
 
     #[test]
-    fn a_log_that_has_grown_is_written_anew() {
+    fn a_log_that_has_grown_is_compacted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         let mut sequence = 0;
         let mut shrunk = false;
         let mut longest = 0;
@@ -416,27 +434,28 @@ mod tests {
             sequence += 10_000;
             let mut changes: Vec<Change> = (from..=sequence).map(reported).collect();
             changes.push(Change::Acknowledged(Sequence(sequence)));
-            persist(&mut store, &mut kept, &changes);
+            persist(&mut store, &mut state, &changes);
             let len = std::fs::metadata(&path).unwrap().len();
             shrunk = len < longest;
             longest = longest.max(len);
             assert!(longest < 2 * AGENT_LOG_BYTES_MAX);
         }
-        let (_, found) = Store::open(&path, fresh).unwrap();
-        kept.begin();
-        assert_eq!(found, kept);
+        let (_, loaded) = Store::open(&path, initial_state).unwrap();
+        state.begin();
+        assert_eq!(loaded, state);
     }
 
-    /// A small disk.
+    /// A 4 MiB tmpfs.
     struct Disk(tempfile::TempDir);
 
     impl Disk {
         fn mount() -> Disk {
             use nix::mount::{MsFlags, mount};
-            let (at, kind) = (tempfile::tempdir().unwrap(), Some("tmpfs"));
-            let mounted = mount(kind, at.path(), kind, MsFlags::empty(), Some("size=4m"));
+            let directory = tempfile::tempdir().unwrap();
+            let kind = Some("tmpfs");
+            let mounted = mount(kind, directory.path(), kind, MsFlags::empty(), Some("size=4m"));
             mounted.expect("this test needs root: run it with sudo");
-            Disk(at)
+            Disk(directory)
         }
 
         fn store(&self) -> PathBuf {
@@ -460,88 +479,88 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_changes_for_as_long_as_it_is_full_as_root() {
+    fn changes_are_persisted_while_the_disk_stays_full_as_root() {
         let disk = Disk::mount();
         let path = disk.store();
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         disk.fill();
         let mut sequence = 0;
-        // Four times what is kept free, and agents that start meanwhile.
+        // Write four times the reserve, with agent restarts in between.
         for round in 0..40 {
             for _ in 0..10 {
                 let changes: Vec<Change> =
                     (sequence..sequence + 100).map(|nth| reported(nth + 1)).collect();
                 sequence += 100;
-                persist(&mut store, &mut kept, &changes);
-                persist(&mut store, &mut kept, &[Change::Acknowledged(Sequence(sequence - 10))]);
+                persist(&mut store, &mut state, &changes);
+                persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(sequence - 10))]);
             }
-            let (again, found) = Store::open(&path, || panic!("there is one")).unwrap();
-            kept.begin();
-            assert_eq!(found, kept, "round {round}");
-            store = again;
+            let (reopened, loaded) = Store::open(&path, || panic!("there is one")).unwrap();
+            state.begin();
+            assert_eq!(loaded, state, "round {round}");
+            store = reopened;
         }
         assert!(store.is_spare);
         disk.clear();
-        // With room again, it soon is as quick as before.
+        // Once space is free, the store soon returns to a normal log, which flushes less often.
         for _ in 0..1_000 {
             let changes = [reported(sequence + 1), Change::Acknowledged(Sequence(sequence + 1))];
             sequence += 1;
-            persist(&mut store, &mut kept, &changes);
+            persist(&mut store, &mut state, &changes);
         }
         assert!(!store.is_spare);
-        kept.begin();
-        assert_eq!(Store::open(&path, fresh).unwrap().1, kept);
+        state.begin();
+        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
     }
 
     #[test]
     fn a_log_without_a_spare_opens_on_a_disk_that_is_nearly_full_as_root() {
         let disk = Disk::mount();
         let path = disk.store();
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
-        persist(&mut store, &mut kept, &[obeyed(1), reported(1)]);
-        // As an agent leaves it that kept no room.
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
+        persist(&mut store, &mut state, &[obeyed(1), reported(1)]);
+        // Recreate the files as an agent without reserved space would have left them.
         let bytes = std::fs::read(&path).unwrap();
         std::fs::remove_file(spare(&path)).unwrap();
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, bytes).unwrap();
-        let little = disk.0.path().join("little");
-        std::fs::write(&little, vec![0; 64 * 1024]).unwrap();
+        let placeholder = disk.0.path().join("little");
+        std::fs::write(&placeholder, vec![0; 64 * 1024]).unwrap();
         disk.fill();
-        std::fs::remove_file(little).unwrap();
-        let (mut store, found) = Store::open(&path, fresh).unwrap();
-        kept.begin();
-        assert_eq!(found, kept);
+        std::fs::remove_file(placeholder).unwrap();
+        let (mut store, loaded) = Store::open(&path, initial_state).unwrap();
+        state.begin();
+        assert_eq!(loaded, state);
         for generation in 2..1_000 {
-            persist(&mut store, &mut kept, &[obeyed(generation)]);
+            persist(&mut store, &mut state, &[obeyed(generation)]);
         }
-        // What could not be kept is kept once there is room.
+        // The spare is created once space is free.
         disk.clear();
         for generation in 1_000..2_000 {
-            persist(&mut store, &mut kept, &[obeyed(generation)]);
+            persist(&mut store, &mut state, &[obeyed(generation)]);
         }
         assert!(std::fs::metadata(spare(&path)).unwrap().len() >= AGENT_RESERVE_BYTES);
-        kept.begin();
-        assert_eq!(Store::open(&path, fresh).unwrap().1, kept);
+        state.begin();
+        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
     }
 
     #[test]
-    fn what_is_kept_for_a_full_disk_grows_with_the_log_as_root() {
+    fn the_spare_file_grows_with_the_log_as_root() {
         let disk = Disk::mount();
         let path = disk.store();
-        let (mut store, mut kept) = Store::open(&path, fresh).unwrap();
+        let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         let mut sequence = 0;
-        let mut tell = |count: u64| {
+        let mut report = |count: u64| {
             let changes: Vec<Change> = (0..count).map(|nth| reported(sequence + nth + 1)).collect();
             sequence += count;
-            persist(&mut store, &mut kept, &changes);
+            persist(&mut store, &mut state, &changes);
         };
-        // Nobody takes the reports in. They come to far more than the room that a new log has.
+        // Unacknowledged reports accumulate, far beyond the reserve of a new log.
         while std::fs::metadata(&path).unwrap().len() < 2 * AGENT_RESERVE_BYTES {
-            tell(100);
+            report(100);
         }
         disk.fill();
-        (0..100).for_each(|_| tell(10));
-        kept.begin();
-        assert_eq!(Store::open(&path, fresh).unwrap().1, kept);
+        (0..100).for_each(|_| report(10));
+        state.begin();
+        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
     }
 }

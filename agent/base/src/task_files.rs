@@ -1,7 +1,7 @@
-//! Output files of tasks.
+//! Creates and opens the log files of tasks.
 //!
-//! Output goes to a directory that the job cannot write: so a file in it can be opened as root
-//! without meeting a link that somebody planted.
+//! Logs are stored in a directory that the job cannot write, so root can open them without
+//! following a symlink that a user planted.
 
 use crate::account::Account;
 use crate::prepare_error::PrepareError;
@@ -11,26 +11,26 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
 
-/// Where the output of one task goes.
+/// The location of one task's logs.
 #[derive(Clone, Debug)]
 pub struct TaskFiles {
     /// The directory of the attempt on this node.
     pub directory: PathBuf,
 }
 
-/// Makes the directory of a task's output. The job's user may list it, and so may the user's main
-/// group, which may be that of all users: each file in it is for its owner alone.
+/// Creates a task's log directory. The job's user can list it through their primary group. That
+/// group may include all users, so each file is readable only by its owner.
 pub fn make_task(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
-    make_output(&directory)?;
+    create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
-        let shown = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
+        let shared = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
-        shown.map_err(|source| PrepareError::Scratch { path: directory.clone(), source })?;
+        shared.map_err(|source| PrepareError::Scratch { path: directory.clone(), source })?;
     }
     Ok(TaskFiles { directory })
 }
 
-fn make_output(directory: &Path) -> Result<(), PrepareError> {
+fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
     // Only a job's first task lacks the parent.
     if fs::DirBuilder::new().mode(0o700).create(directory).is_ok() {
         return Ok(());
@@ -41,44 +41,44 @@ fn make_output(directory: &Path) -> Result<(), PrepareError> {
     make_dir(directory, 0o700)
 }
 
-/// Says for people why an attempt does not begin, where its output would be. Its cause is told in
-/// any case, and on a full disk there may be no room for more.
-pub fn explain(directory: &Path, why: &str) {
-    if make_output(directory).is_ok() {
+/// Writes to `prepare.err` why an attempt cannot start. Errors are ignored: the exit cause is
+/// reported anyway, and the disk may be full.
+pub fn explain(directory: &Path, reason: &str) {
+    if create_log_directory(directory).is_ok() {
         let file = open_stream(&directory.join("prepare.err"));
         let file = file.and_then(|file| file.set_len(0).map(|()| file));
-        let _ = file.and_then(|mut file| writeln!(file, "{why}"));
+        let _ = file.and_then(|mut file| writeln!(file, "{reason}"));
     }
 }
 
 impl TaskFiles {
-    /// Writes down for people what the task does not get.
+    /// Appends notes for the user to `prepare.err`, about features that the task does not get.
     pub fn note(&self, notes: &[String], account: &Account) {
         if notes.is_empty() {
             return;
         }
-        // Beside what preparing wrote. Without it the task runs as well.
+        // Errors are ignored, since the task can run without the notes.
         let owner = (account.uid, account.gid);
         let file = open_output(&self.directory.join("prepare.err"), owner);
         let _ = file.and_then(|mut file| file.write_all((notes.join("\n") + "\n").as_bytes()));
     }
 
-    /// The two files of a stream's owner: a rank, or the launcher.
+    /// The stdout and stderr files of `owner`, which is a rank or the launcher.
     pub fn streams(&self, owner: &str) -> [PathBuf; 2] {
         [self.directory.join(format!("{owner}.out")), self.directory.join(format!("{owner}.err"))]
     }
 }
 
-/// Opens an output file for appending.
+/// Opens a log file for appending, and creates it if it is missing.
 pub fn open_stream(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    // Its user may hold a lease on it: nobody waits for that.
+    // The file's owner may hold a file lease (`F_SETLEASE`), which must not block the open.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
     options.append(true).create(true).mode(0o600).custom_flags(flags);
     sys::open_given(path, &options)
 }
 
-/// The same for what a job of this user and group writes, and may read there.
+/// Like [`open_stream`], but makes this UID and GID the owner, so that the job can read the file.
 pub fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     let file = open_stream(path)?;
     if nix::unistd::geteuid().is_root() {
@@ -87,10 +87,10 @@ pub fn open_output(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     Ok(file)
 }
 
-/// Makes a directory, and those above it.
+/// Creates a directory and its missing parents.
 pub fn make_dir(path: &Path, mode: u32) -> Result<(), PrepareError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.map_err(|source| PrepareError::Scratch { path: path.into(), source })
+    let created = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    created.map_err(|source| PrepareError::Scratch { path: path.into(), source })
 }
 
 #[cfg(test)]
@@ -99,25 +99,26 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn output_is_for_its_owner_alone() {
-        let place = tempfile::tempdir().unwrap();
-        let (at, account) = (place.path().join("812/0.1"), Account::nobody());
-        explain(&at, "no room");
-        let files = make_task(at.clone(), &account).unwrap();
+    fn log_files_are_accessible_only_to_their_owner() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("812/0.1");
+        let account = Account::nobody();
+        explain(&directory, "no room");
+        let files = make_task(directory.clone(), &account).unwrap();
         files.note(&["no environment".into()], &account);
         let [out, err] = files.streams("0");
         for path in [&out, &err] {
             drop(open_output(path, (account.uid, account.gid)).unwrap());
         }
-        for path in [&out, &err, &at.join("prepare.err")] {
+        for path in [&out, &err, &directory.join("prepare.err")] {
             assert_eq!(path.metadata().unwrap().uid(), account.uid);
             assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600, "{}", path.display());
         }
-        let found = at.metadata().unwrap();
-        let own = nix::unistd::geteuid();
-        let mode = if own.is_root() { 0o750 } else { 0o700 };
-        assert_eq!((found.uid(), found.mode() & 0o777), (own.as_raw(), mode));
-        let said = fs::read_to_string(at.join("prepare.err")).unwrap();
-        assert_eq!(said, "no room\nno environment\n");
+        let metadata = directory.metadata().unwrap();
+        let own_uid = nix::unistd::geteuid();
+        let mode = if own_uid.is_root() { 0o750 } else { 0o700 };
+        assert_eq!((metadata.uid(), metadata.mode() & 0o777), (own_uid.as_raw(), mode));
+        let text = fs::read_to_string(directory.join("prepare.err")).unwrap();
+        assert_eq!(text, "no room\nno environment\n");
     }
 }

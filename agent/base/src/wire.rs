@@ -1,4 +1,5 @@
-//! Messages over unix sockets: a length, then CBOR. Nothing here waits: both sides are loops.
+//! Length-prefixed CBOR messages over Unix sockets. [`Wire`] never blocks, since both peers run
+//! event loops.
 
 use crate::limits::{SHIM_BACKLOG_BYTES_MAX, SHIM_MESSAGE_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -9,24 +10,24 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::net::UnixStream;
 use thiserror::Error;
 
-/// Why a connection is over.
+/// Why a connection failed or closed.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The peer is gone.
+    /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,
-    /// The system's answer.
+    /// The underlying OS error.
     #[error("the connection failed")]
     Io(#[from] io::Error),
     /// A message is too long.
     #[error("a message of {0} bytes exceeds the size limit")]
     TooLong(usize),
-    /// The peer does not read.
+    /// The send queue is full, because the peer does not read.
     #[error("the peer is not reading its messages")]
     Backlog,
 }
 
-/// A message as it is sent.
+/// Encodes a message with its length prefix.
 pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
     let mut frame = vec![0; 4];
     minicbor::encode(message, &mut frame).expect("writing to memory does not fail");
@@ -35,11 +36,11 @@ pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
     frame
 }
 
-/// Waits for a message on a stream that waits. One of at most so many bytes is taken.
+/// Reads one message of at most `bytes_max` bytes from a blocking stream.
 pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize) -> io::Result<T> {
-    let mut head = [0; 4];
-    stream.read_exact(&mut head)?;
-    let len = u32::from_le_bytes(head) as usize;
+    let mut prefix = [0; 4];
+    stream.read_exact(&mut prefix)?;
+    let len = u32::from_le_bytes(prefix) as usize;
     if len > bytes_max {
         return Err(io::Error::other(WireError::TooLong(len)));
     }
@@ -48,52 +49,52 @@ pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize
     minicbor::decode(&body).map_err(io::Error::other)
 }
 
-/// One connection.
+/// A non-blocking connection, with its input and output buffers.
 #[derive(Debug)]
 pub struct Wire {
     stream: UnixStream,
-    /// The longest message that is taken.
+    /// The size limit of a received message.
     bytes_max: usize,
-    /// The longest that is sent, and what may wait to be sent.
-    sent_max: (usize, usize),
+    /// The size limits of a sent message, and of the send queue.
+    send_limits: (usize, usize),
     input: Vec<u8>,
     output: Vec<u8>,
 }
 
 impl Wire {
-    /// Takes a connection over.
+    /// Wraps a stream, with the default size limits.
     pub fn new(stream: UnixStream) -> io::Result<Wire> {
         Wire::bounded(stream, SHIM_MESSAGE_BYTES_MAX)
     }
 
-    /// Takes over one from which no longer messages are taken.
+    /// Wraps a stream, and limits received messages to `bytes_max` bytes.
     pub fn bounded(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         stream.set_nonblocking(true)?;
-        let sent_max = (SHIM_MESSAGE_BYTES_MAX, SHIM_BACKLOG_BYTES_MAX);
-        Ok(Wire { stream, bytes_max, sent_max, input: Vec::new(), output: Vec::new() })
+        let send_limits = (SHIM_MESSAGE_BYTES_MAX, SHIM_BACKLOG_BYTES_MAX);
+        Ok(Wire { stream, bytes_max, send_limits, input: Vec::new(), output: Vec::new() })
     }
 
-    /// Takes over one on which so long messages go both ways.
+    /// Wraps a stream, and limits messages in both directions to `bytes_max` bytes.
     pub fn wide(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
-        Ok(Wire { sent_max: (bytes_max, 2 * bytes_max), ..Wire::bounded(stream, bytes_max)? })
+        Ok(Wire { send_limits: (bytes_max, 2 * bytes_max), ..Wire::bounded(stream, bytes_max)? })
     }
 
-    /// What to poll.
+    /// The descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 
-    /// Whether something waits to be sent.
+    /// Whether queued bytes are waiting to be sent.
     pub fn is_waiting(&self) -> bool {
         !self.output.is_empty()
     }
 
-    /// Whether a part of a message has come.
+    /// Whether an incomplete message has been received.
     pub fn has_begun(&self) -> bool {
         !self.input.is_empty()
     }
 
-    /// Queues a message and sends what goes.
+    /// Queues a message, and sends as much as the socket accepts.
     pub fn send<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
         self.queue(message)?;
         self.flush()
@@ -101,7 +102,8 @@ impl Wire {
 
     /// Queues a message, to be sent together with the next one.
     pub fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
-        let (frame, (bytes_max, backlog_max)) = (frame(message), self.sent_max);
+        let frame = frame(message);
+        let (bytes_max, backlog_max) = self.send_limits;
         if frame.len() > bytes_max + 4 {
             return Err(WireError::TooLong(frame.len() - 4));
         }
@@ -112,7 +114,7 @@ impl Wire {
         Ok(())
     }
 
-    /// Sends what goes.
+    /// Sends as many queued bytes as the socket accepts.
     pub fn flush(&mut self) -> Result<(), WireError> {
         let mut sent = 0;
         let result = loop {
@@ -131,58 +133,60 @@ impl Wire {
         result
     }
 
-    /// Reads what is there. Messages that this release does not know are left out. What came
-    /// before the end is given too; the end is told by the next call.
+    /// Returns the complete messages that have arrived, and skips those that this release cannot
+    /// decode. If the connection has closed, earlier messages are returned first, and the next call
+    /// fails.
     pub fn receive<T: for<'b> Decode<'b, ()>>(&mut self) -> Result<Vec<T>, WireError> {
-        let mut end = None;
+        let mut close_error = None;
         let mut chunk = [0; 16 * 1024];
-        // Bounded, so that one peer that never stops does not keep the loop.
+        // Limit the read, so that a peer that never stops sending cannot starve the event loop.
         while self.input.len() <= self.bytes_max + 4 {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
-                    end = Some(WireError::Closed);
+                    close_error = Some(WireError::Closed);
                     break;
                 }
                 Ok(count) => self.input.extend_from_slice(&chunk[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    end = Some(error.into());
+                    close_error = Some(error.into());
                     break;
                 }
             }
         }
         let mut messages = Vec::new();
-        let mut at = 0;
-        while let Some(head) = self.input.get(at..at + 4) {
-            let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
+        let mut offset = 0;
+        while let Some(prefix) = self.input.get(offset..offset + 4) {
+            let len = u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize;
             if len > self.bytes_max {
                 return Err(WireError::TooLong(len));
             }
-            let Some(body) = self.input.get(at + 4..at + 4 + len) else { break };
+            let Some(body) = self.input.get(offset + 4..offset + 4 + len) else { break };
             if let Ok(message) = minicbor::decode(body) {
                 messages.push(message);
             }
-            at += 4 + len;
+            offset += 4 + len;
         }
-        self.input.drain(..at);
+        self.input.drain(..offset);
         if self.input.is_empty() {
-            // A process may have a thousand of them, each of which once had a long message.
+            // Free the buffer: a process may have a thousand connections that each once received a
+            // long message.
             self.input = Vec::new();
         }
-        match end {
-            Some(end) if messages.is_empty() => Err(end),
+        match close_error {
+            Some(close_error) if messages.is_empty() => Err(close_error),
             _ => Ok(messages),
         }
     }
 }
 
-/// Whether the peer of a socket may give orders: it is root, or who we are.
-pub fn is_trusted(stream: &UnixStream, also: Option<u32>) -> bool {
+/// Whether the peer of a socket is root, this process's user, or `trusted_uid`.
+pub fn is_trusted(stream: &UnixStream, trusted_uid: Option<u32>) -> bool {
     use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-    let own = nix::unistd::geteuid().as_raw();
+    let own_uid = nix::unistd::geteuid().as_raw();
     match getsockopt(stream, PeerCredentials) {
-        Ok(peer) => peer.uid() == 0 || peer.uid() == own || Some(peer.uid()) == also,
+        Ok(peer) => peer.uid() == 0 || peer.uid() == own_uid || Some(peer.uid()) == trusted_uid,
         Err(_) => false,
     }
 }
@@ -197,7 +201,7 @@ pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
     listener.accept().ok().map(|(stream, _)| stream)
 }
 
-/// The path of a socket in a directory, short enough for an address of any length of directory.
+/// A path to a socket that fits in a socket address, however long the directory's path is.
 pub fn short_path(directory: &impl AsFd, name: &str) -> String {
     use std::os::fd::AsRawFd;
     format!("/proc/self/fd/{}/{name}", directory.as_fd().as_raw_fd())
@@ -218,18 +222,18 @@ mod tests {
         for number in 0..1_000u32 {
             a.send(&number).unwrap();
         }
-        let mut got: Vec<u32> = Vec::new();
-        while got.len() < 1_000 {
-            got.extend(b.receive::<u32>().unwrap());
+        let mut received: Vec<u32> = Vec::new();
+        while received.len() < 1_000 {
+            received.extend(b.receive::<u32>().unwrap());
             a.flush().unwrap();
         }
-        assert!(got.iter().copied().eq(0..1_000));
+        assert!(received.iter().copied().eq(0..1_000));
         drop(a);
         assert!(matches!(b.receive::<u32>(), Err(WireError::Closed)));
     }
 
     #[test]
-    fn what_was_sent_before_the_end_is_not_lost() {
+    fn messages_sent_before_the_close_are_delivered() {
         let (mut a, mut b) = pair();
         a.send(&7u32).unwrap();
         drop(a);
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_lies_ends_the_connection() {
+    fn an_oversized_length_prefix_fails_the_connection() {
         let (a, mut b) = pair();
         (&a.stream).write_all(&u32::MAX.to_le_bytes()).unwrap();
         assert!(matches!(b.receive::<u32>(), Err(WireError::TooLong(_))));

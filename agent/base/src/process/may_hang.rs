@@ -1,10 +1,10 @@
-//! Reads that the kernel answers out of the memory of another process, such as what it was started
-//! with: they may hang.
+//! Reads that may hang because the kernel serves them from another process's memory, such as reads
+//! of its environment.
 //!
-//! It waits for whoever holds that memory. A process that maps a file of a share that never answers
-//! holds its own for as long, and all that ask wait with it, as `ps` does. So a thread of its own
-//! asks, and is left behind if it hangs; nobody else is asked about that process until it is back.
-//! Not for shims, which have one thread.
+//! Such a read waits for the process's memory lock. A process that maps a file on an unresponsive
+//! share holds that lock indefinitely, and blocks all readers, including `ps`. So each read runs on
+//! a separate thread, which is abandoned if it hangs. The process is then skipped until that read
+//! returns. Shims must not use this module, since they are single-threaded.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -12,19 +12,19 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 
-/// How long an answer may take. One about a process that becomes another program takes a second at
-/// most, see `environment`.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Threads that may hang. With so many, nothing is asked any more.
+/// How long a read may take. Reading a process that is in `exec` takes at most a second; see
+/// `environment`.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most threads that may hang. At this limit, no more reads are started.
 const HANGING_MAX: usize = 64;
 
-/// Processes of which an answer is still waited for by a thread that was left behind. They are
-/// those of the machine, whoever asks.
+/// The PIDs on which an abandoned thread is still blocked. The set is global, since such a process
+/// would block any caller.
 static HANGING: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
-fn hanging<T>(with: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
-    // Nothing panics while it is held.
-    with(&mut HANGING.lock().unwrap_or_else(PoisonError::into_inner))
+fn hanging<T>(operation: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
+    // No code panics while it holds the lock.
+    operation(&mut HANGING.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// For tests: treats a process as if reading its memory hung.
@@ -33,47 +33,49 @@ pub fn simulate_hang(pid: i32, hangs: bool) {
     hanging(|hanging| if hangs { hanging.insert(pid) } else { hanging.remove(&pid) });
 }
 
-/// Asks about each of these processes. Those of which there is no answer in time are left out.
-pub(super) fn ask<T: Send + 'static>(
+/// Calls `read` for each process. Processes whose read times out are omitted from the result.
+pub(super) fn read_each<T: Send + 'static>(
     pids: &[i32],
-    question: impl Fn(i32) -> T + Clone + Send + 'static,
+    read: impl Fn(i32) -> T + Clone + Send + 'static,
 ) -> Vec<(i32, T)> {
-    let mut left = pids.to_vec();
-    left.reverse();
-    let mut answers = Vec::new();
+    let mut pending = pids.to_vec();
+    pending.reverse();
+    let mut results = Vec::new();
     loop {
-        let has_room = hanging(|hanging| {
-            left.retain(|pid| !hanging.contains(pid));
+        let is_below_limit = hanging(|hanging| {
+            pending.retain(|pid| !hanging.contains(pid));
             hanging.len() < HANGING_MAX
         });
-        if left.is_empty() || !has_room {
-            return answers;
+        if pending.is_empty() || !is_below_limit {
+            return results;
         }
-        // Without room for anything in between: who gives up knows that no answer is on its way.
-        let (tell, told) = sync_channel(0);
-        let (pids, question) = (left.clone(), question.clone());
+        // A rendezvous channel: after a timeout, no result can be left in a buffer, so the thread's
+        // send fails and it clears its entry in `HANGING`.
+        let (result_tx, result_rx) = sync_channel(0);
+        let pids = pending.clone();
+        let read = read.clone();
         let run = move || {
             for pid in pids.into_iter().rev() {
-                if tell.send((pid, question(pid))).is_err() {
+                if result_tx.send((pid, read(pid))).is_err() {
                     hanging(|hanging| hanging.remove(&pid));
                     return;
                 }
             }
         };
         if Builder::new().name("yard-ask".into()).spawn(run).is_err() {
-            return answers;
+            return results;
         }
         loop {
-            match told.recv_timeout(ANSWER_MAX) {
-                Ok(answer) => {
-                    left.pop();
-                    answers.push(answer);
+            match result_rx.recv_timeout(READ_TIMEOUT) {
+                Ok(result) => {
+                    pending.pop();
+                    results.push(result);
                 }
-                Err(RecvTimeoutError::Disconnected) => return answers,
+                Err(RecvTimeoutError::Disconnected) => return results,
                 Err(RecvTimeoutError::Timeout) => break,
             }
         }
-        if let Some(pid) = left.pop() {
+        if let Some(pid) = pending.pop() {
             hanging(|hanging| hanging.insert(pid));
         }
     }
@@ -85,34 +87,35 @@ mod tests {
     use std::sync::Arc;
     use std::sync::mpsc::channel;
 
-    /// No process has these numbers, which are those of this test alone.
+    /// PIDs that no real process has, and that no other test uses.
     const PIDS: [i32; 4] = [i32::MAX - 3, i32::MAX - 2, i32::MAX - 1, i32::MAX];
 
     #[test]
-    fn one_that_never_answers_holds_up_nobody() {
-        let (answer, answers) = channel::<()>();
-        let (answers, asked) = (Arc::new(Mutex::new(answers)), Arc::new(Mutex::new(Vec::new())));
-        let question = {
-            let asked = asked.clone();
+    fn a_hanging_read_does_not_block_other_reads() {
+        let (unblock_tx, unblock_rx) = channel::<()>();
+        let unblock_rx = Arc::new(Mutex::new(unblock_rx));
+        let read_pids = Arc::new(Mutex::new(Vec::new()));
+        let read = {
+            let read_pids = read_pids.clone();
             move |pid: i32| {
-                asked.lock().unwrap().push(pid);
+                read_pids.lock().unwrap().push(pid);
                 if pid == PIDS[1] {
-                    let _ = answers.lock().unwrap().recv();
+                    let _ = unblock_rx.lock().unwrap().recv();
                 }
                 pid / 2
             }
         };
-        let known = |answers: Vec<(i32, i32)>| answers.into_iter().map(|(pid, _)| pid);
-        let first = ask(&PIDS, question.clone());
-        assert!(known(first).eq([PIDS[0], PIDS[2], PIDS[3]]));
-        let second = ask(&PIDS, question.clone());
-        assert!(known(second).eq([PIDS[0], PIDS[2], PIDS[3]]));
-        let count = asked.lock().unwrap().iter().filter(|pid| **pid == PIDS[1]).count();
-        assert_eq!(count, 1, "it is not asked again while it hangs");
-        drop(answer);
+        let pids_of = |results: Vec<(i32, i32)>| results.into_iter().map(|(pid, _)| pid);
+        let first = read_each(&PIDS, read.clone());
+        assert!(pids_of(first).eq([PIDS[0], PIDS[2], PIDS[3]]));
+        let second = read_each(&PIDS, read.clone());
+        assert!(pids_of(second).eq([PIDS[0], PIDS[2], PIDS[3]]));
+        let count = read_pids.lock().unwrap().iter().filter(|pid| **pid == PIDS[1]).count();
+        assert_eq!(count, 1, "a process is not read again while its read hangs");
+        drop(unblock_tx);
         while hanging(|hanging| hanging.contains(&PIDS[1])) {
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(known(ask(&PIDS, question)).eq(PIDS));
+        assert!(pids_of(read_each(&PIDS, read)).eq(PIDS));
     }
 }
