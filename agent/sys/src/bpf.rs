@@ -1,5 +1,4 @@
-//! BPF programs for control groups of version 2: how they are written, loaded and attached. See
-//! bpf(2) and `linux/bpf.h`.
+//! Assembles, loads and attaches BPF programs for v2 cgroups. See bpf(2) and `linux/bpf.h`.
 
 use nix::libc;
 use std::ffi::CStr;
@@ -11,52 +10,54 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 pub(crate) type Instruction = [u8; 8];
 
 const LOAD_WORD: u8 = 0x61;
-/// Compares 32 bits: the wider comparison would take the value for a signed one.
+/// Compares 32 bits, since the 64-bit comparison would sign-extend the value.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
 const SET: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
 /// `registers`: the source in the high four bits, and the destination in the low ones.
 pub(crate) fn instruction(code: u8, registers: u8, offset: i16, value: u32) -> Instruction {
-    let ([a, b], [w, x, y, z]) = (offset.to_ne_bytes(), value.to_ne_bytes());
-    [code, registers, a, b, w, x, y, z]
+    let offset = offset.to_ne_bytes();
+    let value = value.to_ne_bytes();
+    [code, registers, offset[0], offset[1], value[0], value[1], value[2], value[3]]
 }
 
-/// Loads 32 bits of the structure at register 1, from this offset in bytes.
-pub(crate) fn load_word(to: u8, from: i16) -> Instruction {
-    instruction(LOAD_WORD, to | 1 << 4, from, 0)
+/// Loads into `register` the 32 bits at byte `offset` of the structure that register 1 points to.
+pub(crate) fn load_word(register: u8, offset: i16) -> Instruction {
+    instruction(LOAD_WORD, register | 1 << 4, offset, 0)
 }
 
-/// Skips so many instructions, unless a register holds this value.
+/// Skips `count` instructions, unless the register holds this value.
 pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
 
-/// Ends with a yes or a no.
-pub(crate) fn answer(yes: bool) -> [Instruction; 2] {
-    [instruction(SET, 0, 0, u32::from(yes)), instruction(EXIT, 0, 0, 0)]
+/// Exits the program with a verdict: allow or deny.
+pub(crate) fn answer(allow: bool) -> [Instruction; 2] {
+    [instruction(SET, 0, 0, u32::from(allow)), instruction(EXIT, 0, 0, 0)]
 }
 
-/// What a program decides. All programs of a cgroup and its ancestors must allow it.
+/// The operation that a program allows or denies. All programs of a cgroup and its ancestors must
+/// allow an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Whether a device may be opened.
+    /// Opening a device.
     Device,
-    /// Whether an address may be connected to.
+    /// Connecting to an IPv4 address.
     Connect4,
-    /// The same of version 6.
+    /// Connecting to an IPv6 address.
     Connect6,
-    /// Whether something may be sent to an address without a connection.
+    /// Sending to an IPv4 address without a connection.
     Send4,
-    /// The same of version 6.
+    /// Sending to an IPv6 address without a connection.
     Send6,
-    /// Whether a packet may be sent.
+    /// Sending a packet.
     Egress,
 }
 
 impl Kind {
-    /// The type of the program, and where it is attached.
-    fn numbers(self) -> (u32, u32) {
+    /// The kernel's program type and attach type.
+    fn kernel_types(self) -> (u32, u32) {
         const CGROUP_SKB: u32 = 8;
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
@@ -71,9 +72,9 @@ impl Kind {
     }
 }
 
-/// What `BPF_PROG_LOAD` is told.
+/// The arguments of `BPF_PROG_LOAD`.
 #[repr(C)]
-struct Load {
+struct LoadArgs {
     kind: u32,
     instructions: u32,
     code: u64,
@@ -83,12 +84,12 @@ struct Load {
     flags: u32,
     name: [u8; 16],
     interface: u32,
-    place: u32,
+    attach_type: u32,
 }
 
-/// What `BPF_PROG_ATTACH` and `BPF_PROG_DETACH` are told.
+/// The arguments of `BPF_PROG_ATTACH` and `BPF_PROG_DETACH`.
 #[repr(C)]
-struct Attach {
+struct AttachArgs {
     target: u32,
     program: u32,
     kind: u32,
@@ -96,24 +97,24 @@ struct Attach {
 }
 
 /// # Safety
-/// What the argument points to is as the command wants it.
-// SAFETY: for callers, see above.
+/// `argument`, and any memory that it points to, must be valid for `command`.
+// SAFETY: callers must meet the requirements above.
 unsafe fn bpf<T>(command: libc::c_int, argument: &mut T) -> io::Result<RawFd> {
     // SAFETY: the pointer is to a structure of the size that is given.
-    let answer = unsafe { libc::syscall(libc::SYS_bpf, command, argument, size_of::<T>()) };
-    match answer {
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, argument, size_of::<T>()) };
+    match result {
         ..0 => Err(io::Error::last_os_error()),
         fd => Ok(fd as RawFd),
     }
 }
 
-/// Hands a program to the kernel.
+/// Loads a program into the kernel.
 pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
-    let (number, place) = kind.numbers();
-    let mut argument = Load {
-        kind: number,
+    let (program_type, attach_type) = kind.kernel_types();
+    let mut argument = LoadArgs {
+        kind: program_type,
         instructions: code.len() as u32,
         code: code.as_ptr() as u64,
         license: LICENSE.as_ptr() as u64,
@@ -122,25 +123,25 @@ pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
         flags: 0,
         name: [0; 16],
         interface: 0,
-        place,
+        attach_type,
     };
     // SAFETY: code and licence outlive the call.
     let fd = unsafe { bpf(PROG_LOAD, &mut argument)? };
-    // SAFETY: the kernel just made it, and nobody else knows it.
+    // SAFETY: the descriptor is new, and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Has a group ask a program, and all groups below it.
+/// Attaches a program to a cgroup, which also applies it to the cgroup's descendants.
 pub(crate) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
-    let mut argument = Attach {
+    let mut argument = AttachArgs {
         target: group.as_raw_fd() as u32,
         program: program.as_raw_fd() as u32,
-        kind: kind.numbers().1,
+        kind: kind.kernel_types().1,
         flags: ALLOW_MULTI,
     };
-    // SAFETY: it holds numbers alone.
+    // SAFETY: the argument contains no pointers.
     unsafe { bpf(PROG_ATTACH, &mut argument) }.map(drop)
 }
 
@@ -151,10 +152,14 @@ pub(crate) fn replace(group: BorrowedFd<'_>, new: Option<&OwnedFd>, kind: Kind) 
     // Agents before 0.8.0 attached exclusively, so their program must be detached first.
     let retry = new.filter(|new| attach(group, new, kind).is_err());
     for program in old {
-        let (target, program) = (group.as_raw_fd() as u32, program.as_raw_fd() as u32);
+        let target = group.as_raw_fd() as u32;
+        let program = program.as_raw_fd() as u32;
         // SAFETY: the argument contains no pointers.
         unsafe {
-            bpf(PROG_DETACH, &mut Attach { target, program, kind: kind.numbers().1, flags: 0 })?
+            bpf(
+                PROG_DETACH,
+                &mut AttachArgs { target, program, kind: kind.kernel_types().1, flags: 0 },
+            )?
         };
     }
     retry.map_or(Ok(()), |new| attach(group, new, kind))
@@ -179,7 +184,7 @@ fn attached(group: BorrowedFd<'_>, kind: Kind) -> io::Result<Vec<OwnedFd>> {
     let mut ids = [0_u32; PROGRAMS_MAX];
     let mut query = Query {
         target: group.as_raw_fd() as u32,
-        kind: kind.numbers().1,
+        kind: kind.kernel_types().1,
         ids: ids.as_mut_ptr() as u64,
         count: PROGRAMS_MAX as u32,
         ..Query::default()
@@ -206,13 +211,14 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
         key: u64,
         value: u64,
     }
-    let (key_bytes, value_bytes) = (20, 4);
+    let key_bytes = 20;
+    let value_bytes = 4;
     let mut create = [LPM_TRIE, key_bytes, value_bytes, entries.len() as u32 + 1, NO_PREALLOC];
     // SAFETY: the argument contains no pointers, and the result is a new descriptor.
     let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create)?) };
     for &(address, prefix, value) in entries {
-        let (key, value) =
-            ([&u32::from(prefix).to_ne_bytes()[..], &address.octets()].concat(), u32::from(value));
+        let key = [&u32::from(prefix).to_ne_bytes()[..], &address.octets()].concat();
+        let value = u32::from(value);
         let mut update = Update {
             map: map.as_raw_fd() as u32,
             padding: 0,
@@ -225,23 +231,25 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
     Ok(map)
 }
 
-/// Runs a program as the kernel does, for the instructions that it has. `words` is the structure
-/// at register 1.
+/// Interprets a program, for the few instructions that tests need. `words` is the structure that
+/// register 1 points to.
 #[cfg(test)]
 pub(crate) fn run(code: &[Instruction], words: &[u32]) -> bool {
-    let (mut registers, mut at) = ([0u32; 6], 0);
+    let mut registers = [0u32; 6];
+    let mut counter = 0;
     loop {
-        let [op, to, a, b, w, x, y, z] = code[at];
-        let (to, offset) = (usize::from(to & 0xf), i16::from_ne_bytes([a, b]));
-        let value = u32::from_ne_bytes([w, x, y, z]);
-        at += 1;
-        match op {
-            LOAD_WORD => registers[to] = words[offset as usize / 4],
-            SKIP_UNLESS_EQUAL if registers[to] != value => at += offset as usize,
+        let [opcode, register, offset_0, offset_1, value @ ..] = code[counter];
+        let register = usize::from(register & 0xf);
+        let offset = i16::from_ne_bytes([offset_0, offset_1]);
+        let value = u32::from_ne_bytes(value);
+        counter += 1;
+        match opcode {
+            LOAD_WORD => registers[register] = words[offset as usize / 4],
+            SKIP_UNLESS_EQUAL if registers[register] != value => counter += offset as usize,
             SKIP_UNLESS_EQUAL => {}
-            SET => registers[to] = value,
+            SET => registers[register] = value,
             EXIT => return registers[0] == 1,
-            op => panic!("{op:x}"),
+            opcode => panic!("{opcode:x}"),
         }
     }
 }

@@ -32,7 +32,9 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
         copy_and_exit(&paths, write.as_raw_fd());
     }
     drop(write);
-    let (mut pipe, mut lines, mut record) = (File::from(read), Vec::new(), [0; LINE_BYTES]);
+    let mut pipe = File::from(read);
+    let mut lines = Vec::new();
+    let mut record = [0; LINE_BYTES];
     let deadline_ms = boot_ms() + TIMEOUT_MS;
     while lines.len() < pids.len() {
         let left = PollTimeout::try_from(deadline_ms.saturating_sub(boot_ms()));
@@ -69,6 +71,6 @@ fn copy_and_exit(paths: &[CString], pipe: RawFd) -> ! {
             libc::write(pipe, record.as_ptr().cast(), LINE_BYTES);
         }
     }
-    // SAFETY: it never returns and runs no handler.
+    // SAFETY: `_exit` never returns and runs no exit handlers.
     unsafe { libc::_exit(0) }
 }

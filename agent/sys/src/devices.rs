@@ -1,27 +1,27 @@
-//! Device filter of a control group of version 2: a BPF program that the kernel runs at each
-//! opening. It stays for as long as the group.
+//! The device filter of a v2 cgroup: a BPF program that the kernel runs whenever a device is
+//! opened. It stays attached for the lifetime of the cgroup.
 
 use crate::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
 use std::io;
 use std::os::fd::BorrowedFd;
 
-/// Of all devices with this major number, those with these minors are allowed. Other majors are not
-/// its concern.
+/// Allows only the listed minor numbers of one major number. Devices with other major numbers are
+/// unaffected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceRule {
     /// The major number.
     pub major: u32,
     /// Minors that may be opened.
     pub allowed: Vec<u32>,
-    /// All minors that are there.
+    /// All minor numbers that exist on the node.
     pub present: Vec<u32>,
 }
 
-/// What is asked for is in a structure at register 1: kind of access, major, minor, 32 bits each.
-/// The answer is in register 0: 1 is yes.
+/// Register 1 points to the request: access type, major and minor number, 32 bits each. The verdict
+/// is returned in register 0, where 1 allows the access.
 fn program(rule: &DeviceRule) -> Vec<Instruction> {
-    let others = 1 + 3 * rule.allowed.len() as i16 + 2;
-    let mut code = vec![load_word(2, 4), skip_unless(2, rule.major, others)];
+    let skip_to_allow = 1 + 3 * rule.allowed.len() as i16 + 2;
+    let mut code = vec![load_word(2, 4), skip_unless(2, rule.major, skip_to_allow)];
     code.push(load_word(3, 8));
     for minor in &rule.allowed {
         code.push(skip_unless(3, *minor, 2));
@@ -32,13 +32,13 @@ fn program(rule: &DeviceRule) -> Vec<Instruction> {
     code
 }
 
-/// Whether the kernel takes such programs from this process.
+/// Whether this process may load device filters.
 pub fn can_filter_devices() -> bool {
     let rule = DeviceRule { major: 0, allowed: Vec::new(), present: Vec::new() };
     bpf::load(Kind::Device, &program(&rule)).is_ok()
 }
 
-/// Applies a rule to a group of version 2, beside those that it is under already.
+/// Applies a rule to a v2 cgroup, in addition to its existing filters.
 pub fn filter_devices(group: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
     let program = bpf::load(Kind::Device, &program(rule))?;
     bpf::attach(group, &program, Kind::Device)
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_granted_is_allowed_and_no_other_of_its_kind() {
+    fn only_the_granted_minors_of_a_major_are_allowed() {
         for allowed in [vec![], vec![3], vec![0, 3, 255]] {
             let code =
                 program(&DeviceRule { major: 195, allowed: allowed.clone(), present: vec![] });

@@ -1,4 +1,4 @@
-//! Opening files as somebody else.
+//! Accesses files as another user, by changing the thread's file system UID and GID.
 
 use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
 use std::fs::{File, OpenOptions};
@@ -6,18 +6,18 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// This thread opens files as somebody else until it is dropped. An agent that is root so opens
-/// nothing that the job's user could not.
+/// A guard that makes this thread access files as another user until it is dropped. An agent that
+/// runs as root then cannot open files that the job's user could not.
 pub struct Disguise {
     uid: Uid,
     gid: Gid,
 }
 
 impl Disguise {
-    /// As this user and group; nothing to do where the agent is no root.
+    /// Switches to this UID and GID. Returns `None`, and does nothing, if the process is not root.
     pub fn of((uid, gid): (u32, u32)) -> Option<Disguise> {
         geteuid().is_root().then(|| {
-            // The group first: the user may not change it.
+            // Change the group first, since the new user may not be allowed to.
             let gid = setfsgid(Gid::from_raw(gid));
             Disguise { uid: setfsuid(Uid::from_raw(uid)), gid }
         })
@@ -31,14 +31,14 @@ impl Drop for Disguise {
     }
 }
 
-/// Opens a file in a directory that jobs cannot change. It may be a job's own, and root that lacks
-/// rights (`CAP_DAC_OVERRIDE`), or is nobody on a share (`root_squash`), may not open it: then it
-/// is opened as its owner.
+/// Opens a file in a directory that jobs cannot change. If root is denied access, retries as the
+/// file's owner. That happens for a job's file if root lacks `CAP_DAC_OVERRIDE`, or on a share with
+/// `root_squash`.
 pub fn open_given(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && geteuid().is_root() => {
-            let found = std::fs::symlink_metadata(path).map_err(|_| error)?;
-            let _disguise = Disguise::of((found.uid(), found.gid()));
+            let metadata = std::fs::symlink_metadata(path).map_err(|_| error)?;
+            let _disguise = Disguise::of((metadata.uid(), metadata.gid()));
             options.open(path)
         }
         opened => opened,

@@ -21,22 +21,22 @@ const CALL: u8 = 0x85;
 const FRAME: u8 = 10;
 
 /// The map's key is on the stack: a prefix length, and then an IPv6 address, which ends the stack.
-const KEY_AT: i16 = -20;
+const KEY_OFFSET: i16 = -20;
 
 /// Initializes the key as the IPv4-mapped address 0.0.0.0.
 fn new_key() -> Vec<Instruction> {
     let words = [128, 0, 0, 0xffff_u32.to_be(), 0];
-    (KEY_AT..)
+    (KEY_OFFSET..)
         .step_by(4)
         .zip(words)
-        .map(|(at, word)| instruction(STORE_VALUE, FRAME, at, word))
+        .map(|(offset, word)| instruction(STORE_VALUE, FRAME, offset, word))
         .collect()
 }
 
-fn point_to_stack(register: u8, at: i16) -> [Instruction; 2] {
+fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
     [
         instruction(MOVE_REGISTER, register | FRAME << 4, 0, 0),
-        instruction(ADD, register, 0, i32::from(at) as u32),
+        instruction(ADD, register, 0, i32::from(offset) as u32),
     ]
 }
 
@@ -46,7 +46,7 @@ fn verdict(map: &OwnedFd) -> Vec<Instruction> {
     const PSEUDO_MAP_FD: u8 = 1;
     let mut code =
         vec![instruction(LOAD_WIDE, 1 | PSEUDO_MAP_FD << 4, 0, map.as_raw_fd() as u32), [0; 8]];
-    code.extend(point_to_stack(2, KEY_AT));
+    code.extend(point_to_stack(2, KEY_OFFSET));
     code.extend([
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
         instruction(SKIP_IF_EQUAL, 0, 5, 0),
@@ -59,37 +59,38 @@ fn verdict(map: &OwnedFd) -> Vec<Instruction> {
 }
 
 /// Runs `body` if the word at an offset of the program's argument has a value.
-fn when(at: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
-    [&[load_word(2, at), skip_unless(2, value, body.len() as i16)], body].concat()
+fn when(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
+    [&[load_word(2, offset), skip_unless(2, value, body.len() as i16)], body].concat()
 }
 
-/// For `struct bpf_sock_addr`, whose address has `len` bytes at offset `at`.
-fn connect_program(map: &OwnedFd, at: i16, len: i16) -> Vec<Instruction> {
-    const TYPE_AT: i16 = 32;
+/// The program for `struct bpf_sock_addr`, whose address has `len` bytes at `offset`.
+fn connect_program(map: &OwnedFd, offset: i16, len: i16) -> Vec<Instruction> {
+    const TYPE_OFFSET: i16 = 32;
     let mut body = new_key();
     for word in (0..len).step_by(4) {
         body.extend([
-            load_word(2, at + word),
+            load_word(2, offset + word),
             instruction(STORE_REGISTER, FRAME | 2 << 4, word - len, 0),
         ]);
     }
     body.extend(verdict(map));
     // Programs connect a UDP socket to a public address only to learn their own address.
-    [when(TYPE_AT, libc::SOCK_STREAM as u32, &body), answer(true).into()].concat()
+    [when(TYPE_OFFSET, libc::SOCK_STREAM as u32, &body), answer(true).into()].concat()
 }
 
-/// For `struct __sk_buff`, whose data begins with the IP header.
+/// The program for `struct __sk_buff`, whose data begins with the IP header.
 fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
-    const PROTOCOL_AT: i16 = 16;
+    const PROTOCOL_OFFSET: i16 = 16;
     const SKB_LOAD_BYTES: u32 = 26;
     let mut code = new_key();
-    for (protocol, at, len) in [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)] {
-        let mut body = vec![instruction(MOVE_VALUE, 2, 0, at), instruction(MOVE_VALUE, 4, 0, len)];
+    for (protocol, offset, len) in [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)] {
+        let mut body =
+            vec![instruction(MOVE_VALUE, 2, 0, offset), instruction(MOVE_VALUE, 4, 0, len)];
         body.extend(point_to_stack(3, -(len as i16)));
         body.extend([instruction(CALL, 0, 0, SKB_LOAD_BYTES), instruction(SKIP_IF_EQUAL, 0, 2, 0)]);
         body.extend(answer(false));
         body.extend(verdict(map));
-        code.extend(when(PROTOCOL_AT, (protocol as u16).to_be().into(), &body));
+        code.extend(when(PROTOCOL_OFFSET, (protocol as u16).to_be().into(), &body));
     }
     code.extend(answer(false));
     code
@@ -104,7 +105,8 @@ impl EgressFilter {
     /// are IPv4-mapped. An address that matches no rule is denied.
     pub fn new(rules: &[(Ipv6Addr, u8, bool)]) -> io::Result<EgressFilter> {
         let map = bpf::prefix_map(rules)?;
-        let load = |kind, code: Vec<Instruction>| bpf::load(kind, &code).map(|it| (kind, it));
+        let load =
+            |kind, code: Vec<Instruction>| bpf::load(kind, &code).map(|program| (kind, program));
         Ok(EgressFilter([
             load(Kind::Egress, packet_program(&map))?,
             load(Kind::Connect4, connect_program(&map, 4, 4))?,
@@ -112,7 +114,7 @@ impl EgressFilter {
         ]))
     }
 
-    /// Applies it to a cgroup of version 2, for as long as that exists.
+    /// Attaches the filter to a v2 cgroup, for the lifetime of that cgroup.
     pub fn attach(&self, group: BorrowedFd<'_>) -> io::Result<()> {
         self.0.iter().try_for_each(|(kind, program)| bpf::attach(group, program, *kind))
     }

@@ -1,10 +1,9 @@
-//! The system calls that no safe wrapper gives: the boot clock, waiting for children without
-//! reaping them, starting a process with everything set up between fork and exec, filters for the
-//! devices and the addresses of a control group, and the libraries that are loaded at run time.
+//! System calls that have no safe wrapper: the boot clock, waiting for children without reaping
+//! them, process setup between fork and exec, cgroup device and address filters, and libraries that
+//! are loaded at run time.
 //!
-//! **Invariant:** this is the only crate of the agent with `unsafe`. Between the start of a child
-//! and its program nothing is allocated and nothing is locked: all that it needs is laid out
-//! before.
+//! **Invariant:** this is the only crate of the agent with `unsafe`. Between fork and exec, a child
+//! neither allocates nor locks: the parent prepares all its data in advance.
 #![allow(unsafe_code)]
 
 mod addresses;
@@ -46,7 +45,7 @@ use tokio::io::unix::AsyncFd;
 #[must_use]
 pub fn boot_ms() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a timespec of ours. The clock exists on every Linux.
+    // SAFETY: the pointer is to a local `timespec`. The clock exists on every Linux.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
     time.tv_sec as u64 * 1_000 + time.tv_nsec as u64 / 1_000_000
 }
@@ -57,37 +56,40 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What the kernel says of an ended process.
+/// How a process terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitStatus {
-    /// It returned this code.
+    /// The process exited with this code.
     Exited(i32),
-    /// This signal ended it.
+    /// The process was killed by this signal.
     Signaled(i32),
 }
 
-/// The answer to a question about children.
+/// The result of polling for terminated children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitResult {
-    /// This one has ended.
+    /// The child with this PID has terminated.
     Ended(i32, WaitStatus),
-    /// None has ended.
+    /// No child has terminated.
     Running,
     /// There is no such child.
     Nobody,
 }
 
-/// Asks about any child (`None`) or one, without waiting. With `reap` the answer is given once.
+/// Polls one child, or any child if `pid` is `None`, without blocking. With `reap`, the child is
+/// reaped, so its status is returned only once.
 pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
-    // SAFETY: all zeros is a siginfo_t; the kernel leaves it so when nobody has ended.
+    // SAFETY: all zeros is a valid `siginfo_t`. The kernel leaves it zeroed if no child has
+    // terminated.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let (kind, id) = match pid {
         Some(pid) => (libc::P_PID, pid as libc::id_t),
         None => (libc::P_ALL, 0),
     };
-    let keep = if reap { 0 } else { libc::WNOWAIT };
-    // SAFETY: the pointer is to a siginfo_t of ours.
-    let result = unsafe { libc::waitid(kind, id, &mut info, libc::WEXITED | libc::WNOHANG | keep) };
+    let no_reap = if reap { 0 } else { libc::WNOWAIT };
+    let flags = libc::WEXITED | libc::WNOHANG | no_reap;
+    // SAFETY: the pointer is to a local `siginfo_t`.
+    let result = unsafe { libc::waitid(kind, id, &mut info, flags) };
     if result != 0 {
         let error = io::Error::last_os_error();
         return match error.raw_os_error() {
@@ -105,28 +107,26 @@ pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
     })
 }
 
-/// This process is somebody else from now on, for good and without any privilege. It has one
-/// thread.
+/// Permanently switches this process to another user, and drops all privileges. The process must be
+/// single-threaded.
 ///
 /// # Errors
-/// If the system refuses; who it is then is not known, and it must end.
+/// If a system call fails. The process's identity is then unknown, and it must exit.
 pub fn become_user(identity: &Identity) -> io::Result<()> {
     let Identity { uid, gid, groups } = identity;
     // SAFETY: the process has one thread, and the list outlives the call.
-    match unsafe { start::child::become_user(Some((*uid, *gid, groups)), false) } {
-        true => Ok(()),
-        false => Err(io::Error::last_os_error()),
-    }
+    let switched = unsafe { start::child::become_user(Some((*uid, *gid, groups)), false) };
+    if switched { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// From now on a signal does nothing to this process. Programs that it starts have the default.
+/// Makes this process ignore a signal. Programs launched with [`start()`] get the default action.
 pub fn ignore(signal: nix::sys::signal::Signal) -> nix::Result<()> {
     use nix::sys::signal::SigHandler;
     // SAFETY: no handler is installed, and none is replaced: this process has none.
     unsafe { nix::sys::signal::signal(signal, SigHandler::SigIgn) }.map(|_| ())
 }
 
-/// A file that is waited for by the runtime, and never waits itself.
+/// Makes a descriptor non-blocking, and registers it with the Tokio runtime.
 pub fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL)?);
@@ -135,7 +135,7 @@ pub fn watched(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
     Ok(unsafe { AsyncFd::register(File::from(fd)) }?)
 }
 
-/// Tells a terminal its size in characters; whoever runs on it hears of the change.
+/// Sets a terminal's size in characters. Its foreground processes receive `SIGWINCH`.
 pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::Result<()> {
     // SAFETY: the pointer is to a structure of the kind that this request takes.
     match unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, size) } {
@@ -144,52 +144,53 @@ pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::
     }
 }
 
-/// Takes file descriptor 0 over from the process that started this one, and puts `/dev/null` in
-/// its place.
+/// Takes ownership of the inherited standard input, and replaces descriptor 0 with `/dev/null`.
 pub fn take_stdin() -> io::Result<OwnedFd> {
-    // SAFETY: fcntl with a number.
+    // SAFETY: the call takes no pointers.
     let taken = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, 3) };
     if taken < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel just made it, and nobody else knows it.
+    // SAFETY: the descriptor is new, and has no other owner.
     let taken = unsafe { OwnedFd::from_raw_fd(taken) };
     let null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
-    // SAFETY: dup2 with numbers; nobody owns the standard three.
+    // SAFETY: the call takes no pointers, and no Rust value owns the standard descriptors.
     if unsafe { libc::dup2(null.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(taken)
 }
 
-/// The first bytes of a stream, and the open files that were sent with them. Waits.
+/// Reads from a socket into `buffer`. Returns the number of bytes, and the descriptors that were
+/// sent with them. Blocks.
 pub fn receive_files(
     stream: BorrowedFd<'_>,
     buffer: &mut [u8],
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
-    let mut space = nix::cmsg_space!([RawFd; 4]);
+    let mut control_buffer = nix::cmsg_space!([RawFd; 4]);
     let mut parts = [io::IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let got = loop {
-        let got = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), flags);
-        match got {
+    let received = loop {
+        let received =
+            recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut control_buffer), flags);
+        match received {
             Err(nix::errno::Errno::EINTR) => {}
-            got => break got?,
+            received => break received?,
         }
     };
     let mut files = Vec::new();
-    for message in got.cmsgs()? {
+    for message in received.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = message {
-            // SAFETY: the kernel just made them for this process, and nobody else knows them.
+            // SAFETY: the descriptors are new in this process, and have no other owner.
             files.extend(fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
         }
     }
-    Ok((got.bytes, files))
+    Ok((received.bytes, files))
 }
 
-/// Gives this process and all that it starts a session keyring of their own, which is empty: that
-/// of the agent may hold keys. A kernel without keyrings has none to share.
+/// Gives this process and its future children a new, empty session keyring, since the agent's may
+/// hold keys. Failure is ignored: a kernel without keyrings has no keys to leak.
 pub fn leave_keyring() {
     const JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: without a name the call takes no pointer.

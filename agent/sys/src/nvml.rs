@@ -8,11 +8,11 @@ use std::mem::MaybeUninit;
 pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetMemoryInfo.as_ref())?;
     let mut memory = MaybeUninit::zeroed();
-    // SAFETY: the handle is that of a device of this library, which is loaded for as long as the
-    // device lives, and the pointer is to a place of the type that the function writes.
-    let answer = unsafe { call(device.handle(), memory.as_mut_ptr()) };
-    nvml_try(answer)?;
-    // SAFETY: three numbers, for which zeros are a value, written or not.
+    // SAFETY: the handle belongs to this library, which stays loaded while the device lives, and
+    // the pointer is to a value of the type that the function writes.
+    let status = unsafe { call(device.handle(), memory.as_mut_ptr()) };
+    nvml_try(status)?;
+    // SAFETY: the structure has only integers, so it is valid even if it stayed zeroed.
     let memory = unsafe { memory.assume_init() };
     Ok((memory.total, memory.used))
 }
@@ -24,10 +24,10 @@ pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
     const REGISTERED: u8 = 3;
     let call = device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref().ok()?;
     let mut fabric = MaybeUninit::zeroed();
-    // SAFETY: the handle is that of a device of this library, which is loaded for as long as the
-    // device lives, and the pointer is to a place of the type that the function writes.
+    // SAFETY: the handle belongs to this library, which stays loaded while the device lives, and
+    // the pointer is to a value of the type that the function writes.
     nvml_try(unsafe { call(device.handle(), fabric.as_mut_ptr()) }).ok()?;
-    // SAFETY: only numbers, for which zeros are a value, written or not.
+    // SAFETY: the structure has only integers, so it is valid even if it stayed zeroed.
     let fabric = unsafe { fabric.assume_init() };
     // A fabric within one machine has no cluster id.
     let cluster = u128::from_be_bytes(fabric.clusterUuid);

@@ -1,21 +1,22 @@
-//! A child that runs in our memory, on a stack of its own, while we stand still.
+//! Spawns a child as `vfork` does: it shares the parent's memory but has its own stack, and the
+//! parent is suspended until the child calls `exec` or exits.
 
 use nix::errno::Errno;
 use nix::libc;
 use std::os::fd::RawFd;
 
-/// Room for what a child does before it is a program, in units of 16 bytes: far more than it takes.
-const STACK: usize = 64 * 1024 / 16;
+/// The child's stack size, in units of 16 bytes: far more than it needs before `exec`.
+const STACK_UNITS: usize = 64 * 1024 / 16;
 
 /// See clone(2); the constant of `libc` has too few bits.
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
-/// The stack of a child, which begins at a multiple of 16 as all stacks do.
+/// The stack of a child, with the required 16-byte alignment.
 pub(crate) struct Stack(Vec<u128>);
 
 impl Stack {
     pub(crate) fn new() -> Stack {
-        Stack(Vec::with_capacity(STACK))
+        Stack(Vec::with_capacity(STACK_UNITS))
     }
 
     fn begin(&mut self) -> *mut libc::c_void {
@@ -23,21 +24,21 @@ impl Stack {
     }
 
     fn end(&mut self) -> *mut libc::c_void {
-        // SAFETY: the end of what was allocated.
-        unsafe { self.0.as_mut_ptr().add(STACK).cast() }
+        // SAFETY: the offset is the end of the allocation.
+        unsafe { self.0.as_mut_ptr().add(STACK_UNITS).cast() }
     }
 }
 
 /// What the child runs.
 type Child<T> = extern "C" fn(&T) -> !;
 
-/// Starts a child, in a control group of version 2 if one is named, and returns when it has become
-/// a program or has ended.
+/// Starts a child, in the v2 cgroup `group` if one is given. Returns once the child has called
+/// `exec` or exited.
 ///
 /// # Safety
-/// This process has one thread. What the child does must be allowed to a signal handler, on little
-/// stack, and must end in a program or in `_exit`.
-// SAFETY: for callers, see above.
+/// This process must be single-threaded. The child must be async-signal-safe, use little stack, and
+/// finish with `exec` or `_exit`.
+// SAFETY: callers must meet the requirements above.
 pub(crate) unsafe fn spawn<T>(
     group: Option<RawFd>,
     stack: &mut Stack,
@@ -45,26 +46,30 @@ pub(crate) unsafe fn spawn<T>(
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     match group {
-        // SAFETY: as for this function.
-        Some(group) => unsafe { into_group(group, stack, child, argument) },
-        // SAFETY: as for this function.
-        None => unsafe { here(stack, child, argument) },
+        // SAFETY: guaranteed by the caller of this function.
+        Some(group) => unsafe { in_cgroup(group, stack, child, argument) },
+        // SAFETY: guaranteed by the caller of this function.
+        None => unsafe { in_current_cgroup(stack, child, argument) },
     }
 }
 
 /// # Safety
 /// See [`spawn`].
-// SAFETY: for callers, see above.
-unsafe fn here<T>(stack: &mut Stack, child: Child<T>, argument: &T) -> Result<libc::pid_t, Errno> {
+// SAFETY: callers must meet the requirements above.
+unsafe fn in_current_cgroup<T>(
+    stack: &mut Stack,
+    child: Child<T>,
+    argument: &T,
+) -> Result<libc::pid_t, Errno> {
     struct Call<'a, T>(Child<T>, &'a T);
     extern "C" fn run<T>(call: *mut libc::c_void) -> libc::c_int {
-        // SAFETY: it is what is handed over below, and its owner stands still.
+        // SAFETY: the pointer is to the `Call` below, whose owner is suspended.
         let Call(child, argument) = unsafe { &*call.cast::<Call<'_, T>>() };
         child(argument)
     }
     let mut call = Call(child, argument);
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the stack grows down from its end; the rest is as for this function.
+    // SAFETY: the stack grows down from its end. The caller guarantees the rest.
     let pid = unsafe { libc::clone(run::<T>, stack.end(), flags, (&raw mut call).cast()) };
     Errno::result(pid)
 }
@@ -72,25 +77,25 @@ unsafe fn here<T>(stack: &mut Stack, child: Child<T>, argument: &T) -> Result<li
 /// # Safety
 /// See [`spawn`].
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-// SAFETY: for callers, see above.
-unsafe fn into_group<T>(
+// SAFETY: callers must meet the requirements above.
+unsafe fn in_cgroup<T>(
     group: RawFd,
     stack: &mut Stack,
     child: Child<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
-    // SAFETY: all zeros is a clone_args that asks for nothing.
+    // SAFETY: all zeros is a valid `clone_args` with no options set.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
     args.flags = CLONE_INTO_CGROUP | (libc::CLONE_VM | libc::CLONE_VFORK) as u64;
     args.exit_signal = libc::SIGCHLD as u64;
     args.stack = stack.begin() as u64;
-    args.stack_size = (STACK * 16) as u64;
+    args.stack_size = (STACK_UNITS * 16) as u64;
     args.cgroup = group as u64;
-    let answer: isize;
+    let result: isize;
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: the call takes a structure of ours, of the size that is given. The parent goes on
-    // behind it with nothing changed but what is named; the child, which has a stack of its own,
-    // calls a function that does not return.
+    // SAFETY: the call takes a local structure of the given size. The parent continues with only
+    // the declared registers changed. The child, on its own stack, calls a function that never
+    // returns.
     unsafe {
         std::arch::asm!(
             "syscall",
@@ -103,7 +108,7 @@ unsafe fn into_group<T>(
             "2:",
             argument = in(reg) argument,
             child = in(reg) child,
-            inout("rax") libc::SYS_clone3 as isize => answer,
+            inout("rax") libc::SYS_clone3 as isize => result,
             in("rdi") &args,
             in("rsi") size_of::<libc::clone_args>(),
             out("rcx") _,
@@ -124,20 +129,20 @@ unsafe fn into_group<T>(
             argument = in(reg) argument,
             child = in(reg) child,
             in("x8") libc::SYS_clone3,
-            inout("x0") &args => answer,
+            inout("x0") &args => result,
             in("x1") size_of::<libc::clone_args>(),
         );
     }
-    // The kernel answers with the number of the error, below zero.
-    if answer < 0 { Err(Errno::from_raw(-answer as i32)) } else { Ok(answer as libc::pid_t) }
+    // The kernel returns errors as negative numbers.
+    if result < 0 { Err(Errno::from_raw(-result as i32)) } else { Ok(result as libc::pid_t) }
 }
 
-/// Other machines have nobody who tried it.
+/// Other architectures are untested, so callers fall back to entering the cgroup afterwards.
 ///
 /// # Safety
 /// See [`spawn`].
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-// SAFETY: for callers, see above.
-unsafe fn into_group<T>(_: RawFd, _: &mut Stack, _: Child<T>, _: &T) -> Result<libc::pid_t, Errno> {
+// SAFETY: callers must meet the requirements above.
+unsafe fn in_cgroup<T>(_: RawFd, _: &mut Stack, _: Child<T>, _: &T) -> Result<libc::pid_t, Errno> {
     Err(Errno::ENOSYS)
 }

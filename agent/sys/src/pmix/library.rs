@@ -1,7 +1,7 @@
-//! What is called of the PMIx library, as its headers `pmix.h` and `pmix_server.h` have it.
+//! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server.h`.
 //!
-//! **Invariant:** only what is the same from version 4.1 to 5 is named here. The library itself
-//! puts attributes into lists, so that nobody here needs to know how long one is.
+//! **Invariant:** only interfaces that are identical from version 4.1 to 5 are declared here. The
+//! library builds the attribute arrays itself, so this code need not know the size of an attribute.
 
 use nix::libc::{self, c_char, c_int, c_void};
 use std::ffi::{CStr, CString};
@@ -12,42 +12,42 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use thiserror::Error;
 
-/// Versions whose functions and structures are those that stand here.
-const KNOWN: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u32::MAX);
+/// The versions whose functions and structures match these declarations.
+const SUPPORTED_VERSIONS: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u32::MAX);
 
 /// How much of a library is searched for its version. Its code and constants take about 2 MiB, and
 /// debug information follows them.
 const SEARCHED_BYTES_MAX: u64 = 16 << 20;
-/// How much of it is in memory at a time.
+/// How many bytes of the library are read at a time.
 const CHUNK_BYTES: u64 = 64 * 1024;
 /// The part of the version text that is parsed.
 const VERSION_BYTES: usize = 64;
 
-/// How something went.
+/// A PMIx status code.
 pub(crate) type Status = c_int;
 pub(super) const SUCCESS: Status = 0;
 pub(super) const ERROR: Status = -1;
 pub(super) const NOT_SUPPORTED: Status = -47;
-/// It is done, and nobody is called back.
+/// The operation completed synchronously, so its callback is not called.
 pub(super) const DONE: Status = -157;
 
-/// Kinds of values.
+/// PMIx data types.
 pub(super) const FLAG: u16 = 1;
 pub(super) const TEXT: u16 = 3;
 pub(super) const NUMBER: u16 = 14;
 pub(super) const MAP: u16 = 49;
 
-/// Stands for all ranks of a namespace.
+/// The wildcard for all ranks of a namespace.
 pub(super) const EVERY_RANK: u32 = u32::MAX - 1;
 
-/// A rank. The name ends with a zero.
+/// `pmix_proc_t`: identifies a rank. The namespace is NUL-terminated.
 #[repr(C)]
 pub(super) struct Process {
     pub(super) namespace: [c_char; 256],
     pub(super) rank: u32,
 }
 
-/// Attributes in a row.
+/// `pmix_data_array_t`: an array of attributes.
 #[repr(C)]
 pub(super) struct Attributes {
     pub(super) kind: u16,
@@ -55,22 +55,23 @@ pub(super) struct Attributes {
     pub(super) first: *mut c_void,
 }
 
-/// What is called once something is done.
-// SAFETY: for callers: only once, with what was handed over beside it.
+/// The completion callback of an operation.
+// SAFETY: callers must call it only once, with the context pointer that came with it.
 pub(super) type OnDone = Option<unsafe extern "C" fn(Status, *mut c_void)>;
-/// What is called when bytes are no longer needed.
+/// The callback that releases a buffer when the library no longer needs it.
 pub(super) type OnRead = Option<extern "C" fn(*mut c_void)>;
-/// What is called with bytes.
-// SAFETY: for callers: only once, with bytes that stay until they are no longer needed.
-pub(super) type OnBytes = Option<GiveBytes>;
-// SAFETY: for callers, see above.
-type GiveBytes = unsafe extern "C" fn(Status, *const c_char, usize, Any, OnRead, Any);
-/// What is handed back as it came.
-type Any = *mut c_void;
-/// What is called with the bytes of a rank of this node, which stay the library's.
+/// The callback that passes data to the library.
+// SAFETY: callers must call it only once, and keep the data valid until it is released.
+pub(super) type OnBytes = Option<BytesCallback>;
+// SAFETY: callers must meet the requirements above.
+type BytesCallback = unsafe extern "C" fn(Status, *const c_char, usize, Context, OnRead, Context);
+/// An opaque pointer that is passed back unchanged.
+type Context = *mut c_void;
+/// The callback that receives the data of a local rank. The library keeps ownership of the data.
 pub(super) type OnFound = extern "C" fn(Status, *const c_char, usize, *mut c_void);
 
-/// What the library calls. Of those that are not there it does without, as far as it can.
+/// `pmix_server_module_t`: the callbacks that the library calls. It does without the absent ones
+/// where possible.
 #[repr(C)]
 pub(super) struct Module {
     pub(super) connected: Absent,
@@ -78,15 +79,15 @@ pub(super) struct Module {
     pub(super) abort: OnAbort,
     pub(super) fence: OnFence,
     pub(super) modex: OnModex,
-    pub(super) others: [Absent; 14],
+    pub(super) unused_before_job_control: [Absent; 14],
     pub(super) job_control: OnJobControl,
-    pub(super) more: [Absent; 7],
+    pub(super) unused_after_job_control: [Absent; 7],
     pub(super) connected_2: OnConnected,
-    /// Of later versions.
-    pub(super) later: [Absent; 36],
+    /// Slots for callbacks that later versions add.
+    pub(super) reserved: [Absent; 36],
 }
 
-/// A function that there is not.
+/// A callback that is not implemented.
 pub(super) type Absent = Option<extern "C" fn()>;
 pub(super) type OnConnected =
     extern "C" fn(*const Process, *mut c_void, *const c_void, usize, OnDone, *mut c_void) -> Status;
@@ -122,41 +123,41 @@ pub(super) type OnJobControl = extern "C" fn(
     *mut c_void,
 ) -> Status;
 
-/// Why there is no server.
+/// Why a PMIx operation failed.
 #[derive(Debug, Error)]
 pub enum PmixError {
-    /// There is no such library, or it lacks something.
+    /// The library cannot be loaded, or lacks a symbol.
     #[error("the PMIx library {0}")]
     Load(String),
-    /// One that nobody has tried.
+    /// The library has an untested version.
     #[error("unsupported PMIx library version {0:?}; versions 4.1 to 5 are supported")]
     Version(String),
-    /// It does not do what it was asked for.
+    /// A library call returned an error.
     #[error("PMIx call {0} failed with status {1}")]
     Refused(&'static str, Status),
 }
 
-/// Declares the functions, and looks each of them up.
+/// Declares the library's functions, and generates the code that resolves their symbols.
 macro_rules! functions {
     ($($(#[$doc:meta])* $name:ident, $symbol:literal, ($($of:ty),*) $(-> $result:ty)?;)*) => {
-        /// The library, which stays loaded.
+        /// The functions of the library, which is never unloaded.
         pub(super) struct Library {
             $($(#[$doc])*
-            // SAFETY: for callers: as its header says.
+            // SAFETY: callers must follow the library's header.
             pub(super) $name: unsafe extern "C" fn($($of),*) $(-> $result)?,)*
         }
 
-        fn look_up(library: *mut c_void) -> Result<Library, PmixError> {
+        fn resolve_functions(library: *mut c_void) -> Result<Library, PmixError> {
             Ok(Library {
                 $($name: {
-                    let found = symbol(library, $symbol)?;
-                    // SAFETY: it is the function of this name, which has had this type ever since.
+let address = symbol(library, $symbol)?;
+                    // SAFETY: the symbol has this type in all supported versions.
                     unsafe {
                         std::mem::transmute::<
                             *mut c_void,
                             // SAFETY: see above.
                             unsafe extern "C" fn($($of),*) $(-> $result)?,
-                        >(found)
+                        >(address)
                     }
                 },)*
             })
@@ -166,46 +167,47 @@ macro_rules! functions {
 
 functions! {
     version, c"PMIx_Get_version", () -> *const c_char;
-    /// A new list of attributes.
+    /// Creates an attribute list.
     list, c"PMIx_Info_list_start", () -> *mut c_void;
-    /// Adds one to a list: its name, its value, the kind of that. The value is copied.
+    /// Adds an attribute to a list, given its name, value and type. The value is copied.
     add, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
-    /// Copies a list into a row.
+    /// Copies a list into an array.
     convert, c"PMIx_Info_list_convert", (*mut c_void, *mut Attributes) -> Status;
     release, c"PMIx_Info_list_release", (*mut c_void);
-    /// Makes a map of names of nodes.
+    /// Encodes a list of node names as a node map.
     map_nodes, c"PMIx_generate_regex", (*const c_char, *mut *mut c_char) -> Status;
-    /// Makes a map of the ranks of each node.
+    /// Encodes the ranks of each node as a process map.
     map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
     init, c"PMIx_server_init", (*const Module, *const c_void, usize) -> Status;
-    /// Waits until it is done, if nobody is to be called back. So do the next three.
+    /// Blocks until completion if no callback is given, as do the next two functions.
     register, c"PMIx_server_register_nspace",
         (*const c_char, c_int, *const c_void, usize, OnDone, *mut c_void) -> Status;
     register_rank, c"PMIx_server_register_client",
         (*const Process, u32, u32, *mut c_void, OnDone, *mut c_void) -> Status;
     deregister, c"PMIx_server_deregister_nspace", (*const c_char, OnDone, *mut c_void);
-    /// The variables of a rank, in memory that nobody takes back.
+    /// Returns the environment variables of a rank, in memory that is never freed.
     variables, c"PMIx_server_setup_fork", (*const Process, *mut *mut *mut c_char) -> Status;
     find, c"PMIx_server_dmodex_request", (*const Process, OnFound, *mut c_void) -> Status;
 }
 
-/// Loads it from a file.
+/// Loads the library from a file, and checks its version.
 pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
     let name = CString::new(path.as_os_str().as_bytes());
     let name = name.map_err(|_| PmixError::Load("path contains a NUL byte".into()))?;
-    // What it loads by itself looks for its functions.
+    // The plugins that the library loads need its symbols.
     let flags = libc::RTLD_NOW | libc::RTLD_GLOBAL;
-    // SAFETY: this process is there to run its code, see the module.
+    // SAFETY: this process exists to run the library's code; see the parent module.
     let library = unsafe { libc::dlopen(name.as_ptr(), flags) };
     if library.is_null() {
         return Err(PmixError::Load(format!("cannot be loaded: {}", last_error())));
     }
-    let library = look_up(library)?;
-    // SAFETY: it is a text that stays, such as `OpenPMIx 4.2.2 (PMIx Standard: ...)`.
+    let library = resolve_functions(library)?;
+    // SAFETY: the result is a static C string, such as `OpenPMIx 4.2.2 (PMIx Standard: ...)`.
     let version = unsafe { CStr::from_ptr((library.version)()) }.to_string_lossy().into_owned();
-    match number(&version).is_some_and(|number| KNOWN.contains(&number)) {
-        true => Ok(library),
-        false => Err(PmixError::Version(version)),
+    if parse_version(&version).is_some_and(|number| SUPPORTED_VERSIONS.contains(&number)) {
+        Ok(library)
+    } else {
+        Err(PmixError::Version(version))
     }
 }
 
@@ -214,13 +216,14 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
 pub fn is_known_pmix(file: &Path) -> bool {
     let file =
         OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(file);
-    let file = file.ok().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
-    file.and_then(find_version).is_some_and(|number| KNOWN.contains(&number))
+    let file = file.ok().filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
+    file.and_then(find_version).is_some_and(|number| SUPPORTED_VERSIONS.contains(&number))
 }
 
-/// The version behind the first `OpenPMIx ` near the start of a library.
+/// The version after the first `OpenPMIx ` near the start of a library.
 fn find_version(library: impl Read) -> Option<(u32, u32)> {
-    let (mut library, mut chunk) = (library.take(SEARCHED_BYTES_MAX), Vec::new());
+    let mut library = library.take(SEARCHED_BYTES_MAX);
+    let mut chunk = Vec::new();
     loop {
         let is_last = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
         // A text that starts in the last bytes may continue in the next chunk.
@@ -229,7 +232,9 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
         while rest.skip_until(b'O').ok()? > 0 {
             let text = &chunk[end - rest.len() - 1..];
             if text.starts_with(b"OpenPMIx ") {
-                return number(&String::from_utf8_lossy(&text[..text.len().min(VERSION_BYTES)]));
+                return parse_version(&String::from_utf8_lossy(
+                    &text[..text.len().min(VERSION_BYTES)],
+                ));
             }
         }
         if is_last {
@@ -240,26 +245,26 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
 }
 
 fn symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
-    // SAFETY: the library is loaded, and the name is a text of ours.
-    let found = unsafe { libc::dlsym(library, name.as_ptr()) };
-    match found.is_null() {
-        true => Err(PmixError::Load(format!("has no symbol {}", name.to_string_lossy()))),
-        false => Ok(found),
+    // SAFETY: the library is loaded, and the name is a valid C string.
+    let address = unsafe { libc::dlsym(library, name.as_ptr()) };
+    if address.is_null() {
+        return Err(PmixError::Load(format!("has no symbol {}", name.to_string_lossy())));
     }
+    Ok(address)
 }
 
 fn last_error() -> String {
-    // SAFETY: the text stays until the next call of this thread.
+    // SAFETY: the call has no preconditions.
     let error = unsafe { libc::dlerror() };
-    match error.is_null() {
-        true => String::new(),
-        // SAFETY: see above.
-        false => unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned(),
+    if error.is_null() {
+        return String::new();
     }
+    // SAFETY: the string stays valid until this thread's next call to the dynamic loader.
+    unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned()
 }
 
-/// The first two numbers of a version.
-fn number(version: &str) -> Option<(u32, u32)> {
+/// The major and minor number in a version string.
+fn parse_version(version: &str) -> Option<(u32, u32)> {
     let word = version.split(' ').find(|word| word.starts_with(|c: char| c.is_ascii_digit()))?;
     let mut parts = word.split('.').map(|part| part.parse().ok());
     Some((parts.next()??, parts.next()??))
@@ -270,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_nobody_has_tried_are_refused() {
+    fn untested_versions_are_rejected() {
         for (text, is_known) in [
             ("OpenPMIx 4.2.2rc2 (PMIx Standard: 4.2, Stable ABI: 0.0)", true),
             ("OpenPMIx 5.0.11rc1 (PMIx Standard: 5.1)", true),
@@ -279,24 +284,28 @@ mod tests {
             ("OpenPMIx 6.0.0", false),
             ("OpenPMIx", false),
         ] {
-            assert_eq!(number(text).is_some_and(|at| KNOWN.contains(&at)), is_known, "{text}");
+            assert_eq!(
+                parse_version(text).is_some_and(|version| SUPPORTED_VERSIONS.contains(&version)),
+                is_known,
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn only_the_start_of_a_library_is_searched_for_its_version() {
-        let behind = |zeros: u64| {
+        let version_after = |zeros: u64| {
             find_version(std::io::repeat(0).take(zeros).chain(&b"OpenPMIx 5.10.1\0"[..]))
         };
         for zeros in (CHUNK_BYTES - 80..=CHUNK_BYTES).chain([0, SEARCHED_BYTES_MAX - 16]) {
-            assert_eq!(behind(zeros), Some((5, 10)), "{zeros}");
+            assert_eq!(version_after(zeros), Some((5, 10)), "{zeros}");
         }
-        assert_eq!(behind(SEARCHED_BYTES_MAX), None);
+        assert_eq!(version_after(SEARCHED_BYTES_MAX), None);
         assert!(!is_known_pmix(Path::new("/dev/zero")));
     }
 
     #[test]
-    fn what_is_no_such_library_says_so() {
+    fn load_errors_name_the_missing_file_or_symbol() {
         let missing = load(Path::new("/nowhere/libpmix.so.2")).err().unwrap().to_string();
         assert!(missing.contains("/nowhere/libpmix.so.2"), "{missing}");
         let other = load(Path::new("libc.so.6")).err().unwrap().to_string();

@@ -1,7 +1,7 @@
-//! A server of PMIx for the ranks of one node: the library of that name, loaded at run time.
+//! A PMIx server for the ranks of one node, built on the PMIx library, which is loaded at run time.
 //!
-//! It is code of others, and the only code of a process that has nothing to lose: the job's user,
-//! in the job's control group (`yard_agent_shim::pmix`). It calls back on a thread of its own.
+//! The library is third-party code, so it runs in a dedicated, unprivileged process: as the job's
+//! user, and in the job's cgroup (`yard_agent_shim::pmix`). It invokes callbacks on its own thread.
 
 mod library;
 mod space;
@@ -20,96 +20,103 @@ use std::path::Path;
 use std::ptr;
 use std::sync::OnceLock;
 
-/// What ranks want of their server.
+/// A notification or request from the ranks.
 pub enum Event {
-    /// One has begun with MPI. It may do so several times, one program after the other.
+    /// This rank has initialized MPI. A rank may do so repeatedly, in consecutive programs.
     Came(u32),
-    /// It has done with it.
+    /// This rank has finalized MPI.
     Left(u32),
-    /// It gives up with this code, and all others shall.
+    /// This rank has aborted the job with this code.
     Aborted(u32, i32),
-    /// All ranks of this node wait for all others, with what they tell them.
+    /// All ranks of this node have entered a fence, with this data for the other nodes.
     Fence(Vec<u8>, Answer),
-    /// One asks what a rank of another node has told.
+    /// A local rank requests the data that this rank of another node has published.
     Asked(u32, Answer),
-    /// What [`Server::find`] has found, by its number.
+    /// The result of [`Server::find`], with the request's id.
     Found(u64, Option<Vec<u8>>),
 }
 
-/// The way back to whoever waits for bytes.
+/// A handle for replying to a request that waits for data.
 pub struct Answer {
-    to: OnBytes,
-    of: *mut c_void,
+    callback: OnBytes,
+    context: *mut c_void,
 }
 
-// SAFETY: it is a number for the library, which takes answers from any thread.
+// SAFETY: the pointer is opaque to this code, and the library accepts replies from any thread.
 unsafe impl Send for Answer {}
 
 impl Answer {
-    /// Gives them; none: there are none, and never will be.
+    /// Sends the reply. `None` means that the data is permanently unavailable.
     pub fn give(self, bytes: Option<Vec<u8>>) {
         extern "C" fn drop_bytes(bytes: *mut c_void) {
-            // SAFETY: it is what is handed over below, and comes back once.
+            // SAFETY: the pointer comes from `Box::into_raw` below, and is passed back only once.
             drop(unsafe { Box::from_raw(bytes.cast::<Vec<u8>>()) });
         }
-        let Some(to) = self.to else { return };
+        let Some(callback) = self.callback else { return };
         let status = if bytes.is_some() { SUCCESS } else { ERROR };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
-            // SAFETY: the library waits for it, and there is nothing to read.
-            return unsafe { to(status, ptr::null(), 0, self.of, None, ptr::null_mut()) };
+            // SAFETY: the library is waiting for this call, which passes no data.
+            return unsafe {
+                callback(status, ptr::null(), 0, self.context, None, ptr::null_mut())
+            };
         };
         let bytes = Box::new(bytes);
-        let (first, len) = (bytes.as_ptr().cast(), bytes.len());
-        let kept = Box::into_raw(bytes).cast();
-        // SAFETY: the library waits for it. The bytes stay until it says that it has read them.
-        unsafe { to(status, first, len, self.of, Some(drop_bytes), kept) }
+        let data = bytes.as_ptr().cast();
+        let len = bytes.len();
+        let owner = Box::into_raw(bytes).cast();
+        // SAFETY: the library is waiting for this call. The data stays valid until the library
+        // calls `drop_bytes`.
+        unsafe { callback(status, data, len, self.context, Some(drop_bytes), owner) }
     }
 }
 
-/// Who hears the events. The library hands nothing back by which several could be told apart.
+/// The receiver of events. It is global, since the library's callbacks get no pointer that could
+/// identify a server.
 struct Host {
-    /// Ranks on all nodes.
+    /// The number of ranks on all nodes.
     world_size: usize,
-    hear: Box<dyn Fn(Event) + Send + Sync>,
+    on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 static HOST: OnceLock<Host> = OnceLock::new();
 
-fn tell(event: Event) {
+fn emit(event: Event) {
     if let Some(host) = HOST.get() {
-        (host.hear)(event);
+        (host.on_event)(event);
     }
 }
 
-/// The one of this process.
+/// The PMIx server. A process can have only one.
 pub struct Server {
     library: Library,
     space: CString,
 }
 
 impl Server {
-    /// Starts it for the ranks of this node. `hear` is called on another thread, and may wait.
+    /// Starts the server for the ranks of this node. `on_event` is called on another thread, and
+    /// may block.
     ///
     /// # Errors
-    /// If the library does not do it. What it leaves ends with the process.
+    /// If the library cannot be loaded or initialized. Its resources are freed only when the
+    /// process exits.
     pub fn start(
         path: &Path,
         space: &Space,
-        hear: impl Fn(Event) + Send + Sync + 'static,
+        on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Server, PmixError> {
         let library = library::load(path)?;
         let world_size = space.nodes.iter().map(|(_, ranks)| *ranks as usize).sum();
-        HOST.get_or_init(|| Host { world_size, hear: Box::new(hear) });
+        HOST.get_or_init(|| Host { world_size, on_event: Box::new(on_event) });
         let directory = text(&space.server_directory());
         let (host, _) = &space.nodes[space.here as usize];
         let settings = library.attributes(&[
             (c"pmix.srvr.tmpdir", Value::Text(&directory)),
             (c"pmix.sys.tmpdir", Value::Text(&directory)),
             (c"pmix.hname", Value::Text(&text(host))),
-            // Each rank would look for itself what the machine looks like.
+            // Share the hardware topology, which each rank would otherwise discover for itself.
             (c"pmix.srvr.share", Value::Flag(true)),
         ])?;
-        // SAFETY: both are read before the call returns.
+        // SAFETY: the library reads both arguments before the call returns.
         check("PMIx_server_init", unsafe {
             (library.init)(&MODULE, settings.first, settings.len)
         })?;
@@ -118,13 +125,15 @@ impl Server {
         Ok(server)
     }
 
-    /// Tells the library who there is.
+    /// Registers the job's nodes and this node's ranks with the library.
     fn register(&self, space: &Space) -> Result<(), PmixError> {
         let Library { map_nodes, map_ranks, register, register_rank, .. } = self.library;
         let names: Vec<&str> = space.nodes.iter().map(|(name, _)| name.as_str()).collect();
-        let (names, ranks) = (text(&names.join(",")), text(&ranks_of_nodes(space)));
-        let (mut node_map, mut rank_map) = (ptr::null_mut(), ptr::null_mut());
-        // SAFETY: the texts are ours, and the maps are made anew.
+        let names = text(&names.join(","));
+        let ranks = text(&ranks_of_nodes(space));
+        let mut node_map = ptr::null_mut();
+        let mut rank_map = ptr::null_mut();
+        // SAFETY: the inputs are valid C strings, and the library allocates the maps.
         let (nodes, ranks) = unsafe {
             (map_nodes(names.as_ptr(), &mut node_map), map_ranks(ranks.as_ptr(), &mut rank_map))
         };
@@ -132,7 +141,7 @@ impl Server {
         check("PMIx_generate_ppn", ranks)?;
         let world_size = space.nodes.iter().map(|(_, ranks)| *ranks).sum();
         let directory = text(&space.ranks_directory());
-        let known = self.library.attributes(&[
+        let job_info = self.library.attributes(&[
             (c"pmix.jobid", Value::Text(&self.space)),
             (c"pmix.nmap", Value::Map(node_map)),
             (c"pmix.pmap", Value::Map(rank_map)),
@@ -143,73 +152,82 @@ impl Server {
             (c"pmix.tmpdir", Value::Text(&directory)),
             (c"pmix.nsdir", Value::Text(&directory)),
         ])?;
-        let own = space.ranks();
-        // SAFETY: name and attributes are read before it returns, since nobody is called back.
+        let local_ranks = space.ranks();
+        // SAFETY: without a callback, the library reads the name and attributes before it returns.
         check("PMIx_server_register_nspace", unsafe {
-            let (name, count) = (self.space.as_ptr(), own.len() as i32);
-            register(name, count, known.first, known.len, None, ptr::null_mut())
+            let name = self.space.as_ptr();
+            let count = local_ranks.len() as i32;
+            register(name, count, job_info.first, job_info.len, None, ptr::null_mut())
         })?;
-        for rank in own {
-            let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
+        for rank in local_ranks {
+            let uid = getuid().as_raw();
+            let gid = getgid().as_raw();
             // SAFETY: as above.
             check("PMIx_server_register_client", unsafe {
-                let (rank, nothing) = (self.rank(rank), ptr::null_mut());
-                register_rank(&rank, uid, gid, nothing, None, nothing)
+                let rank = self.rank(rank);
+                let null = ptr::null_mut();
+                register_rank(&rank, uid, gid, null, None, null)
             })?;
         }
         Ok(())
     }
 
-    /// A rank of the gang, as the library names it.
+    /// The library's identifier for a rank of the gang.
     fn rank(&self, rank: u32) -> Process {
         let mut namespace = [0; 256];
-        // The last stays a zero.
+        // The last byte remains the NUL terminator.
         for (to, from) in namespace[..255].iter_mut().zip(self.space.to_bytes()) {
             *to = *from as c_char;
         }
         Process { namespace, rank }
     }
 
-    /// The variables by which a rank finds the server.
+    /// The environment variables through which a rank finds the server.
     ///
     /// # Errors
-    /// If the library has none.
+    /// If the library call fails.
     pub fn variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
-        let mut texts = ptr::null_mut();
-        // SAFETY: the list is made anew, and ends with a null.
+        let mut cursor = ptr::null_mut();
+        // SAFETY: the library allocates the list, and terminates it with a null pointer.
         check("PMIx_server_setup_fork", unsafe {
-            (self.library.variables)(&self.rank(rank), &mut texts)
+            (self.library.variables)(&self.rank(rank), &mut cursor)
         })?;
         let mut variables = Vec::new();
-        // SAFETY: the list ends with a null, and each text with a zero.
-        while let Some(text) = unsafe { texts.as_ref() }.filter(|text| !text.is_null()) {
+        // SAFETY: the list ends with a null pointer, and each string with a NUL.
+        while let Some(text) = unsafe { cursor.as_ref() }.filter(|text| !text.is_null()) {
             // SAFETY: see above.
             let text = unsafe { CStr::from_ptr(*text) }.to_string_lossy().into_owned();
             variables.extend(text.split_once('=').map(|(name, value)| (name.into(), value.into())));
-            // SAFETY: the end has not come.
-            texts = unsafe { texts.add(1) };
+            // SAFETY: the current element is not the terminator, so another one follows.
+            cursor = unsafe { cursor.add(1) };
         }
         Ok(variables)
     }
 
-    /// Asks what a rank of this node has told, or waits until it does. [`Event::Found`] has it.
-    pub fn find(&self, rank: u32, number: u64) {
-        extern "C" fn found(status: Status, first: *const c_char, len: usize, of: *mut c_void) {
-            // SAFETY: the library has so many bytes there until this returns.
-            let bytes = (status == SUCCESS).then(|| unsafe { bytes(first, len) });
-            tell(Event::Found(of as u64, bytes));
+    /// Requests the data that a local rank has published. The result arrives as [`Event::Found`]
+    /// with `request_id`, once the rank has published it.
+    pub fn find(&self, rank: u32, request_id: u64) {
+        extern "C" fn on_found(
+            status: Status,
+            data: *const c_char,
+            len: usize,
+            context: *mut c_void,
+        ) {
+            // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
+            let bytes = (status == SUCCESS).then(|| unsafe { bytes(data, len) });
+            emit(Event::Found(context as u64, bytes));
         }
-        let of = number as *mut c_void;
-        // SAFETY: what is handed back is a number.
-        let status = unsafe { (self.library.find)(&self.rank(rank), found, of) };
+        let context = request_id as *mut c_void;
+        // SAFETY: the context is an integer, and is never dereferenced.
+        let status = unsafe { (self.library.find)(&self.rank(rank), on_found, context) };
         if status != SUCCESS {
-            tell(Event::Found(number, None));
+            emit(Event::Found(request_id, None));
         }
     }
 
-    /// Takes away what ranks have left in memory that they share, if they could not do so.
+    /// Deregisters the namespace, which removes shared memory that the ranks failed to clean up.
     pub fn clean(&self) {
-        // SAFETY: the name is read before the call returns, since nobody is called back.
+        // SAFETY: without a callback, the library reads the name before the call returns.
         unsafe { (self.library.deregister)(self.space.as_ptr(), None, ptr::null_mut()) }
     }
 }
@@ -219,19 +237,19 @@ enum Value<'a> {
     Flag(bool),
     Number(u32),
     Text(&'a CStr),
-    /// What the library has made, of a length that only it knows.
+    /// A node or process map that the library generated, whose length only the library knows.
     Map(*const c_char),
 }
 
 impl Library {
-    /// Attributes in a row, in memory that nobody takes back.
-    fn attributes(&self, all: &[(&CStr, Value<'_>)]) -> Result<Attributes, PmixError> {
-        let mut made = Attributes { kind: 0, len: 0, first: ptr::null_mut() };
-        // SAFETY: the list is made and given back here. Each value is of the kind that is named,
-        // and is copied.
+    /// Builds an attribute array, in memory that is never freed.
+    fn attributes(&self, attributes: &[(&CStr, Value<'_>)]) -> Result<Attributes, PmixError> {
+        let mut array = Attributes { kind: 0, len: 0, first: ptr::null_mut() };
+        // SAFETY: the list is created and released here. Each value has the declared type, and is
+        // copied.
         unsafe {
             let list = (self.list)();
-            for (name, value) in all {
+            for (name, value) in attributes {
                 let (kind, value): (u16, *const c_void) = match value {
                     Value::Flag(flag) => (FLAG, ptr::from_ref(flag).cast()),
                     Value::Number(number) => (NUMBER, ptr::from_ref(number).cast()),
@@ -240,73 +258,73 @@ impl Library {
                 };
                 check("PMIx_Info_list_add", (self.add)(list, name.as_ptr(), value, kind))?;
             }
-            let converted = (self.convert)(list, &mut made);
+            let converted = (self.convert)(list, &mut array);
             (self.release)(list);
             check("PMIx_Info_list_convert", converted)?;
         }
-        Ok(made)
+        Ok(array)
     }
 }
 
 /// Ranks of each node, as `0,1;2,3`.
 fn ranks_of_nodes(space: &Space) -> String {
     let mut first = 0;
-    let of_node = |(_, ranks): &(String, u32)| {
+    let format_ranks = |(_, ranks): &(String, u32)| {
         let ranks = (first..first + ranks).map(|rank| rank.to_string()).collect::<Vec<_>>();
         first += ranks.len() as u32;
         ranks.join(",")
     };
-    space.nodes.iter().map(of_node).collect::<Vec<_>>().join(";")
+    space.nodes.iter().map(format_ranks).collect::<Vec<_>>().join(";")
 }
 
-fn check(what: &'static str, status: Status) -> Result<(), PmixError> {
+fn check(function: &'static str, status: Status) -> Result<(), PmixError> {
     match status {
         SUCCESS | DONE => Ok(()),
-        status => Err(PmixError::Refused(what, status)),
+        status => Err(PmixError::Refused(function, status)),
     }
 }
 
-/// Names of nodes and directories have no NUL; one that had would end there.
+/// Converts a string for C, truncating it at the first NUL. Node and directory names contain none.
 fn text(text: &str) -> CString {
-    let until = text.split('\0').next().unwrap_or_default();
-    CString::new(until).unwrap_or_default()
+    let before_nul = text.split('\0').next().unwrap_or_default();
+    CString::new(before_nul).unwrap_or_default()
 }
 
 /// # Safety
-/// So many bytes are there, if any.
-// SAFETY: for callers, see above.
-unsafe fn bytes(first: *const c_char, len: usize) -> Vec<u8> {
-    match first.is_null() || len == 0 {
-        true => Vec::new(),
-        // SAFETY: as for this function.
-        false => unsafe { std::slice::from_raw_parts(first.cast::<u8>(), len) }.to_vec(),
+/// `data` must be null or point to `len` readable bytes.
+// SAFETY: callers must meet the requirements above.
+unsafe fn bytes(data: *const c_char, len: usize) -> Vec<u8> {
+    if data.is_null() || len == 0 {
+        return Vec::new();
     }
+    // SAFETY: guaranteed by the caller of this function.
+    unsafe { std::slice::from_raw_parts(data.cast::<u8>(), len) }.to_vec()
 }
 
-/// What the library calls, on its own thread.
+/// The callbacks that the library calls, on its own thread.
 static MODULE: Module = Module {
     connected: None,
     finalized,
     abort,
     fence,
     modex,
-    others: [None; 14],
+    unused_before_job_control: [None; 14],
     job_control,
-    more: [None; 7],
+    unused_after_job_control: [None; 7],
     connected_2: connected,
-    later: [None; 36],
+    reserved: [None; 36],
 };
 
 fn rank(process: *const Process) -> u32 {
-    // SAFETY: the library names a rank with each call, which stays until that returns.
+    // SAFETY: the library passes a process that stays valid until the callback returns.
     unsafe { process.as_ref() }.map_or(0, |process| process.rank)
 }
 
-/// Lets whoever asked go on.
-fn finish(done: OnDone, of: *mut c_void) -> Status {
+/// Completes a request, so that the calling rank continues.
+fn finish(done: OnDone, context: *mut c_void) -> Status {
     let Some(done) = done else { return DONE };
-    // SAFETY: it is called once, with what came beside it.
-    unsafe { done(SUCCESS, of) };
+    // SAFETY: the callback is called once, with the context that came with it.
+    unsafe { done(SUCCESS, context) };
     SUCCESS
 }
 
@@ -318,7 +336,7 @@ extern "C" fn connected(
     _: OnDone,
     _: *mut c_void,
 ) -> Status {
-    tell(Event::Came(rank(process)));
+    emit(Event::Came(rank(process)));
     DONE
 }
 
@@ -326,13 +344,13 @@ extern "C" fn finalized(
     process: *const Process,
     _: *mut c_void,
     done: OnDone,
-    of: *mut c_void,
+    context: *mut c_void,
 ) -> Status {
-    // Without a way back, the library tells that a rank is gone which has not done with it.
+    // A call without a callback means that the rank disconnected without finalizing.
     if done.is_some() {
-        tell(Event::Left(rank(process)));
+        emit(Event::Left(rank(process)));
     }
-    finish(done, of)
+    finish(done, context)
 }
 
 extern "C" fn abort(
@@ -343,10 +361,10 @@ extern "C" fn abort(
     _: *const Process,
     _: usize,
     done: OnDone,
-    of: *mut c_void,
+    context: *mut c_void,
 ) -> Status {
-    tell(Event::Aborted(rank(process), code));
-    finish(done, of)
+    emit(Event::Aborted(rank(process), code));
+    finish(done, context)
 }
 
 extern "C" fn fence(
@@ -354,19 +372,20 @@ extern "C" fn fence(
     count: usize,
     _: *const c_void,
     _: usize,
-    first: *const c_char,
+    data: *const c_char,
     len: usize,
-    to: OnBytes,
-    of: *mut c_void,
+    callback: OnBytes,
+    context: *mut c_void,
 ) -> Status {
-    // MPI waits for all. Some ranks of several nodes would need rounds of their own.
-    let is_of_all = count == 1 && rank(processes) == EVERY_RANK;
-    if !is_of_all && HOST.get().is_none_or(|host| host.world_size != count) {
+    // MPI's fences include all ranks. A fence over a subset of several nodes would need separate
+    // rounds.
+    let includes_all_ranks = count == 1 && rank(processes) == EVERY_RANK;
+    if !includes_all_ranks && HOST.get().is_none_or(|host| host.world_size != count) {
         return NOT_SUPPORTED;
     }
-    // SAFETY: the library has so many bytes there until this returns.
-    let bytes = unsafe { bytes(first, len) };
-    tell(Event::Fence(bytes, Answer { to, of }));
+    // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
+    let bytes = unsafe { bytes(data, len) };
+    emit(Event::Fence(bytes, Answer { callback, context }));
     SUCCESS
 }
 
@@ -374,14 +393,14 @@ extern "C" fn modex(
     process: *const Process,
     _: *const c_void,
     _: usize,
-    to: OnBytes,
-    of: *mut c_void,
+    callback: OnBytes,
+    context: *mut c_void,
 ) -> Status {
-    tell(Event::Asked(rank(process), Answer { to, of }));
+    emit(Event::Asked(rank(process), Answer { callback, context }));
     SUCCESS
 }
 
-/// Without it, the library would not take away files that ranks have named for that.
+/// Without this callback, the library would not delete the files that ranks register for cleanup.
 extern "C" fn job_control(
     _: *const Process,
     _: *const Process,
@@ -399,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_are_told_by_node() {
+    fn ranks_are_listed_by_node() {
         let nodes = vec![("a".into(), 2), ("b".into(), 1), ("c".into(), 3)];
         let space = Space { name: "x".into(), nodes, here: 1, directory: "/tmp".into() };
         assert_eq!(ranks_of_nodes(&space), "0,1;2;3,4,5");

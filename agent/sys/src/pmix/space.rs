@@ -2,26 +2,26 @@
 
 use minicbor::{Decode, Encode};
 
-/// Who there is.
+/// A PMIx namespace: the nodes and ranks of one gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Space {
-    /// What the ranks of all nodes have in common, and no others.
+    /// The namespace's name, which is the same on all nodes and unique to the gang.
     #[n(0)]
     pub name: String,
-    /// Names of the nodes, and how many ranks each has, in their order.
+    /// The name and the number of ranks of each node, in order.
     #[n(1)]
     pub nodes: Vec<(String, u32)>,
-    /// The position of this one.
+    /// The index of this node in `nodes`.
     #[n(2)]
     pub here: u32,
-    /// For temporary files of the ranks and of their server. It is made for them, and goes with
-    /// them.
+    /// The directory for temporary files of the ranks and the server. It is created for them, and
+    /// removed after they exit.
     #[n(3)]
     pub directory: String,
 }
 
 impl Space {
-    /// Those of this node.
+    /// The ranks of this node.
     pub fn ranks(&self) -> std::ops::Range<u32> {
         let count = |(_, ranks): &(String, u32)| *ranks;
         let before = self.nodes.iter().take(self.here as usize).map(count).sum();
@@ -33,12 +33,12 @@ impl Space {
         format!("{}/server", self.directory)
     }
 
-    /// Where ranks do. They remove it whenever a program has ended.
+    /// Where the ranks keep their files. They remove this directory whenever an MPI program exits.
     pub fn ranks_directory(&self) -> String {
         format!("{}/ranks", self.directory)
     }
 
-    /// The node of a rank.
+    /// The index of the node that runs a rank.
     pub fn node_of(&self, rank: u32) -> Option<u32> {
         let mut end = 0;
         let ends = self.nodes.iter().map(|(_, ranks)| {

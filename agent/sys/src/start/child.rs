@@ -1,7 +1,8 @@
-//! Setup of a child between its start and its program.
+//! The setup that a child performs between `clone` and `exec`.
 //!
-//! **Invariant:** nothing here allocates, locks or panics, and nothing is changed but the child's
-//! own state and its word to the parent: the memory is the parent's, which stands still.
+//! **Invariant:** nothing here allocates, locks or panics, because the child shares the memory of
+//! its suspended parent. The child changes only its own state and the `failure` field that the
+//! parent reads.
 
 use super::{KEPT_FD, Layout, ProcessLimit, SessionKind, StartStep};
 use crate::boot_ms;
@@ -10,32 +11,33 @@ use nix::libc;
 use std::os::fd::RawFd;
 use std::ptr;
 
-/// Why a child is not the program.
+/// Why a child failed before or at `exec`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Failure {
     pub(super) step: StartStep,
     pub(super) errno: i32,
 }
 
-/// What the child does until it is the program.
+/// The child's entry point.
 pub(super) extern "C" fn child(layout: &Layout) -> ! {
-    // SAFETY: this is the child: it is what `start` runs.
+    // SAFETY: `start` runs this function only in the child.
     let (step, errno) = unsafe { run(layout) };
     layout.failure.set(Some(Failure { step, errno }));
-    // SAFETY: it never returns and runs no handler.
+    // SAFETY: `_exit` never returns and runs no exit handlers.
     unsafe { libc::_exit(127) }
 }
 
 fn errno() -> i32 {
-    // SAFETY: __errno_location is the thread's own.
+    // SAFETY: `__errno_location` returns a valid pointer to the thread's `errno`.
     unsafe { *libc::__errno_location() }
 }
 
-/// Becomes the program. Returns where that failed, and the system's error number.
+/// Sets up the process and executes the program. Returns only on failure, with the step and the
+/// error number.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn run(layout: &Layout) -> (StartStep, i32) {
     // SAFETY: plain system calls on numbers and on pointers that the layout keeps valid.
     unsafe {
@@ -43,7 +45,7 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
             SessionKind::Group => libc::setpgid(0, 0),
             SessionKind::Session | SessionKind::Terminal => libc::setsid(),
         };
-        // If the shim dies, its ranks have no witness: they end with it.
+        // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
         reset_signals(layout.ignored);
         if let Some(procs) = layout.procs
@@ -51,7 +53,7 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
         {
             return (StartStep::Cgroup, errno());
         }
-        // Before: root opens no path in an image.
+        // Do this before entering the mounts, since root must open no path in an image.
         reset_priority();
         if !enter_mounts(layout) {
             return (StartStep::Mounts, errno());
@@ -73,7 +75,7 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
         if !become_owner(layout) {
             return (StartStep::Identity, errno());
         }
-        // A change of identity clears it.
+        // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
         if libc::getppid() != layout.parent {
             return (StartStep::Setup, libc::ESRCH);
@@ -81,21 +83,22 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
         if libc::chdir(layout.directory) != 0 {
             return (StartStep::Directory, errno());
         }
-        // Whatever was opened without close-on-exec by a library stays here. Kernels before 5.11
-        // do not know the flag; then only what we opened is closed.
+        // Do not leak descriptors that a library opened without close-on-exec. Kernels before 5.11
+        // lack the flag, and close only those that already have it.
         libc::syscall(
             libc::SYS_close_range,
             3,
             libc::c_uint::MAX,
             libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
         );
-        if !keep(layout.keeps) {
+        if !inherit_descriptor(layout.keeps) {
             return (StartStep::Setup, errno());
         }
         if let Some((part, parts)) = layout.cpus {
-            bind(part as usize, parts as usize, &layout.cpu_groups);
+            bind_cpus(part as usize, parts as usize, &layout.cpu_groups);
         }
-        // Here rather than before the fork: the machine may have stood still in between.
+        // Check here rather than before the fork, since the machine may have been paused in
+        // between.
         if boot_ms() >= layout.not_after_ms {
             return (StartStep::Deadline, libc::ETIME);
         }
@@ -111,34 +114,36 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
     }
 }
 
-/// Enters the mount namespace, if there is one. Returns whether it is there.
+/// Enters the mount namespace, if there is one. Returns whether that succeeded.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn enter_mounts(layout: &Layout) -> bool {
-    // Who is not root has made it within a user namespace, and may enter it from there alone.
+    // An unprivileged agent created the mount namespace inside a user namespace, which must be
+    // entered first.
     let users = layout.users.filter(|_| layout.identity.is_none());
-    // SAFETY: system calls on numbers.
+    // SAFETY: the system calls take no pointers.
     unsafe {
         users.is_none_or(|users| libc::setns(users, libc::CLONE_NEWUSER) == 0)
             && layout.mounts.is_none_or(|mounts| libc::setns(mounts, libc::CLONE_NEWNS) == 0)
     }
 }
 
-/// Becomes whom the layout names. Returns whether all of that is so.
+/// Switches to the layout's identity and user namespace. Returns whether every step succeeded.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn become_owner(layout: &Layout) -> bool {
     let identity = layout.identity.as_ref().map(|(uid, gid, groups)| (*uid, *gid, &groups[..]));
-    // SAFETY: system calls on numbers, and on a list of ours.
+    // SAFETY: the only pointer is to the group list, which the layout keeps valid.
     unsafe {
         let (Some(users), Some((_, _, groups))) = (layout.users, identity) else {
             return become_user(identity, layout.is_privileged);
         };
-        // The user is root there. Its groups have no numbers there, and so come first.
+        // The user is root in the namespace. The supplementary groups are not mapped there, so set
+        // them first.
         libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
             && libc::setns(users, libc::CLONE_NEWUSER) == 0
             && libc::syscall(libc::SYS_setresgid, 0, 0, 0) == 0
@@ -147,53 +152,55 @@ unsafe fn become_owner(layout: &Layout) -> bool {
     }
 }
 
-/// The place in every queue that a program has by default, whatever the agent's own is.
+/// Resets the OOM score, the scheduling policy and the nice value, which are inherited from the
+/// agent.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn reset_priority() {
-    // SAFETY: system calls on numbers, and on strings and structures of ours.
+    // SAFETY: the pointers are to string literals and to a local structure.
     unsafe {
-        // The shim is the last to be killed for memory, its ranks are not.
+        // The shim is protected from the OOM killer, but its ranks must not be.
         let score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY);
         if score >= 0 {
             libc::write(score, c"0".as_ptr().cast(), 1);
             libc::close(score);
         }
-        // Both may be refused to an agent that runs behind all others and may not go ahead.
+        // Both calls may fail if the agent has a low priority and may not raise it.
         let parameters: libc::sched_param = std::mem::zeroed();
         libc::sched_setscheduler(0, libc::SCHED_OTHER, &parameters);
         libc::setpriority(libc::PRIO_PROCESS, 0, 0);
     }
 }
 
-/// Becomes the user for good, without any privilege unless the user is root. Returns whether all of
-/// that is so.
+/// Permanently switches to `identity`, and drops all capabilities unless `is_privileged`. Returns
+/// whether every step succeeded.
 ///
 /// # Safety
-/// Only in the child, or in a process that has one thread.
-// SAFETY: for callers, see above.
+/// Must be called only in the child, or in a single-threaded process.
+// SAFETY: callers must meet the requirements above.
 pub(crate) unsafe fn become_user(
     identity: Option<(u32, u32, &[libc::gid_t])>,
     is_privileged: bool,
 ) -> bool {
-    // SAFETY: system calls on numbers, and on a list of ours.
+    // SAFETY: the only pointer is to the group list, which outlives the call.
     unsafe {
         if !is_privileged {
-            // What could be had from programs that give more than their user has. Only who may
-            // do so drops it; for all others `no_new_privs` is what counts.
+            // Empty the bounding set, which limits what setuid programs and file capabilities can
+            // grant. That needs `CAP_SETPCAP`; without it, `no_new_privs` gives the same
+            // protection.
             let mut capability: libc::c_ulong = 0;
             while libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0) == 0 {
                 capability += 1;
             }
         }
         if let Some((uid, gid, groups)) = identity {
-            // The calls themselves: those of the library would speak to threads of the parent.
-            let done = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
+            // Use raw system calls, since the libc wrappers would signal the parent's threads.
+            let switched = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
                 && libc::syscall(libc::SYS_setresgid, gid, gid, gid) == 0
                 && libc::syscall(libc::SYS_setresuid, uid, uid, uid) == 0;
-            if !done || !has_become(uid, gid, groups.len()) {
+            if !switched || !verify_identity(uid, gid, groups.len()) {
                 return false;
             }
         }
@@ -201,64 +208,66 @@ pub(crate) unsafe fn become_user(
     }
 }
 
-/// Whether the kernel agrees that this is who we are, and that there is no way back.
+/// Whether the kernel reports the expected ids, and the process cannot regain root.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
-unsafe fn has_become(uid: u32, gid: u32, groups: usize) -> bool {
-    // SAFETY: the pointers are to numbers of ours; no groups are written for a size of 0.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
+unsafe fn verify_identity(uid: u32, gid: u32, groups: usize) -> bool {
+    // SAFETY: the pointers are to local integers; no groups are written for a size of 0.
     unsafe {
-        let (mut users, mut mains) = ([0; 3], [0; 3]);
-        let [real, effective, saved] = &mut users;
-        let told = libc::getresuid(real, effective, saved) == 0;
-        let [real, effective, saved] = &mut mains;
-        let told = told && libc::getresgid(real, effective, saved) == 0;
-        let is_so = told
-            && users == [uid; 3]
-            && mains == [gid; 3]
+        let mut user_ids = [0; 3];
+        let mut group_ids = [0; 3];
+        let [real, effective, saved] = &mut user_ids;
+        let ids_read = libc::getresuid(real, effective, saved) == 0;
+        let [real, effective, saved] = &mut group_ids;
+        let ids_read = ids_read && libc::getresgid(real, effective, saved) == 0;
+        let ids_match = ids_read
+            && user_ids == [uid; 3]
+            && group_ids == [gid; 3]
             && libc::getgroups(0, ptr::null_mut()) == groups as libc::c_int;
-        // Last: it leaves the error number of the refusal that is wanted.
-        let stays = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
-        is_so && stays
+        // This check comes last, since its expected failure sets `errno`.
+        let is_irreversible = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
+        ids_match && is_irreversible
     }
 }
 
-/// Gives up every capability, and the means to get one. Returns whether none is left.
+/// Drops all capabilities, and sets `no_new_privs`. Returns whether none remain.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn drop_privileges() -> bool {
-    /// `_LINUX_CAPABILITY_VERSION_3`, and this process.
+    /// `_LINUX_CAPABILITY_VERSION_3`, and PID 0 for this process.
     const HEADER: [u32; 2] = [0x2008_0522, 0];
-    let none = [[0u32; 3]; 2];
-    let mut left = [[u32::MAX; 3]; 2];
+    let no_capabilities = [[0u32; 3]; 2];
+    let mut remaining = [[u32::MAX; 3]; 2];
     let mut header = HEADER;
-    // SAFETY: the pointers are to arrays of ours, of the layout of the kernel's structures: version
-    // and process; effective, permitted and inheritable, in two halves.
+    // SAFETY: the pointers are to local arrays with the layout of the kernel's structures: version
+    // and PID; effective, permitted and inheritable sets, in two halves.
     unsafe {
         libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
-        libc::syscall(libc::SYS_capset, header.as_mut_ptr(), none.as_ptr()) == 0
+        libc::syscall(libc::SYS_capset, header.as_mut_ptr(), no_capabilities.as_ptr()) == 0
             && libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
-            && libc::syscall(libc::SYS_capget, header.as_mut_ptr(), left.as_mut_ptr()) == 0
-            && left == none
+            && libc::syscall(libc::SYS_capget, header.as_mut_ptr(), remaining.as_mut_ptr()) == 0
+            && remaining == no_capabilities
     }
 }
 
-/// Signals as a program expects them: none blocked, none ignored. Those that are caught go back to
-/// their default with the program.
+/// Unblocks all signals, and restores the default action of the ignored ones. `exec` itself resets
+/// signals that have handlers.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn reset_signals(ignored: &[libc::c_int]) {
-    // SAFETY: the set is ours; setting a default needs no handler.
+    // SAFETY: the pointers are to local values, and no handler is installed.
     unsafe {
-        // All zeros are the default.
+        // An all-zero `sigaction` is the default action.
         let default = [0u64; 4];
         for signal in ignored {
-            let (new, old) = (default.as_ptr(), ptr::null_mut::<u64>());
+            let new = default.as_ptr();
+            let old = ptr::null_mut::<u64>();
             libc::syscall(libc::SYS_rt_sigaction, *signal, new, old, 8usize);
         }
         let mut set: libc::sigset_t = std::mem::zeroed();
@@ -267,16 +276,16 @@ unsafe fn reset_signals(ignored: &[libc::c_int]) {
     }
 }
 
-/// Takes one more file along into the program. Returns whether it is there.
+/// Makes a descriptor available to the program as `KEPT_FD`. Returns whether that succeeded.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
-unsafe fn keep(file: Option<RawFd>) -> bool {
-    // SAFETY: system calls on numbers.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
+unsafe fn inherit_descriptor(file: Option<RawFd>) -> bool {
+    // SAFETY: the system calls take no pointers.
     unsafe {
         match file {
-            // It would keep its mark to be closed as a copy of itself.
+            // `dup2` onto the same number would not clear close-on-exec.
             Some(KEPT_FD) => libc::fcntl(KEPT_FD, libc::F_SETFD, 0) == 0,
             Some(file) => libc::dup2(file, KEPT_FD) == KEPT_FD,
             None => true,
@@ -284,39 +293,40 @@ unsafe fn keep(file: Option<RawFd>) -> bool {
     }
 }
 
-/// Binds it to its part of the CPUs that it may use.
+/// Binds the process to its share of the allowed CPUs.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
-unsafe fn bind(part: usize, parts: usize, groups: &[libc::cpu_set_t]) {
-    // SAFETY: all zeros is an empty set; the pointers are to sets of ours.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
+unsafe fn bind_cpus(part: usize, parts: usize, groups: &[libc::cpu_set_t]) {
+    // SAFETY: all zeros is an empty set, and the pointers are to local sets.
     unsafe {
-        let mut all: libc::cpu_set_t = std::mem::zeroed();
+        let mut allowed: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
-        if libc::sched_getaffinity(0, size, &mut all) == 0
-            && let Some(own) = choose(&all, (part, parts), groups)
+        if libc::sched_getaffinity(0, size, &mut allowed) == 0
+            && let Some(chosen) = choose(&allowed, (part, parts), groups)
         {
-            libc::sched_setaffinity(0, size, &own);
+            libc::sched_setaffinity(0, size, &chosen);
         }
     }
 }
 
-/// Sets both limits, or the soft one as high as the hard one allows.
+/// Sets the soft and the hard limit. If that is denied, sets the soft limit as high as the hard one
+/// allows.
 ///
 /// # Safety
-/// Only in the child.
-// SAFETY: for callers, see above.
+/// Must be called only in the child.
+// SAFETY: callers must meet the requirements above.
 unsafe fn set_limit(limit: &ProcessLimit) {
     let wanted = libc::rlimit { rlim_cur: limit.value, rlim_max: limit.value };
-    let mut now = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the pointers are to structures of ours.
+    let mut current = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the pointers are to local structures.
     unsafe {
         if libc::setrlimit(limit.resource, &wanted) != 0
-            && libc::getrlimit(limit.resource, &mut now) == 0
+            && libc::getrlimit(limit.resource, &mut current) == 0
         {
-            now.rlim_cur = limit.value.min(now.rlim_max);
-            libc::setrlimit(limit.resource, &now);
+            current.rlim_cur = limit.value.min(current.rlim_max);
+            libc::setrlimit(limit.resource, &current);
         }
     }
 }

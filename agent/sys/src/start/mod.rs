@@ -1,8 +1,8 @@
-//! The start of a process: a child that sets itself up in our memory before it is the program.
+//! Starts processes. The child sets itself up in the parent's memory, and then calls `exec`.
 //!
-//! As with `vfork`, and as `posix_spawn` does it: nothing is copied, and we stand still until the
-//! child runs the program or has ended. With memory of its own the child would cost a fifth of what
-//! starting a small program costs.
+//! As with `vfork` and `posix_spawn`, no memory is copied, and the parent is suspended until the
+//! child calls `exec` or exits. A full fork would add a fifth to the cost of starting a small
+//! program.
 
 pub(crate) mod child;
 
@@ -17,7 +17,8 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::OnceLock;
 
-/// A limit of a process: `soft` and `hard` if the system allows them, else as near as it does.
+/// A resource limit. Both the soft and the hard limit are set if permitted, or else the soft limit
+/// as close as possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessLimit {
     /// `RLIMIT_*`.
@@ -26,30 +27,31 @@ pub struct ProcessLimit {
     pub value: u64,
 }
 
-/// Whom a process becomes.
+/// The user and groups that a process runs as.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// User.
+    /// The user id.
     pub uid: u32,
-    /// Main group.
+    /// The primary group id.
     pub gid: u32,
-    /// All groups.
+    /// The supplementary group ids.
     pub groups: Vec<u32>,
 }
 
-/// Where a process stands among those that a terminal's keys reach.
+/// The process group, session and controlling terminal of a new process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKind {
-    /// In a group of its own.
+    /// A new process group.
     Group,
-    /// In a session of its own.
+    /// A new session.
     Session,
-    /// In a session of its own, whose terminal is its standard input.
+    /// A new session, with standard input as its controlling terminal.
     Terminal,
 }
 
-/// Where a program finds the file that it keeps. Scripts use numbers up to 9, shells those from 10
-/// on and from 63 down, and examples of `flock` 99 and 200.
+/// The descriptor number at which a program inherits one extra file. It avoids the usual ones:
+/// scripts use up to 9, shells count up from 10 and down from 63, and `flock` examples use 99 and
+/// 200.
 pub const KEPT_FD: RawFd = 43;
 
 /// A process to start.
@@ -57,54 +59,56 @@ pub const KEPT_FD: RawFd = 43;
 pub struct Program<'a> {
     /// Paths to try, in order.
     pub paths: &'a [CString],
-    /// Words, the name first.
+    /// The arguments, starting with the program's name.
     pub words: &'a [CString],
-    /// `NAME=value` each.
+    /// The environment, as `NAME=value` entries.
     pub variables: &'a [CString],
     /// Working directory.
     pub directory: &'a CStr,
     /// Standard input, output and error.
     pub stdio: [BorrowedFd<'a>; 3],
-    /// One more open file, which it finds at [`KEPT_FD`]; none: it has no other.
+    /// An extra descriptor that the program inherits as [`KEPT_FD`].
     pub keeps: Option<BorrowedFd<'a>>,
-    /// Those of the CPUs that it gets; none: all that it may use.
+    /// The share of CPUs to bind to; `None` means all allowed CPUs.
     pub cpus: Option<&'a CpuShare>,
-    /// Its group, session and terminal.
+    /// The process group, session and terminal.
     pub session_kind: SessionKind,
     /// The cgroup to start in.
     pub cgroup: Option<&'a Entrance>,
-    /// The mount namespace that it enters, before it becomes somebody else; none: it stays in ours.
+    /// The mount namespace to enter, before switching users; `None` keeps the parent's.
     pub mounts: Option<BorrowedFd<'a>>,
-    /// The user namespace that it enters, in which it is the only user; none: it stays in ours.
+    /// The user namespace to enter, in which only the job's user is mapped; `None` keeps the
+    /// parent's.
     pub users: Option<BorrowedFd<'a>>,
-    /// Limits.
+    /// Resource limits.
     pub limits: &'a [ProcessLimit],
     /// Mode bits that new files do not get.
     pub umask: u32,
-    /// Whom it becomes; none: nobody else.
+    /// The identity to switch to; `None` keeps the parent's.
     pub identity: Option<&'a Identity>,
-    /// It keeps what root may do. Everybody else has no capability, and gets none.
+    /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
-    /// It does not run from this time of the boot clock on.
+    /// The deadline on the boot clock, in milliseconds, from which the program is no longer
+    /// executed.
     pub not_after_ms: u64,
 }
 
 /// Where a start failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartStep {
-    /// Before there was a process.
+    /// Creating the process.
     Fork,
-    /// The shim died, or a signal mask could not be set.
+    /// Setting up the descriptors or the terminal, or the shim has died.
     Setup,
     /// Entering the cgroup.
     Cgroup,
     /// Entering the mount namespace.
     Mounts,
-    /// Becoming the user.
+    /// Switching to the user.
     Identity,
     /// Entering the working directory.
     Directory,
-    /// The time was over.
+    /// The deadline `not_after_ms` had passed.
     Deadline,
     /// Running the program.
     Exec,
@@ -113,7 +117,7 @@ pub enum StartStep {
 /// Why a process did not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StartError {
-    /// Where.
+    /// The step that failed.
     pub step: StartStep,
     /// The system's error number.
     pub errno: i32,
@@ -131,7 +135,8 @@ pub(crate) struct Layout {
     /// See [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
-    /// To be entered by itself, where the kernel did not start it in its cgroup.
+    /// The `cgroup.procs` file that the child must write to, if the kernel did not start it in its
+    /// cgroup.
     pub(crate) procs: Option<RawFd>,
     pub(crate) mounts: Option<RawFd>,
     pub(crate) users: Option<RawFd>,
@@ -141,25 +146,26 @@ pub(crate) struct Layout {
     pub(crate) is_privileged: bool,
     pub(crate) not_after_ms: u64,
     pub(crate) parent: libc::pid_t,
-    /// Signals that this process ignores, and the program shall not.
+    /// The signals that the parent ignores, and that the child must reset.
     pub(crate) ignored: &'static [libc::c_int],
-    /// Why it is not the program; written by the child.
+    /// Written by the child if it fails before or at `exec`.
     failure: Cell<Option<Failure>>,
 }
 
-/// Starts a process, and waits until it is the program. The caller has one thread.
+/// Starts a process, waits until it has called `exec`, and returns its PID. The caller must be
+/// single-threaded.
 ///
 /// # Errors
-/// If it is not: where that failed. Nothing is left of it then.
+/// If a step fails. The child has then been reaped.
 pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
-    let list = |texts: &[CString]| {
-        let pointers = texts.iter().map(|text| text.as_ptr());
+    let c_array = |strings: &[CString]| {
+        let pointers = strings.iter().map(|text| text.as_ptr());
         pointers.chain(std::iter::once(ptr::null())).collect::<Vec<_>>()
     };
     let mut layout = Layout {
-        paths: list(program.paths),
-        words: list(program.words),
-        variables: list(program.variables),
+        paths: c_array(program.paths),
+        words: c_array(program.words),
+        variables: c_array(program.variables),
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         keeps: program.keeps.map(|fd| fd.as_raw_fd()),
@@ -176,7 +182,9 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         users: program.users.map(|fd| fd.as_raw_fd()),
         limits: program.limits.to_vec(),
         umask: program.umask as libc::mode_t,
-        identity: program.identity.map(|who| (who.uid, who.gid, who.groups.clone())),
+        identity: program
+            .identity
+            .map(|identity| (identity.uid, identity.gid, identity.groups.clone())),
         is_privileged: program.is_privileged,
         not_after_ms: program.not_after_ms,
         parent: nix::unistd::getpid().as_raw(),
@@ -184,17 +192,18 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         failure: Cell::new(None),
     };
     let mut stack = Stack::new();
-    // SAFETY: this process has one thread, and stands still while the child uses its memory; all
-    // that the layout points to lives on.
+    // SAFETY: this process is single-threaded, and is suspended while the child uses its memory.
+    // Everything that the layout points to outlives the call.
     let run = |layout: &Layout, stack: &mut Stack, directory| unsafe {
         spawn::spawn(directory, stack, child, layout)
     };
-    let directory = program.cgroup.and_then(|at| at.directory.as_ref());
+    let directory = program.cgroup.and_then(|entrance| entrance.directory.as_ref());
     let started = match directory {
-        Some(at) => run(&layout, &mut stack, Some(at.as_raw_fd())),
+        Some(fd) => run(&layout, &mut stack, Some(fd.as_raw_fd())),
         None => Err(Errno::ENOSYS),
     };
-    // Kernels before 5.7 cannot start it there, and some sandboxes do not let us: it goes there.
+    // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the
+    // cgroup itself.
     let started = started.or_else(|_| {
         layout.procs = program.cgroup.map(|entrance| entrance.procs.as_raw_fd());
         run(&layout, &mut stack, None)
@@ -202,7 +211,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let failed = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
     let pid = started.map_err(failed)?;
     match layout.failure.get() {
-        // One that was killed before it was the program has a status that tells.
+        // If the child was killed before `exec`, its wait status shows that later.
         None => Ok(pid),
         Some(Failure { step, errno }) => {
             let pid = nix::unistd::Pid::from_raw(pid);
@@ -212,30 +221,31 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     }
 }
 
-/// What this process ignores: programs would go on ignoring it. It does not change any more when
-/// the first program starts.
+/// The signals that this process ignores, which programs would inherit. The result is cached, since
+/// the set does not change after the first program starts.
 fn ignored() -> &'static [libc::c_int] {
     static IGNORED: OnceLock<Vec<libc::c_int>> = OnceLock::new();
     IGNORED.get_or_init(|| {
         let is_ignored = |signal: &libc::c_int| {
-            // The call itself rather than the library's, which refuses the two that it uses. What
-            // is done with the signal comes first; no kernel's structure is longer.
-            let (new, mut old) = (ptr::null::<u64>(), [0u64; 4]);
-            // SAFETY: nothing is set; the pointer is to room of ours.
-            let asked = unsafe {
+            // Use the raw system call, since libc rejects the two signals that it uses internally.
+            // The handler is the first field, and no architecture has a longer structure.
+            let new = ptr::null::<u64>();
+            let mut old = [0u64; 4];
+            // SAFETY: no action is set, and the pointer is to a large enough local buffer.
+            let result = unsafe {
                 libc::syscall(libc::SYS_rt_sigaction, *signal, new, old.as_mut_ptr(), 8usize)
             };
-            asked == 0 && old[0] == libc::SIG_IGN as u64
+            result == 0 && old[0] == libc::SIG_IGN as u64
         };
         (1..=64).filter(is_ignored).collect()
     })
 }
 
-/// Open files through which a new process enters a cgroup of version 2.
+/// The descriptors through which a new process enters a v2 cgroup.
 #[derive(Debug)]
 pub struct Entrance {
-    /// Its directory, for kernels that start a process in it; none: they must not.
+    /// The cgroup's directory, for `CLONE_INTO_CGROUP`; `None` disables that method.
     pub directory: Option<OwnedFd>,
-    /// Where a process writes `0` to enter it, for others.
+    /// The `cgroup.procs` file, to which the process writes `0` as the fallback.
     pub procs: OwnedFd,
 }
