@@ -1,30 +1,30 @@
-//! Messages between the agent and the process that writes the export: a length, then CBOR. Each
-//! message but the first has one answer.
+//! Messages between the agent and the log export process: a length, then CBOR. Every message except
+//! the first, the [`super::Target`], gets one reply.
 
 use minicbor::{Decode, Encode};
 use std::io::{self, Read, Write};
 use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
-/// What the writing process is to do.
+/// A request to the log export process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ToWriter {
-    /// Make a file if there is none, and tell its size.
+    /// Creates a file if it is missing, and returns its size.
     #[n(0)]
     Open {
-        /// Which.
+        /// The file's path below the export directory.
         #[n(0)]
         path: String,
-        /// What is beyond was never said to be there: the file is cut off here, if it is longer.
+        /// The length that was acknowledged so far. A longer file is truncated to it.
         #[n(1)]
         len_max: Option<u64>,
     },
-    /// Write bytes at an offset, which is the size of the file, and make them safe.
+    /// Appends bytes to a file, and flushes them.
     #[n(1)]
     Write {
-        /// Of the file.
+        /// The file's path below the export directory.
         #[n(0)]
         path: String,
-        /// Of the first byte.
+        /// The offset of the first byte, which is the current size of the file.
         #[n(1)]
         offset: u64,
         /// The bytes.
@@ -32,13 +32,13 @@ pub enum ToWriter {
         #[cbor(with = "minicbor::bytes")]
         data: Vec<u8>,
     },
-    /// Nothing more comes for a file: it is to be safe from a loss of power.
+    /// Flushes and closes a complete file, so that it survives a power loss.
     #[n(2)]
     Close(#[n(0)] String),
 }
 
 impl ToWriter {
-    /// Of the file.
+    /// The path of the file that the request is about.
     pub fn path(&self) -> &str {
         match self {
             ToWriter::Open { path, .. } | ToWriter::Write { path, .. } | ToWriter::Close(path) => {
@@ -48,43 +48,43 @@ impl ToWriter {
     }
 }
 
-/// What came of it.
+/// The reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Answer {
-    /// The size of the file before.
+    /// The size of the opened file, after any truncation.
     #[n(0)]
     Size(#[n(0)] u64),
-    /// It is done.
+    /// The request succeeded.
     #[n(1)]
     Done,
-    /// The system's error number.
+    /// The request failed with this `errno`.
     #[n(2)]
     Failed(#[n(0)] i32),
 }
 
-/// A message as it is sent.
-pub fn write_frame<T: Encode<()>>(to: &mut impl Write, message: &T) -> io::Result<()> {
+/// Writes one length-prefixed message, and flushes it.
+pub fn write_frame<T: Encode<()>>(writer: &mut impl Write, message: &T) -> io::Result<()> {
     let body = minicbor::to_vec(message).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     let mut frame = len.to_le_bytes().to_vec();
     frame.extend_from_slice(&body);
-    to.write_all(&frame)?;
-    to.flush()
+    writer.write_all(&frame)?;
+    writer.flush()
 }
 
-/// The next message; none: there will be no more.
-pub fn read_frame<T: for<'b> Decode<'b, ()>>(from: &mut impl Read) -> io::Result<Option<T>> {
-    let mut head = [0; 4];
-    match from.read_exact(&mut head) {
+/// Reads the next message; `None` at the end of the stream.
+pub fn read_frame<T: for<'b> Decode<'b, ()>>(reader: &mut impl Read) -> io::Result<Option<T>> {
+    let mut len_bytes = [0; 4];
+    match reader.read_exact(&mut len_bytes) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
     }
-    let len = u32::from_le_bytes(head) as usize;
+    let len = u32::from_le_bytes(len_bytes) as usize;
     if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut body = vec![0; len];
-    from.read_exact(&mut body)?;
+    reader.read_exact(&mut body)?;
     minicbor::decode(&body).map(Some).map_err(io::Error::other)
 }

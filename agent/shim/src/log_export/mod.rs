@@ -1,12 +1,13 @@
-//! Log export: output in a directory of the user's, `logs.dir`, usually one that all machines
-//! share.
+//! Log export: copies a job's logs to `logs.dir`, a directory of the user that is usually on a
+//! shared file system.
 //!
-//! Ranks write to the node's own files and notice nothing of it. A small process of our own, which
-//! is the job's user from its first step on, writes there what the agent sends it. So a share that
-//! is slow, full or gone holds up nobody but that process, and root follows no path of a job.
+//! Ranks write to local files, and are unaffected. A small process that runs as the job's user
+//! writes the data that the agent sends it. So a slow, full or unavailable share blocks only that
+//! process, and root follows no path that a job controls.
 //!
-//! `yard deliver DIR FOLDER NODE` makes the folder before the first task, as the user that the shim
-//! started it as. `yard deliver` is the process that writes; its first message says for whom.
+//! `yard deliver DIR SUBDIR NODE` creates the attempt's subdirectory before the first task, as the
+//! user that the shim starts it as. `yard deliver` without arguments is the writing process; its
+//! first message names the user.
 
 mod directory;
 mod message;
@@ -23,16 +24,16 @@ use yard_agent_sys::Identity;
 use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_NOTE_BYTES_MAX};
 use yard_runtime::files;
 
-/// Lies beside the output of an attempt until all of it is delivered.
-const NOTE: &str = "delivery";
+/// The file that stores a [`LogExport`] next to an attempt's logs until all of them are exported.
+const MARKER_FILE: &str = "delivery";
 
-/// Where output goes, and as whom.
+/// The directory to which logs are exported, and the user who writes them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Target {
     /// An absolute directory.
     #[n(0)]
     pub dir: String,
-    /// User, group and all groups; none: the agent is that user itself.
+    /// The user, group and supplementary groups; `None` if the agent already runs as that user.
     #[n(1)]
     pub(crate) who: Option<(u32, u32, Vec<u32>)>,
     /// Mode bits that new files do not get.
@@ -42,56 +43,56 @@ pub struct Target {
 
 impl Target {
     /// The target directory, with the identity and umask that files are written with.
-    pub fn new(dir: String, who: Option<&Identity>, umask: u32) -> Target {
-        let who = who.map(|who| (who.uid, who.gid, who.groups.clone()));
+    pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> Target {
+        let who = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
         Target { dir, who, umask }
     }
 }
 
-/// The export of the output of one attempt on this node.
+/// The export of one attempt's logs on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LogExport {
-    /// Where to.
+    /// The destination.
     #[n(0)]
     pub target: Target,
-    /// The folder of the attempt below it.
+    /// The attempt's subdirectory of the destination.
     #[n(1)]
     pub folder: String,
     /// The node's name.
     #[n(2)]
     pub node: String,
-    /// What a rank may have on the node, once all is delivered.
+    /// The size limit of a rank's logs on the node, once they are exported.
     #[n(3)]
     pub bytes_max: u64,
 }
 
 impl LogExport {
-    /// Notes it beside the output, unless that has been done.
+    /// Saves this export in the attempt's log directory, unless one is saved there already.
     pub fn note(&self, attempt: &Path) -> io::Result<()> {
-        let path = attempt.join(NOTE);
+        let path = attempt.join(MARKER_FILE);
         if path.exists() {
             return Ok(());
         }
         fs::write(path, minicbor::to_vec(self).map_err(io::Error::other)?)
     }
 
-    /// What is noted beside the output of an attempt; none: nothing is to be delivered any more.
+    /// Loads the export saved in an attempt's log directory; `None` if no export is pending.
     pub fn noted(attempt: &Path) -> Option<LogExport> {
-        let bytes = files::read(&attempt.join(NOTE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+        let bytes = files::read(&attempt.join(MARKER_FILE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
-    /// All is delivered.
+    /// Marks the attempt's export as finished, by removing the saved file.
     pub fn over(attempt: &Path) -> io::Result<()> {
-        match fs::remove_file(attempt.join(NOTE)) {
-            // All of the output went meanwhile.
+        match fs::remove_file(attempt.join(MARKER_FILE)) {
+            // The attempt's logs were deleted in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
-    /// The path of a stream below the target. Ranks are counted over the whole gang; whatever else
-    /// writes does so on each node.
+    /// The path of a stream below the target. Rank numbers are unique in the gang; the other
+    /// writers exist on every node, so their paths include the node's name.
     pub fn path(&self, writer: Writer, kind: Kind) -> String {
         let LogExport { folder, node, .. } = self;
         let kind = match kind {
@@ -106,7 +107,7 @@ impl LogExport {
     }
 }
 
-/// Whether a path can only lead below where it begins.
+/// Whether a path is relative, within the length limit, and cannot escape its base directory.
 fn is_below(path: &str) -> bool {
     let is_plain = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
     path.len() <= FILE_PATH_BYTES_MAX && path.split('/').all(is_plain)
@@ -117,26 +118,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_read_until_all_is_delivered() {
+    fn a_saved_export_is_loaded_until_it_is_finished() {
         let directory = tempfile::tempdir().unwrap();
-        let at = directory.path();
-        assert_eq!(LogExport::noted(at), None);
-        let who = Identity { uid: 7, gid: 8, groups: vec![8, 9] };
-        let target = Target::new("/share".into(), Some(&who), 0o022);
-        let (folder, node) = ("8/attempt-1".into(), "n1".into());
+        let logs_dir = directory.path();
+        assert_eq!(LogExport::noted(logs_dir), None);
+        let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9] };
+        let target = Target::new("/share".into(), Some(&identity), 0o022);
+        let folder = "8/attempt-1".into();
+        let node = "n1".into();
         let export = LogExport { target, folder, node, bytes_max: 1 << 20 };
-        export.note(at).unwrap();
+        export.note(logs_dir).unwrap();
         let other = LogExport { node: "n2".into(), ..export.clone() };
-        other.note(at).unwrap();
-        assert_eq!(LogExport::noted(at), Some(export));
-        LogExport::over(at).unwrap();
-        assert_eq!(LogExport::noted(at), None);
+        other.note(logs_dir).unwrap();
+        assert_eq!(LogExport::noted(logs_dir), Some(export));
+        LogExport::over(logs_dir).unwrap();
+        assert_eq!(LogExport::noted(logs_dir), None);
     }
 
     #[test]
     fn no_two_nodes_write_one_file() {
         let target = Target::new("/share".into(), None, 0);
-        let (folder, node) = ("8/attempt-1".into(), "n1".into());
+        let folder = "8/attempt-1".into();
+        let node = "n1".into();
         let export = LogExport { target, folder, node, bytes_max: 1 << 20 };
         for (writer, kind, path) in [
             (Writer::Rank(12), Kind::Out, "8/attempt-1/12.out"),

@@ -1,9 +1,9 @@
-//! The process that writes the export, and the one that makes its folder.
+//! `yard deliver`: the process that writes exported logs, and the one that creates their directory.
 //!
-//! **Invariant:** what it says to be written is on the share, and not in the memory of this
-//! machine: a share may take bytes and refuse them later, some of them and not what follows. So the
-//! size of a file counts nothing that is not there, and of what a share that hangs does not take,
-//! one piece for each directory at most is in the memory that ranks need.
+//! **Invariant:** acknowledged bytes are on the share, not only in this node's page cache. A share
+//! may accept writes and fail them later, even some but not the following ones. So every write is
+//! flushed: a file's size never includes missing data, and a hung share holds at most one chunk per
+//! directory in the memory that the ranks need.
 
 use super::Target;
 use super::directory::ExportDirectory;
@@ -20,13 +20,13 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_sys::{Identity, become_user};
 
-/// Runs it with the arguments after its name.
+/// Runs the program with the arguments after the subcommand's name.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
-    let words: Vec<String> = arguments.collect();
-    match words.as_slice() {
-        [] => write(),
-        [dir, folder, node] => look(dir, folder, node),
+    let arguments: Vec<String> = arguments.collect();
+    match arguments.as_slice() {
+        [] => run_writer(),
+        [dir, subdirectory, node] => create_subdirectory(dir, subdirectory, node),
         _ => {
             eprintln!("usage: deliver [DIR SUBDIR NODE]");
             ExitCode::from(64)
@@ -34,16 +34,16 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Makes the folder, and says what is wrong. What may pass is no reason to start nothing: the
-/// output is on the node meanwhile.
-fn look(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
-    let made = ExportDirectory::open(Path::new(dir))
-        .and_then(|directory| directory.folder(subdirectory).map(drop));
-    let Err(error) = made else { return ExitCode::SUCCESS };
+/// Creates the attempt's subdirectory, and prints any error. A transient error does not fail the
+/// attempt: the logs stay on the node in the meantime.
+fn create_subdirectory(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
+    let created = ExportDirectory::open(Path::new(dir))
+        .and_then(|directory| directory.subdirectory(subdirectory).map(drop));
+    let Err(error) = created else { return ExitCode::SUCCESS };
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
-    let passes = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
+    let is_transient = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
     eprintln!("logs.dir: cannot create {dir}/{subdirectory} on node {node}: {}", errno.desc());
-    if passes {
+    if is_transient {
         eprintln!("the logs stay on the node, and are exported once the directory is writable");
         return ExitCode::SUCCESS;
     }
@@ -52,8 +52,8 @@ fn look(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Writes what it is sent until there is nothing more.
-fn write() -> ExitCode {
+/// Serves the agent's requests until stdin is closed.
+fn run_writer() -> ExitCode {
     match serve() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -72,11 +72,16 @@ fn serve() -> io::Result<()> {
         become_user(&Identity { uid, gid, groups })?;
     }
     umask(Mode::from_bits_truncate(target.umask));
-    let mut files =
-        Files { agent, dir: target.dir, directory: None, open: BTreeMap::new(), uses: 0 };
+    let mut files = ExportFiles {
+        agent,
+        dir: target.dir,
+        directory: None,
+        open: BTreeMap::new(),
+        use_count: 0,
+    };
     while let Some(message) = read_frame::<ToWriter>(&mut input)? {
-        let answer = files.obey(&message).unwrap_or_else(|error| {
-            // What was open may be of a share that is there no more.
+        let answer = files.handle(&message).unwrap_or_else(|error| {
+            // The open directory may belong to a share that has been unmounted.
             files.directory = None;
             Answer::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
@@ -85,35 +90,33 @@ fn serve() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the agent that started this process is still there. If not, another one may have gone on
-/// where it was while this process stood still: what is written is the same, but nothing that the
-/// other one has written may be taken away.
-fn mine(agent: Pid) -> io::Result<()> {
-    match getppid() == agent {
-        true => Ok(()),
-        false => Err(Errno::ESRCH.into()),
-    }
+/// Fails if the agent that started this process has exited. A new agent may then have continued the
+/// export while this process was blocked. Both would write the same bytes, but this process must
+/// not truncate the other's data.
+fn ensure_parent_is(agent: Pid) -> io::Result<()> {
+    if getppid() == agent { Ok(()) } else { Err(Errno::ESRCH.into()) }
 }
 
-/// Takes away what is beyond.
-fn cut_off(file: &File, len: u64, agent: Pid) -> io::Result<()> {
-    mine(agent)?;
+/// Truncates a file to `len` and flushes it, unless the agent has exited.
+fn truncate_file(file: &File, len: u64, agent: Pid) -> io::Result<()> {
+    ensure_parent_is(agent)?;
     file.set_len(len)?;
     file.sync_all()
 }
 
-/// Files that are being written; those that were used last are open.
-struct Files {
-    /// Whose process this is.
+/// The files being written. The most recently used ones stay open.
+struct ExportFiles {
+    /// The agent that started this process.
     agent: Pid,
     dir: String,
     directory: Option<ExportDirectory>,
+    /// Open files by path, each with the value of `use_count` at its last use.
     open: BTreeMap<String, (u64, File)>,
-    uses: u64,
+    use_count: u64,
 }
 
-impl Files {
-    fn obey(&mut self, message: &ToWriter) -> io::Result<Answer> {
+impl ExportFiles {
+    fn handle(&mut self, message: &ToWriter) -> io::Result<Answer> {
         match message {
             ToWriter::Open { path, len_max } => {
                 self.open.remove(path);
@@ -122,19 +125,19 @@ impl Files {
                 let len = file.metadata()?.len();
                 let len_max = len_max.unwrap_or(len);
                 if len > len_max {
-                    cut_off(file, len_max, agent)?;
+                    truncate_file(file, len_max, agent)?;
                 }
                 Ok(Answer::Size(len.min(len_max)))
             }
             ToWriter::Write { path, offset, data } => {
                 let agent = self.agent;
                 let file = self.file(path)?;
-                mine(agent)?;
+                ensure_parent_is(agent)?;
                 let written = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
                 if let Err(error) = written {
-                    // Some of it may be there, and not what comes before. If that cannot be undone
-                    // now, it is when the file is opened again.
-                    let _ = cut_off(file, *offset, agent);
+                    // A later part of the data may be stored without an earlier one. If this
+                    // truncation fails, the next `Open` repeats it.
+                    let _ = truncate_file(file, *offset, agent);
                     return Err(error);
                 }
                 Ok(Answer::Done)
@@ -158,22 +161,22 @@ impl Files {
     }
 
     fn file(&mut self, path: &str) -> io::Result<&File> {
-        self.uses += 1;
+        self.use_count += 1;
         if !self.open.contains_key(path) {
             let file = self.directory()?.file(path)?;
             self.open.insert(path.to_string(), (0, file));
         }
-        let uses = self.uses;
-        if let Some((used, _)) = self.open.get_mut(path) {
-            *used = uses;
+        let use_count = self.use_count;
+        if let Some((last_use, _)) = self.open.get_mut(path) {
+            *last_use = use_count;
         }
         while self.open.len() > LOG_EXPORT_FILES_MAX {
-            let oldest = self.open.iter().min_by_key(|(_, (used, _))| *used);
+            let oldest = self.open.iter().min_by_key(|(_, (last_use, _))| *last_use);
             let Some(oldest) = oldest.map(|(path, _)| path.clone()) else { break };
             self.open.remove(&oldest);
         }
-        let found = self.open.get(path).map(|(_, file)| file);
-        found.ok_or_else(|| Errno::ENOENT.into())
+        let file = self.open.get(path).map(|(_, file)| file);
+        file.ok_or_else(|| Errno::ENOENT.into())
     }
 }
 
@@ -181,9 +184,9 @@ impl Files {
 mod tests {
     use super::*;
 
-    fn files(dir: &Path, agent: Pid) -> Files {
+    fn files(dir: &Path, agent: Pid) -> ExportFiles {
         let dir = dir.display().to_string();
-        Files { agent, dir, directory: None, open: BTreeMap::new(), uses: 0 }
+        ExportFiles { agent, dir, directory: None, open: BTreeMap::new(), use_count: 0 }
     }
 
     fn write(offset: u64, data: &[u8]) -> ToWriter {
@@ -195,29 +198,29 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_said_to_be_there_is_cut_off() {
+    fn unacknowledged_bytes_are_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files(directory.path(), getppid());
-        assert_eq!(files.obey(&open(None)).unwrap(), Answer::Size(0));
-        assert_eq!(files.obey(&write(0, b"abc")).unwrap(), Answer::Done);
-        // A piece of which the end was taken and the beginning was not.
+        assert_eq!(files.handle(&open(None)).unwrap(), Answer::Size(0));
+        assert_eq!(files.handle(&write(0, b"abc")).unwrap(), Answer::Done);
+        // A write of which the share stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
-        assert_eq!(files.obey(&open(Some(3))).unwrap(), Answer::Size(3));
+        assert_eq!(files.handle(&open(Some(3))).unwrap(), Answer::Size(3));
         assert_eq!(std::fs::read(&path).unwrap(), b"abc");
-        // One that somebody made shorter stays so.
-        assert_eq!(files.obey(&open(Some(9))).unwrap(), Answer::Size(3));
-        assert_eq!(files.obey(&open(None)).unwrap(), Answer::Size(3));
+        // A file that is shorter than the limit is not extended.
+        assert_eq!(files.handle(&open(Some(9))).unwrap(), Answer::Size(3));
+        assert_eq!(files.handle(&open(None)).unwrap(), Answer::Size(3));
     }
 
     #[test]
-    fn who_has_lost_its_agent_takes_nothing_from_the_next_one() {
+    fn a_writer_whose_agent_has_exited_changes_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files(directory.path(), getppid());
-        files.obey(&write(0, b"abcdef")).unwrap();
+        files.handle(&write(0, b"abcdef")).unwrap();
         files.agent = nix::unistd::getpid();
         for message in [write(2, b"xx"), open(Some(2))] {
-            let error = files.obey(&message).unwrap_err();
+            let error = files.handle(&message).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(nix::libc::ESRCH), "{message:?}");
         }
         assert_eq!(std::fs::read(directory.path().join("8/0.out")).unwrap(), b"abcdef");

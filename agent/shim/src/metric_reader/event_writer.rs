@@ -4,7 +4,7 @@
 
 use std::{env, fs};
 
-const ASSIGNMENT: &str = "YARD_ASSIGNMENT";
+const ASSIGNMENT_VARIABLE: &str = "YARD_ASSIGNMENT";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Writer {
@@ -13,27 +13,29 @@ enum Writer {
     Process(u32),
 }
 
-/// Who else writes this file. None: it may be this job.
+/// Describes the foreign writer of this file; `None` if the writer may be this job.
 pub(super) fn other_writer(path: &str) -> Option<&'static str> {
     match parse(path, nix::unistd::gethostname().ok()?.to_str()?) {
         Writer::Unknown => None,
         Writer::OtherHost => Some("another host"),
         Writer::Process(pid) => {
             let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
-            let theirs = variables
-                .split(|byte| *byte == 0)
-                .find_map(|it| it.strip_prefix(ASSIGNMENT.as_bytes())?.strip_prefix(b"="))?;
-            (theirs != env::var(ASSIGNMENT).ok()?.as_bytes()).then_some("another job")
+            let assignment = variables.split(|byte| *byte == 0).find_map(|variable| {
+                variable.strip_prefix(ASSIGNMENT_VARIABLE.as_bytes())?.strip_prefix(b"=")
+            })?;
+            (assignment != env::var(ASSIGNMENT_VARIABLE).ok()?.as_bytes()).then_some("another job")
         }
     }
 }
 
 fn parse(path: &str, own_host: &str) -> Writer {
-    let name = path.rsplit_once("/events.out.tfevents.").and_then(|(_, it)| it.split_once('.'));
+    let name =
+        path.rsplit_once("/events.out.tfevents.").and_then(|(_, suffix)| suffix.split_once('.'));
     let Some((_, writer)) = name else { return Writer::Unknown };
-    let rest = writer.strip_prefix(own_host).filter(|it| !it.starts_with(char::is_alphanumeric));
+    let rest =
+        writer.strip_prefix(own_host).filter(|rest| !rest.starts_with(char::is_alphanumeric));
     let Some(rest) = rest else { return Writer::OtherHost };
-    rest.split('.').nth(1).and_then(|it| it.parse().ok()).map_or(Writer::Unknown, Writer::Process)
+    rest.split('.').nth(1).and_then(|pid| pid.parse().ok()).map_or(Writer::Unknown, Writer::Process)
 }
 
 #[cfg(test)]

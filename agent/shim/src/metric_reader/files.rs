@@ -12,8 +12,9 @@ use yard_metrics::limits::SERIES_MAX;
 use yard_metrics::report::{Lines, Report};
 use yard_metrics::tfevents::{EventReader, name_prefix};
 
-/// The bytes before a position by which a file that was rewritten is recognized.
+/// How many bytes before the read position are checksummed to detect a rewritten file.
 const TAIL_BYTES: u64 = 256;
+/// The warning for a metric whose steps appear in several event files.
 const OVERLAP: &str = "several event files have the same steps of a metric, so its series mixes \
                        them; give each job its own directory, and each run in it its own name";
 
@@ -24,42 +25,43 @@ pub(crate) struct Position {
     offset: u64,
     #[n(1)]
     tail_checksum: u32,
-    /// Until the job writes to a file of the baseline: its modification time.
+    /// For a file of the baseline, its modification time; `None` once the job has written to it.
     #[n(2)]
     modified_ns: Option<i64>,
 }
 
 pub(super) struct Files<'a> {
     order: &'a Order,
-    followed: BTreeMap<String, Followed>,
+    followed: BTreeMap<String, FollowedFile>,
     /// The job fields whose files had values.
-    productive: BTreeSet<&'static str>,
+    fields_with_values: BTreeSet<&'static str>,
     /// The event file and step of each metric's last value.
     last_events: BTreeMap<String, (String, Option<u64>)>,
 }
 
 #[derive(Default)]
-struct Followed {
+struct FollowedFile {
     position: Position,
     lines: Lines,
     events: EventReader,
-    /// Who writes this event file, if not the attempt.
+    /// Describes the writer of this event file, if that is not this attempt.
     other_writer: Option<&'static str>,
 }
 
-/// A file as the ranks name it.
+/// A metrics file, with its path as the ranks see it.
 struct Source {
     path: String,
-    /// The prefix of an event file's metrics; none for JSON Lines.
+    /// The prefix of an event file's metrics; `None` for JSON Lines.
     event_prefix: Option<String>,
 }
 
-/// The present end of every file.
+/// The current end position of every file.
 pub(super) fn baseline(order: &Order) -> BTreeMap<String, Position> {
     let end = |source: Source| {
         let file = open(order, &source).ok()?;
         let metadata = file.metadata().ok()?;
-        let (offset, modified_ns) = (metadata.len(), Some(modified_ns(&metadata)));
+        let offset = metadata.len();
+        let modified_ns = Some(modified_ns(&metadata));
         let tail_checksum = tail_checksum(&file, offset).ok()?;
         Some((source.path, Position { offset, tail_checksum, modified_ns }))
     };
@@ -68,21 +70,24 @@ pub(super) fn baseline(order: &Order) -> BTreeMap<String, Position> {
 
 impl Files<'_> {
     pub(super) fn new(order: &Order) -> Files<'_> {
-        let resume = |(path, at): (&String, &Position)| {
+        let resume = |(path, position): (&String, &Position)| {
             // A TensorBoard writer always starts a new file.
             let is_events = order.sources.file.as_ref() != Some(path);
             let other_writer = is_events.then_some("another job or an earlier attempt");
-            (path.clone(), Followed { position: *at, other_writer, ..Followed::default() })
+            (
+                path.clone(),
+                FollowedFile { position: *position, other_writer, ..FollowedFile::default() },
+            )
         };
         Files {
             order,
             followed: order.baseline.iter().map(resume).collect(),
-            productive: BTreeSet::new(),
+            fields_with_values: BTreeSet::new(),
             last_events: BTreeMap::new(),
         }
     }
 
-    /// Reads all files to their present end.
+    /// Reads all files to their current end. `is_last`: the ranks have exited.
     pub(super) fn read(&mut self, is_last: bool, sink: &mut Sink<'_>) -> io::Result<()> {
         let mut problems = Vec::new();
         for source in list(self.order, &mut problems) {
@@ -90,21 +95,24 @@ impl Files<'_> {
             let mut send = |mut report: Report| {
                 for (name, _) in &mut report.values {
                     name.insert_str(0, event_prefix.as_deref().unwrap_or_default());
-                    self.productive.insert(if event_prefix.is_some() {
+                    self.fields_with_values.insert(if event_prefix.is_some() {
                         "tensorboard"
                     } else {
                         "file"
                     });
                 }
-                report.problems.iter_mut().for_each(|it| *it = format!("{path}: {it}"));
+                report
+                    .problems
+                    .iter_mut()
+                    .for_each(|problem| *problem = format!("{path}: {problem}"));
                 if event_prefix.is_some() && overlaps(&mut self.last_events, path, &report) {
                     report.problems.push(OVERLAP.into());
                 }
                 sink(report)
             };
-            let followed = self.followed.entry(path.clone()).or_insert_with(|| Followed {
+            let followed = self.followed.entry(path.clone()).or_insert_with(|| FollowedFile {
                 other_writer: event_prefix.as_ref().and_then(|_| other_writer(path)),
-                ..Followed::default()
+                ..FollowedFile::default()
             });
             match open(self.order, &source)
                 .and_then(|file| followed.read(&file, &source, &mut send))
@@ -120,7 +128,8 @@ impl Files<'_> {
         }
         let sources = &self.order.sources;
         for (field, path) in [("file", &sources.file), ("tensorboard", &sources.tensorboard)] {
-            let path = path.as_ref().filter(|_| is_last && !self.productive.contains(field));
+            let path =
+                path.as_ref().filter(|_| is_last && !self.fields_with_values.contains(field));
             problems.extend(path.map(|path| {
                 format!("the command wrote no values to {path}; check metrics.{field}")
             }));
@@ -129,20 +138,22 @@ impl Files<'_> {
     }
 }
 
-impl Followed {
+impl FollowedFile {
     fn read(&mut self, file: &File, source: &Source, sink: &mut Sink<'_>) -> io::Result<()> {
-        let (metadata, at) = (file.metadata()?, self.position);
+        let metadata = file.metadata()?;
+        let previous = self.position;
         if let Some(writer) = self.other_writer {
-            let problem = (metadata.len() != at.offset)
+            let problem = (metadata.len() != previous.offset)
                 .then(|| format!("ignored, because {writer} writes it"));
             self.position.offset = metadata.len();
             return problem.map(Report::problem).map_or(Ok(()), sink);
         }
-        // A job that runs again may write the very same bytes.
-        let is_repeated = metadata.len() == at.offset
-            && at.modified_ns.is_some_and(|ns| ns != modified_ns(&metadata));
-        if is_repeated || tail_checksum(file, at.offset).ok() != Some(at.tail_checksum) {
-            *self = Followed::default();
+        // A job that runs again may rewrite the file with identical bytes.
+        let is_rewritten = metadata.len() == previous.offset
+            && previous.modified_ns.is_some_and(|ns| ns != modified_ns(&metadata));
+        if is_rewritten || tail_checksum(file, previous.offset).ok() != Some(previous.tail_checksum)
+        {
+            *self = FollowedFile::default();
         }
         while self.position.offset < metadata.len() {
             let mut bytes =
@@ -164,49 +175,54 @@ impl Followed {
 
 /// Records the step of an event. Returns whether another file had reached it already.
 fn overlaps(
-    last: &mut BTreeMap<String, (String, Option<u64>)>,
+    last_events: &mut BTreeMap<String, (String, Option<u64>)>,
     path: &str,
     event: &Report,
 ) -> bool {
-    let mut found = false;
+    let mut has_overlap = false;
     for (name, _) in &event.values {
-        if last.len() < SERIES_MAX || last.contains_key(name) {
-            let previous = last.insert(name.clone(), (path.into(), event.step));
-            found |= previous.is_some_and(|(other, step)| other != path && step >= event.step);
+        if last_events.len() < SERIES_MAX || last_events.contains_key(name) {
+            let previous = last_events.insert(name.clone(), (path.into(), event.step));
+            has_overlap |=
+                previous.is_some_and(|(other, step)| other != path && step >= event.step);
         }
     }
-    found
+    has_overlap
 }
 
-/// The files, in the order of their names. That of an event file starts with its creation time.
+/// Lists the files, sorted by path. The name of an event file starts with its creation time.
 fn list(order: &Order, problems: &mut Vec<String>) -> Vec<Source> {
     let file =
         order.sources.file.iter().map(|path| Source { path: path.clone(), event_prefix: None });
-    let mut found: Vec<Source> = file.collect();
-    let Some(top) = &order.sources.tensorboard else { return found };
-    let (mut directories, mut budget) =
-        (VecDeque::from([String::new()]), METRIC_DIRECTORY_ENTRIES_MAX);
-    while let Some(below) = directories.pop_front().filter(|_| budget > 0) {
-        let entries = fs::read_dir(format!("{}{top}{below}", order.root)).into_iter().flatten();
+    let mut sources: Vec<Source> = file.collect();
+    let Some(tensorboard_dir) = &order.sources.tensorboard else { return sources };
+    let mut directories = VecDeque::from([String::new()]);
+    let mut budget = METRIC_DIRECTORY_ENTRIES_MAX;
+    while let Some(subdirectory) = directories.pop_front().filter(|_| budget > 0) {
+        let entries = fs::read_dir(format!("{}{tensorboard_dir}{subdirectory}", order.root))
+            .into_iter()
+            .flatten();
         for entry in entries.flatten().take(budget) {
             budget -= 1;
             let name = entry.file_name().to_string_lossy().into_owned();
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                directories.push_back(format!("{below}/{name}"));
+                directories.push_back(format!("{subdirectory}/{name}"));
             } else if name.contains("tfevents") {
-                found.push(Source {
-                    path: format!("{top}{below}/{name}"),
-                    event_prefix: Some(name_prefix(&below)),
+                sources.push(Source {
+                    path: format!("{tensorboard_dir}{subdirectory}/{name}"),
+                    event_prefix: Some(name_prefix(&subdirectory)),
                 });
             }
         }
     }
     if budget == 0 {
         let max = METRIC_DIRECTORY_ENTRIES_MAX;
-        problems.push(format!("only {max} files of {top} are searched; name a directory below it"));
+        problems.push(format!(
+            "only {max} files of {tensorboard_dir} are searched; name a directory below it"
+        ));
     }
-    found.sort_by(|a, b| a.path.cmp(&b.path));
-    found
+    sources.sort_by(|a, b| a.path.cmp(&b.path));
+    sources
 }
 
 fn open(order: &Order, source: &Source) -> io::Result<File> {

@@ -23,7 +23,7 @@ struct Stream {
 }
 
 impl Logs {
-    /// None: the job's logs are no source of metrics.
+    /// Returns `None` if the job takes no metrics from its logs.
     pub(super) fn new(directory: AttemptLogs, sources: &MetricSources) -> Option<Logs> {
         (sources.huggingface || !sources.patterns.is_empty()).then(|| Logs {
             directory,
@@ -39,22 +39,24 @@ impl Logs {
         })
     }
 
-    /// Reads both streams to their present end.
+    /// Reads both streams to their current end. `is_last`: the ranks have exited.
     pub(super) fn read(&mut self, is_last: bool, sink: &mut Sink<'_>) -> io::Result<()> {
-        for at in 0..self.streams.len() {
-            match self.read_stream(at, sink) {
+        for index in 0..self.streams.len() {
+            match self.read_stream(index, sink) {
                 Ok(()) | Err(LogError::Missing) => {}
                 Err(LogError::Io(error)) => {
                     sink(Report::problem(format!("cannot read the logs: {error}")))?
                 }
             }
             if is_last {
-                self.parse(at, b"\n", sink)?;
+                self.parse(index, b"\n", sink)?;
             }
         }
-        // A line without a progress bar is released by the round after its own.
+        // A line without a progress bar is reported one round later, so the last read runs two
+        // rounds.
         for _ in 0..=u8::from(is_last) {
-            let reports = self.trainer.iter_mut().flat_map(|it| it.reports(true)).collect();
+            let reports =
+                self.trainer.iter_mut().flat_map(|trainer| trainer.reports(true)).collect();
             self.send(reports, sink)?;
         }
         if is_last && !self.has_matched {
@@ -66,18 +68,19 @@ impl Logs {
         Ok(())
     }
 
-    fn read_stream(&mut self, at: usize, sink: &mut Sink<'_>) -> Result<(), LogError> {
-        let reader = self.directory.open(Writer::Rank(self.rank), self.streams[at].kind)?;
+    fn read_stream(&mut self, index: usize, sink: &mut Sink<'_>) -> Result<(), LogError> {
+        let reader = self.directory.open(Writer::Rank(self.rank), self.streams[index].kind)?;
         let size = reader.size()?;
-        while self.streams[at].offset < size {
-            let stream = &mut self.streams[at];
+        while self.streams[index].offset < size {
+            let stream = &mut self.streams[index];
             match reader.read(stream.offset, READ_BYTES)? {
                 Piece::Bytes(bytes) if !bytes.is_empty() => {
                     stream.offset += bytes.len() as u64;
-                    self.parse(at, &bytes, sink)?;
+                    self.parse(index, &bytes, sink)?;
                 }
                 Piece::Gap { upto, why } if upto > stream.offset => {
-                    (stream.offset, stream.lines) = (upto, Lines::default());
+                    stream.offset = upto;
+                    stream.lines = Lines::default();
                     sink(Report::problem(format!("some log lines were not read: {why}")))?;
                 }
                 Piece::Bytes(_) | Piece::Gap { .. } => break,
@@ -86,15 +89,15 @@ impl Logs {
         Ok(())
     }
 
-    fn parse(&mut self, at: usize, bytes: &[u8], sink: &mut Sink<'_>) -> io::Result<()> {
-        let mut lines = self.streams[at].lines.push(bytes);
+    fn parse(&mut self, index: usize, bytes: &[u8], sink: &mut Sink<'_>) -> io::Result<()> {
+        let mut lines = self.streams[index].lines.push(bytes);
         // A pattern must not match the warnings that it causes.
         lines.retain(|line| !line.starts_with("yard: "));
         let mut reports: Vec<Report> =
             lines.iter().filter_map(|line| self.patterns.parse(line)).collect();
         if let Some(trainer) = &mut self.trainer {
             lines.iter().for_each(|line| trainer.line(line));
-            trainer.progress_bar(&String::from_utf8_lossy(self.streams[at].lines.unfinished()));
+            trainer.progress_bar(&String::from_utf8_lossy(self.streams[index].lines.unfinished()));
             reports.extend(trainer.reports(false));
         }
         self.send(reports, sink)

@@ -1,7 +1,7 @@
 //! `read-metrics`: follows the logs and files that a job's `metrics` field names, and writes their
 //! values to the job's metrics socket. It runs as the job's user, next to the ranks.
 //!
-//! `baseline` runs before the ranks, and notes how long the files are. `follow` then reads only
+//! `baseline` runs before the ranks, and records the length of each file. `follow` then reads only
 //! newer data: older data is from another job, or from an attempt that has reported it.
 
 mod event_writer;
@@ -32,9 +32,9 @@ use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::launch::MetricSources;
 use yard_metrics::report::Report;
 
-const PAUSE: Duration = Duration::from_millis(500);
-/// A slow file system is scanned less often.
-const PAUSE_PER_SCAN: u32 = 20;
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// The pause is this multiple of the last scan's duration, to spare a slow file system.
+const PAUSE_TO_SCAN_RATIO: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 256 * 1024;
@@ -42,7 +42,7 @@ const READ_BYTES: usize = 256 * 1024;
 /// Receives reports. An error means that the shim is gone.
 type Sink<'a> = dyn FnMut(Report) -> io::Result<()> + 'a;
 
-/// The standard input of the program.
+/// The program's configuration, which it reads from stdin.
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct Order {
     /// With absolute paths, as the ranks see them.
@@ -61,10 +61,10 @@ pub(crate) struct Order {
     pub(crate) task: TaskIndex,
     #[n(6)]
     pub(crate) attempt: AttemptNumber,
-    /// Mistakes in the job's settings.
+    /// Errors in the job's settings, to be reported as warnings.
     #[n(7)]
     pub(crate) problems: Vec<String>,
-    /// The ends of the files before the ranks started.
+    /// The end positions of the files before the ranks started.
     #[n(8)]
     pub(crate) baseline: BTreeMap<String, Position>,
 }
@@ -90,12 +90,15 @@ fn save_baseline(mut order: Order) -> io::Result<()> {
 }
 
 fn follow(order: &Order) -> io::Result<()> {
-    let (shim, finish) = (getppid(), SignalFd::new(&FINISH_SIGNAL.into())?);
+    let shim = getppid();
+    let finish = SignalFd::new(&FINISH_SIGNAL.into())?;
     let mut socket = BufWriter::new(connect(&order.socket)?);
     let directory =
         AttemptLogs::new(&Paths::new(&order.agent_directory), order.job, order.task, order.attempt);
-    let (mut logs, mut files) = (Logs::new(directory, &order.sources), Files::new(order));
-    let (mut problems, mut is_last) = (order.problems.clone(), false);
+    let mut logs = Logs::new(directory, &order.sources);
+    let mut files = Files::new(order);
+    let mut problems = order.problems.clone();
+    let mut is_last = false;
     while getppid() == shim {
         let start = Instant::now();
         let rank = Some(order.sources.rank);
@@ -107,7 +110,7 @@ fn follow(order: &Order) -> io::Result<()> {
         if is_last {
             break;
         }
-        let pause = (start.elapsed() * PAUSE_PER_SCAN).clamp(PAUSE, PAUSE_MAX);
+        let pause = (start.elapsed() * PAUSE_TO_SCAN_RATIO).clamp(PAUSE_MIN, PAUSE_MAX);
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
         is_last = poll(&mut [PollFd::new(finish.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1);
     }
