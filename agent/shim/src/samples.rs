@@ -1,11 +1,9 @@
-//! Resource usage of assignments: CPU time, memory, GPUs, disk, network and output, from their
-//! control groups, `/proc` and the driver of the GPUs; and for how long their ranks have done
-//! nothing.
+//! Resource usage of assignments: CPU time, memory, GPUs, disk, network and logs, from their
+//! cgroups, `/proc` and the GPU driver; and how long their ranks have been idle.
 //!
-//! A sample is taken every few seconds while something runs, and kept beside the one before it
-//! until the assignment is gone. What is silent is decided by
-//! [`yard_core::stall`]; connections are looked at only while nothing else is seen of an
-//! assignment, or while somebody asks.
+//! Each running assignment is sampled every few seconds, and its last two samples are kept.
+//! [`yard_core::stall`] decides whether an attempt has stalled. TCP traffic is sampled only while
+//! an assignment shows no other activity, or shortly after its usage was queried.
 
 mod processes;
 mod sockets;
@@ -34,118 +32,121 @@ use yard_runtime::files;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::samples";
 
-/// Between two samples, and between two while a job wants to know of silence very soon.
-const EVERY_MS: u64 = 5_000;
-const OFTEN_MS: u64 = 1_000;
-/// After so much silence, at most, connections are looked at.
-const QUIET_MS: u64 = 30_000;
-/// They are looked at for so long after somebody asked.
-const ASKED_MS: u64 = 15_000;
-/// From when on silence matters where the job does not care.
-const SILENCE_MS: u64 = 600_000;
+/// The interval between samples, and the shorter one that applies while a job has a very short
+/// stall timeout.
+const INTERVAL_MS: u64 = 5_000;
+const SHORT_INTERVAL_MS: u64 = 1_000;
+/// TCP traffic is sampled once an assignment has been idle for this long, or for half of its stall
+/// timeout if that is shorter.
+const TRAFFIC_AFTER_IDLE_MS: u64 = 30_000;
+/// TCP traffic is sampled for this long after a usage query.
+const TRAFFIC_AFTER_QUERY_MS: u64 = 15_000;
+/// The stall timeout that idle times are measured against if the job sets none.
+const DEFAULT_STALL_MS: u64 = 600_000;
 
-/// The latest samples of what runs.
+/// The latest usage samples of the node's running assignments.
 #[derive(Clone, Debug, Default)]
 pub struct Samples(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    kept: Mutex<BTreeMap<AssignmentId, SampleHistory>>,
-    /// When somebody asked last, by the boot clock; 0: nobody did.
-    asked_ms: AtomicU64,
+    histories: Mutex<BTreeMap<AssignmentId, SampleHistory>>,
+    /// The time of the last usage query, by the boot clock; 0 if there was none.
+    last_query_ms: AtomicU64,
 }
 
-/// Something that runs.
+/// A running assignment to sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Running {
     /// The assignment.
     pub id: AssignmentId,
-    /// The task of its chain.
+    /// The position of the running task in its chain.
     pub position: u32,
-    /// Whether the coordinator was told that it is silent.
+    /// Whether the task has been reported to the coordinator as stalled.
     pub silent: bool,
 }
 
-/// What a GPU is doing, by its UUID.
+/// The usage of each GPU, by UUID.
 pub type Gpus = BTreeMap<String, Gpu>;
 
-/// What one GPU is doing.
+/// The usage of one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gpu {
     /// Its utilization.
     pub busy_percent: u32,
     /// The GPU memory in use.
     pub used_bytes: u64,
-    /// Whether it is a part of a GPU, of which the load is not told apart.
+    /// Whether this is a partition of a GPU (MIG), which has no utilization of its own.
     pub is_part: bool,
 }
 
-/// What came of a round of looks.
+/// The result of sampling all assignments once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SampleRound {
-    /// What the coordinator is to hear: of which task, and what.
+    /// Stall reports for the coordinator, each with its assignment and chain position.
     pub news: Vec<(AssignmentId, u32, StallReport)>,
-    /// When to look again.
+    /// The delay until the next round.
     pub next: Duration,
 }
 
-/// What is kept of one assignment.
+/// The last two samples of an assignment, and its stall detection state.
 #[derive(Clone, Debug)]
 struct SampleHistory {
-    known: Arc<AssignmentInfo>,
+    info: Arc<AssignmentInfo>,
     processes: ProcessRanks,
     traffic: Traffic,
-    now: Sample,
-    before: Option<Sample>,
-    pulse: IdleTimer,
+    latest: Sample,
+    previous: Option<Sample>,
+    idle_timer: IdleTimer,
     ranks: BTreeMap<u32, IdleTimer>,
-    herald: StallReporter,
+    stall_reporter: StallReporter,
 }
 
-/// What does not change while an assignment lives.
+/// The properties of an assignment that never change.
 #[derive(Clone, Debug)]
 struct AssignmentInfo {
     job: JobId,
     tasks: Vec<(TaskIndex, AttemptNumber)>,
     group: Group,
-    /// The variable that all of its processes have, where there is no group.
+    /// The environment variable that identifies its processes if it has no cgroup.
     mark: String,
     first_rank: u32,
     ranks: u32,
-    /// UUIDs of its GPUs, and whether it has them for itself.
+    /// The UUIDs of its GPUs.
     gpus: Vec<String>,
+    /// Whether it shares its GPUs with no other assignment.
     has_whole_gpus: bool,
-    /// From when on its silence is told; none: never.
+    /// The idle time after which a stall is reported; `None`: never.
     silence_ms: Option<u64>,
 }
 
-/// One look at an assignment.
+/// The usage of an assignment at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Sample {
     /// By the boot clock.
     at_ms: u64,
-    /// Which task of its chain ran.
+    /// The position of the running task in its chain.
     position: u32,
     usage: Usage,
-    signs: Activity,
-    /// Whether connections were looked at.
+    activity: Activity,
+    /// Whether TCP traffic was sampled.
     has_net: bool,
     gpu: Option<GpuUse>,
     ranks: BTreeMap<u32, Activity>,
 }
 
-/// What an assignment uses of its GPUs.
+/// The GPU usage of an assignment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GpuUse {
     /// The number of GPUs.
     pub count: u32,
-    /// On average; none: it is not told apart.
+    /// The average utilization; `None` if one of the GPUs is a partition.
     pub busy_percent: Option<u32>,
     /// The GPU memory in use.
     pub used_bytes: u64,
 }
 
-/// What is told of an assignment.
+/// The reported resource usage of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageReport {
     /// The job.
@@ -168,11 +169,11 @@ pub struct UsageReport {
     pub gpu: Option<GpuUse>,
     /// How long the attempt has shown no activity, in milliseconds.
     pub silent_ms: u64,
-    /// How long each rank has been silent that has a process.
+    /// The idle time in milliseconds of each rank that has a process.
     pub ranks: Vec<(u32, u64)>,
 }
 
-/// What was used between two samples.
+/// Usage rates between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     /// CPU use in thousandths of a CPU.
@@ -188,79 +189,95 @@ pub struct Rates {
 }
 
 impl Samples {
-    /// Looks at these assignments, each at the task of its chain that runs; forgets all others.
+    /// Samples the running task of each of these assignments, and forgets all other assignments.
     pub fn take(&self, paths: &Paths, running: &[Running], gpus: &Gpus) -> SampleRound {
-        let mut before = take(&mut *self.lock());
-        let mut after = BTreeMap::new();
-        let is_asked = self.is_asked(boot_ms());
-        let mut machine = Machine { gpus, connections: None };
-        let mut taken = SampleRound { news: Vec::new(), next: Duration::from_millis(EVERY_MS) };
-        // Without the lock: whoever asks meanwhile hears of nothing, which is better than late.
-        for one in running.iter().take(SAMPLED_MAX) {
-            let old = before.remove(&one.id);
-            let known = old.as_ref().map(|old| old.known.clone());
-            let Some(known) = known.or_else(|| known_of(paths, one.id).map(Arc::new)) else {
+        let mut old_histories = take(&mut *self.lock());
+        let mut new_histories = BTreeMap::new();
+        let was_queried = self.was_queried(boot_ms());
+        let mut node_sample = NodeSample { gpus, connections: None };
+        let mut round = SampleRound { news: Vec::new(), next: Duration::from_millis(INTERVAL_MS) };
+        // The lock is not held while sampling: a concurrent query gets no sample instead of
+        // blocking.
+        for assignment in running.iter().take(SAMPLED_MAX) {
+            let old = old_histories.remove(&assignment.id);
+            let info = old.as_ref().map(|old| old.info.clone());
+            let Some(info) =
+                info.or_else(|| read_assignment_info(paths, assignment.id).map(Arc::new))
+            else {
                 continue;
             };
-            let mut kept =
-                SampleHistory::look(paths, known, one.position, old, &mut machine, is_asked);
-            let (at_ms, silence_ms) = (kept.now.at_ms, kept.known.silence_ms);
-            let news = kept.herald.news(&kept.pulse, at_ms, silence_ms, one.silent);
-            taken.news.extend(news.map(|news| (one.id, one.position, news)));
-            if silence_ms.is_some_and(|silence_ms| silence_ms < 2 * EVERY_MS) {
-                taken.next = Duration::from_millis(OFTEN_MS);
+            let mut history = SampleHistory::sample(
+                paths,
+                info,
+                assignment.position,
+                old,
+                &mut node_sample,
+                was_queried,
+            );
+            let at_ms = history.latest.at_ms;
+            let silence_ms = history.info.silence_ms;
+            let news = history.stall_reporter.news(
+                &history.idle_timer,
+                at_ms,
+                silence_ms,
+                assignment.silent,
+            );
+            round.news.extend(news.map(|news| (assignment.id, assignment.position, news)));
+            if silence_ms.is_some_and(|silence_ms| silence_ms < 2 * INTERVAL_MS) {
+                round.next = Duration::from_millis(SHORT_INTERVAL_MS);
             }
-            after.insert(one.id, kept);
+            new_histories.insert(assignment.id, history);
         }
-        *self.lock() = after;
-        taken
+        *self.lock() = new_histories;
+        round
     }
 
-    /// The latest of an assignment.
+    /// The latest usage of an assignment. The query also enables the sampling of TCP traffic.
     pub fn latest(&self, id: AssignmentId) -> Option<UsageReport> {
         let now_ms = boot_ms();
-        self.0.asked_ms.store(now_ms, Ordering::Relaxed);
-        self.lock().get(&id)?.told(now_ms)
+        self.0.last_query_ms.store(now_ms, Ordering::Relaxed);
+        self.lock().get(&id)?.report(now_ms)
     }
 
     /// The latest samples of all assignments.
     pub fn all(&self, gpus: &Gpus) -> Vec<UsageReport> {
         let now_ms = boot_ms();
-        let is_idle =
-            |uuid: &&String| gpus.get(*uuid).is_some_and(|it| !it.is_part && it.busy_percent == 0);
+        let is_idle = |uuid: &&String| {
+            gpus.get(*uuid).is_some_and(|gpu| !gpu.is_part && gpu.busy_percent == 0)
+        };
         let report = |history: &SampleHistory| {
-            let whole = history.known.gpus.iter().filter(|_| history.known.has_whole_gpus);
+            let whole = history.info.gpus.iter().filter(|_| history.info.has_whole_gpus);
             Some(UsageReport {
                 idle_gpus: whole.filter(is_idle).cloned().collect(),
-                ..history.told(now_ms)?
+                ..history.report(now_ms)?
             })
         };
         self.lock().values().filter_map(report).collect()
     }
 
-    fn is_asked(&self, now_ms: u64) -> bool {
-        let asked_ms = self.0.asked_ms.load(Ordering::Relaxed);
-        asked_ms > 0 && now_ms.saturating_sub(asked_ms) < ASKED_MS
+    fn was_queried(&self, now_ms: u64) -> bool {
+        let last_query_ms = self.0.last_query_ms.load(Ordering::Relaxed);
+        last_query_ms > 0 && now_ms.saturating_sub(last_query_ms) < TRAFFIC_AFTER_QUERY_MS
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
-        // Nothing panics while it is held, and nothing is left half done.
-        self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        // No code panics under the lock, or leaves the map half updated.
+        self.0.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What is the same for all looks of one round.
-struct Machine<'a> {
+/// Node-wide data that all samples of one round share.
+struct NodeSample<'a> {
     gpus: &'a Gpus,
-    /// Bytes by socket, once somebody wants to know.
+    /// Bytes transferred by socket inode, read on first use.
     connections: Option<BTreeMap<u64, u64>>,
 }
 
-impl Machine<'_> {
+impl NodeSample<'_> {
     fn connections(&mut self) -> &BTreeMap<u64, u64> {
         self.connections.get_or_insert_with(|| {
-            sockets::all().unwrap_or_else(|error| {
-                // A kernel that does not tell; silence is then judged by everything else.
+            sockets::bytes_by_inode().unwrap_or_else(|error| {
+                // Without kernel support, stall detection relies on the other kinds of activity.
                 tracing::debug!(target: LOG_TARGET, %error, "cannot read socket statistics");
                 BTreeMap::new()
             })
@@ -269,120 +286,141 @@ impl Machine<'_> {
 }
 
 impl SampleHistory {
-    /// Looks once more; for the first time without an `old` one.
-    fn look(
+    /// Takes a new sample and adds it to the `old` history, if there is one.
+    fn sample(
         paths: &Paths,
-        known: Arc<AssignmentInfo>,
+        info: Arc<AssignmentInfo>,
         position: u32,
         mut old: Option<SampleHistory>,
-        machine: &mut Machine<'_>,
-        is_asked: bool,
+        node_sample: &mut NodeSample<'_>,
+        was_queried: bool,
     ) -> SampleHistory {
-        // A task that has just begun is compared with nothing that another one did.
-        let same = old.as_ref().is_some_and(|old| old.now.position == position);
-        let silent_ms = old.as_ref().filter(|_| same).map_or(0, |old| old.pulse.silent_ms());
-        let both = |old: &mut SampleHistory| (take(&mut old.processes), take(&mut old.traffic));
-        let (mut processes, mut traffic) = old.as_mut().map(both).unwrap_or_default();
-        let pids = match known.group.is_there() {
-            true => known.group.members(),
-            false => process::marked(&known.mark).found.into_iter().map(|(pid, _)| pid).collect(),
+        // A new task of the chain does not inherit the idle time of the previous one.
+        let is_same_task = old.as_ref().is_some_and(|old| old.latest.position == position);
+        let silent_ms =
+            old.as_ref().filter(|_| is_same_task).map_or(0, |old| old.idle_timer.silent_ms());
+        let take_trackers =
+            |old: &mut SampleHistory| (take(&mut old.processes), take(&mut old.traffic));
+        let (mut processes, mut traffic) = old.as_mut().map(take_trackers).unwrap_or_default();
+        let pids = if info.group.is_there() {
+            info.group.members()
+        } else {
+            process::marked(&info.mark).found.into_iter().map(|(pid, _)| pid).collect()
         };
-        let seen = processes.look(&pids);
-        let half_ms = known.silence_ms.unwrap_or(SILENCE_MS) / 2;
-        if is_asked || silent_ms >= half_ms.min(QUIET_MS) {
-            traffic.look(&seen.pids, machine.connections());
+        let process_sample = processes.sample(&pids);
+        let half_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS) / 2;
+        if was_queried || silent_ms >= half_ms.min(TRAFFIC_AFTER_IDLE_MS) {
+            traffic.sample(&process_sample.pids, node_sample.connections());
         } else {
             traffic.pause();
         }
-        let mut now = Sample { at_ms: boot_ms(), position, ..Sample::default() };
-        now.usage = known.group.usage(&pids);
-        now.usage.processes = u32::try_from(pids.len()).unwrap_or(u32::MAX);
-        now.usage.read_bytes = now.usage.read_bytes.or(Some(seen.read_bytes));
-        now.usage.written_bytes = now.usage.written_bytes.or(Some(seen.written_bytes));
-        (now.gpu, now.signs.gpu_busy) = gpu_use(&known, machine.gpus);
-        now.has_net = traffic.is_looked_at();
-        now.signs.cpu_us = now.usage.cpu_us;
-        now.signs.io_bytes = seen.all.io_bytes;
-        now.signs.net_bytes = traffic.all_bytes();
-        now.ranks = seen.ranks;
-        for (rank, signs) in &mut now.ranks {
-            signs.net_bytes = traffic.of(*rank);
+        let mut sample = Sample { at_ms: boot_ms(), position, ..Sample::default() };
+        sample.usage = info.group.usage(&pids);
+        sample.usage.processes = u32::try_from(pids.len()).unwrap_or(u32::MAX);
+        sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.read_bytes));
+        sample.usage.written_bytes =
+            sample.usage.written_bytes.or(Some(process_sample.written_bytes));
+        (sample.gpu, sample.activity.gpu_busy) = gpu_use(&info, node_sample.gpus);
+        sample.has_net = traffic.is_sampling();
+        sample.activity.cpu_us = sample.usage.cpu_us;
+        sample.activity.io_bytes = process_sample.total.io_bytes;
+        sample.activity.net_bytes = traffic.total_bytes();
+        sample.ranks = process_sample.ranks;
+        for (rank, activity) in &mut sample.ranks {
+            activity.net_bytes = traffic.rank_bytes(*rank);
         }
-        add_output(paths, &known, &mut now);
-        SampleHistory::of(known, (processes, traffic), now, old)
+        add_log_bytes(paths, &info, &mut sample);
+        SampleHistory::from_sample(info, (processes, traffic), sample, old)
     }
 
-    fn of(
-        known: Arc<AssignmentInfo>,
+    /// Appends a sample to the `old` history, and updates the idle timers.
+    fn from_sample(
+        info: Arc<AssignmentInfo>,
         (processes, traffic): (ProcessRanks, Traffic),
-        now: Sample,
+        sample: Sample,
         old: Option<SampleHistory>,
     ) -> SampleHistory {
-        let herald = old.as_ref().map(|old| old.herald).unwrap_or_default();
-        let old = old.filter(|old| old.now.position == now.position);
-        let (before, pulse, mut pulses) = match old {
-            Some(old) => (Some(old.now), Some(old.pulse), old.ranks),
+        let stall_reporter = old.as_ref().map(|old| old.stall_reporter).unwrap_or_default();
+        let old = old.filter(|old| old.latest.position == sample.position);
+        let (previous, idle_timer, mut rank_timers) = match old {
+            Some(old) => (Some(old.latest), Some(old.idle_timer), old.ranks),
             None => (None, None, BTreeMap::new()),
         };
-        let silence_ms = known.silence_ms.unwrap_or(SILENCE_MS);
-        let look = |pulse: Option<IdleTimer>, signs: Activity, ranks: u32| match pulse {
-            Some(mut pulse) => {
-                pulse.look(now.at_ms, signs, StallThreshold { ranks, silence_ms });
-                pulse
-            }
-            None => IdleTimer::new(now.at_ms, signs),
-        };
-        let mut pulse = look(pulse, now.signs, known.ranks);
+        let silence_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS);
+        let update_timer =
+            |idle_timer: Option<IdleTimer>, activity: Activity, ranks: u32| match idle_timer {
+                Some(mut idle_timer) => {
+                    idle_timer.look(sample.at_ms, activity, StallThreshold { ranks, silence_ms });
+                    idle_timer
+                }
+                None => IdleTimer::new(sample.at_ms, activity),
+            };
+        let mut idle_timer = update_timer(idle_timer, sample.activity, info.ranks);
         let mut ranks = BTreeMap::new();
-        for (rank, signs) in &now.ranks {
-            let one = look(pulses.remove(rank), *signs, 1);
-            // What is work of one rank may be noise of many.
-            if one.moved() {
-                pulse.wake();
+        for (rank, activity) in &sample.ranks {
+            let rank_timer = update_timer(rank_timers.remove(rank), *activity, 1);
+            // The activity of a single rank may be below the noise threshold of all ranks together.
+            if rank_timer.moved() {
+                idle_timer.wake();
             }
-            ranks.insert(*rank, one);
+            ranks.insert(*rank, rank_timer);
         }
-        SampleHistory { known, processes, traffic, now, before, pulse, ranks, herald }
+        SampleHistory {
+            info,
+            processes,
+            traffic,
+            latest: sample,
+            previous,
+            idle_timer,
+            ranks,
+            stall_reporter,
+        }
     }
 
-    fn told(&self, now_ms: u64) -> Option<UsageReport> {
-        let (task, attempt) = *self.known.tasks.get(self.now.position as usize)?;
+    fn report(&self, now_ms: u64) -> Option<UsageReport> {
+        let (task, attempt) = *self.info.tasks.get(self.latest.position as usize)?;
         Some(UsageReport {
-            job: self.known.job,
-            first_rank: self.known.first_rank,
+            job: self.info.job,
+            first_rank: self.info.first_rank,
             idle_gpus: Vec::new(),
             task,
             attempt,
-            age_ms: now_ms.saturating_sub(self.now.at_ms),
-            usage: self.now.usage,
-            rates: self.before.as_ref().and_then(|before| rates(before, &self.now)),
-            gpu: self.now.gpu,
-            silent_ms: self.pulse.silent_ms(),
-            ranks: self.ranks.iter().map(|(rank, pulse)| (*rank, pulse.silent_ms())).collect(),
+            age_ms: now_ms.saturating_sub(self.latest.at_ms),
+            usage: self.latest.usage,
+            rates: self.previous.as_ref().and_then(|previous| rates(previous, &self.latest)),
+            gpu: self.latest.gpu,
+            silent_ms: self.idle_timer.silent_ms(),
+            ranks: self
+                .ranks
+                .iter()
+                .map(|(rank, idle_timer)| (*rank, idle_timer.silent_ms()))
+                .collect(),
         })
     }
 }
 
-fn rates(before: &Sample, now: &Sample) -> Option<Rates> {
-    let ms = now.at_ms.checked_sub(before.at_ms).filter(|ms| *ms > 0)?;
-    // What falls was begun anew: a file that was emptied, a process that is gone.
-    let per_s = |before: u64, now: u64| now.saturating_sub(before).saturating_mul(1_000) / ms;
-    let per_s_of = |before: Option<u64>, now: Option<u64>| match (before, now) {
-        (Some(before), Some(now)) => per_s(before, now),
+fn rates(before: &Sample, after: &Sample) -> Option<Rates> {
+    let elapsed_ms = after.at_ms.checked_sub(before.at_ms).filter(|elapsed_ms| *elapsed_ms > 0)?;
+    // A counter decreases when a file is truncated or a process exits; that counts as zero.
+    let per_s =
+        |before: u64, after: u64| after.saturating_sub(before).saturating_mul(1_000) / elapsed_ms;
+    let optional_per_s = |before: Option<u64>, after: Option<u64>| match (before, after) {
+        (Some(before), Some(after)) => per_s(before, after),
         _ => 0,
     };
-    let has_net = before.has_net && now.has_net;
+    let has_net = before.has_net && after.has_net;
     Some(Rates {
-        // Microseconds in a millisecond are thousandths of a CPU.
-        cpu_milli: now.usage.cpu_us.saturating_sub(before.usage.cpu_us) / ms,
-        read_bytes_per_s: per_s_of(before.usage.read_bytes, now.usage.read_bytes),
-        write_bytes_per_s: per_s_of(before.usage.written_bytes, now.usage.written_bytes),
-        log_bytes_per_s: per_s(before.signs.log_bytes, now.signs.log_bytes),
-        net_bytes_per_s: has_net.then(|| per_s(before.signs.net_bytes, now.signs.net_bytes)),
+        // CPU microseconds per millisecond are thousandths of a CPU.
+        cpu_milli: after.usage.cpu_us.saturating_sub(before.usage.cpu_us) / elapsed_ms,
+        read_bytes_per_s: optional_per_s(before.usage.read_bytes, after.usage.read_bytes),
+        write_bytes_per_s: optional_per_s(before.usage.written_bytes, after.usage.written_bytes),
+        log_bytes_per_s: per_s(before.activity.log_bytes, after.activity.log_bytes),
+        net_bytes_per_s: has_net
+            .then(|| per_s(before.activity.net_bytes, after.activity.net_bytes)),
     })
 }
 
-fn known_of(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
+fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     let bytes = files::read(&paths.shim(id).join(DETAIL), 2 * DETAIL_BYTES_MAX).ok()?;
     let orders = Orders::from_bytes(&bytes).ok()?;
     let assignment = &orders.assignment;
@@ -399,34 +437,34 @@ fn known_of(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     })
 }
 
-/// What an assignment uses of its GPUs, and whether one of them works. Whose work that is of a GPU
-/// that several share is not told, so that all of them count as busy.
-fn gpu_use(known: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
-    let own: Vec<&Gpu> = known.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
+/// The GPU usage of an assignment, and whether any of its GPUs is busy. The load of a shared GPU
+/// cannot be attributed, so it counts as activity of every assignment that uses the GPU.
+fn gpu_use(info: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
+    let own: Vec<&Gpu> = info.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
     let Ok(count @ 1..) = u32::try_from(own.len()) else { return (None, false) };
     let busy = own.iter().any(|gpu| gpu.busy_percent > 0);
-    if !known.has_whole_gpus {
+    if !info.has_whole_gpus {
         return (None, busy);
     }
     let sum = own.iter().fold(0u32, |sum, gpu| sum.saturating_add(gpu.busy_percent));
-    let is_told = !own.iter().any(|gpu| gpu.is_part);
-    let busy_percent = is_told.then_some(sum / count);
+    let has_utilization = !own.iter().any(|gpu| gpu.is_part);
+    let busy_percent = has_utilization.then_some(sum / count);
     let used_bytes = own.iter().fold(0u64, |sum, gpu| sum.saturating_add(gpu.used_bytes));
     (Some(GpuUse { count, busy_percent, used_bytes }), busy)
 }
 
-/// Adds what was written to standard output and error.
-fn add_output(paths: &Paths, known: &AssignmentInfo, sample: &mut Sample) {
-    let Some((task, attempt)) = known.tasks.get(sample.position as usize) else { return };
-    let streams = AttemptLogs::new(paths, known.job, *task, *attempt).streams();
+/// Adds the sizes of the task's stdout and stderr logs to the sample.
+fn add_log_bytes(paths: &Paths, info: &AssignmentInfo, sample: &mut Sample) {
+    let Some((task, attempt)) = info.tasks.get(sample.position as usize) else { return };
+    let streams = AttemptLogs::new(paths, info.job, *task, *attempt).streams();
     for stream in streams.iter().flatten() {
-        // A job may make a file as long as it likes.
-        let all = &mut sample.signs.log_bytes;
-        *all = all.saturating_add(stream.size);
+        // A job can give a file any size, so the sums saturate.
+        let total = &mut sample.activity.log_bytes;
+        *total = total.saturating_add(stream.size);
         if let Writer::Rank(rank) = stream.writer
-            && let Some(signs) = sample.ranks.get_mut(&rank)
+            && let Some(activity) = sample.ranks.get_mut(&rank)
         {
-            signs.log_bytes = signs.log_bytes.saturating_add(stream.size);
+            activity.log_bytes = activity.log_bytes.saturating_add(stream.size);
         }
     }
 }

@@ -1,89 +1,91 @@
-//! The processes of an assignment: which rank each belongs to, and what it has used.
+//! The processes of an assignment: the rank that each belongs to, and its resource usage.
 
 use std::collections::BTreeMap;
 use yard_agent_base::process;
 use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_core::stall::Activity;
 
-/// Where a process says which rank it is of, the first that it has: those that Open MPI starts know
-/// no other.
-const RANK: [&str; 2] = ["YARD_RANK", "OMPI_COMM_WORLD_RANK"];
-/// Generations between a process and the one that says which rank it is of, at most.
-const GENERATIONS_MAX: usize = 64;
+/// The environment variables that name a process's rank, in order of precedence. Processes that
+/// Open MPI starts have only the second.
+const RANK_VARIABLES: [&str; 2] = ["YARD_RANK", "OMPI_COMM_WORLD_RANK"];
+/// How many ancestors of a process are searched for a rank variable.
+const ANCESTORS_MAX: usize = 64;
 
-/// Which rank processes belong to. It is looked up once for each: what a process was started with
-/// stays, unless it writes over it.
+/// A cache of each process's rank. The initial environment of a process does not change, unless the
+/// process overwrites it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProcessRanks(BTreeMap<i32, Member>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Member {
-    /// Tells it from a later one of the same id.
+    /// The start time, which distinguishes the process from a later one with the same id.
     started: u64,
     rank: Option<u32>,
 }
 
-/// What was seen of them.
+/// The resource usage of an assignment's processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProcessSample {
     /// Each process, with its rank.
     pub(super) pids: Vec<(i32, Option<u32>)>,
-    /// Of all of them together; without output and network.
-    pub(super) all: Activity,
-    /// Of each rank that has a process.
+    /// The activity of all processes, excluding logs and network traffic.
+    pub(super) total: Activity,
+    /// The activity of each rank that has a process.
     pub(super) ranks: BTreeMap<u32, Activity>,
-    /// To and from disks.
+    /// Bytes read from disks; `written_bytes` counts those written.
     pub(super) read_bytes: u64,
     pub(super) written_bytes: u64,
 }
 
 impl ProcessRanks {
-    /// Looks at these processes, and forgets all others.
-    pub(super) fn look(&mut self, pids: &[i32]) -> ProcessSample {
-        let used = pids.iter().filter_map(|pid| Some((*pid, process::usage(*pid)?)));
-        let used: BTreeMap<i32, process::ProcessUsage> = used.collect();
-        let same = |pid: i32, member: &Member| {
-            used.get(&pid).is_some_and(|used| used.started == member.started)
+    /// Samples these processes, and forgets all others.
+    pub(super) fn sample(&mut self, pids: &[i32]) -> ProcessSample {
+        let usages = pids.iter().filter_map(|pid| Some((*pid, process::usage(*pid)?)));
+        let usages: BTreeMap<i32, process::ProcessUsage> = usages.collect();
+        let is_same_process = |pid: i32, member: &Member| {
+            usages.get(&pid).is_some_and(|usage| usage.started == member.started)
         };
-        self.0.retain(|pid, member| same(*pid, member));
-        let mut seen = ProcessSample::default();
-        for (pid, one) in &used {
-            let rank = self.rank_of(*pid, &used);
-            self.0.insert(*pid, Member { started: one.started, rank });
-            seen.pids.push((*pid, rank));
-            add(&mut seen.all, one);
-            seen.read_bytes = seen.read_bytes.saturating_add(one.read_bytes);
-            seen.written_bytes = seen.written_bytes.saturating_add(one.written_bytes);
-            let known = seen.ranks.len();
+        self.0.retain(|pid, member| is_same_process(*pid, member));
+        let mut sample = ProcessSample::default();
+        for (pid, usage) in &usages {
+            let rank = self.rank_of(*pid, &usages);
+            self.0.insert(*pid, Member { started: usage.started, rank });
+            sample.pids.push((*pid, rank));
+            add(&mut sample.total, usage);
+            sample.read_bytes = sample.read_bytes.saturating_add(usage.read_bytes);
+            sample.written_bytes = sample.written_bytes.saturating_add(usage.written_bytes);
+            let rank_count = sample.ranks.len();
             if let Some(rank) = rank
-                && (seen.ranks.contains_key(&rank) || known < RANKS_PER_NODE_MAX as usize)
+                && (sample.ranks.contains_key(&rank) || rank_count < RANKS_PER_NODE_MAX as usize)
             {
-                add(seen.ranks.entry(rank).or_default(), one);
+                add(sample.ranks.entry(rank).or_default(), usage);
             }
         }
-        seen
+        sample
     }
 
-    /// The rank of a process, or of the first of those above it that says so.
-    fn rank_of(&self, pid: i32, used: &BTreeMap<i32, process::ProcessUsage>) -> Option<u32> {
-        let mut at = pid;
-        for _ in 0..GENERATIONS_MAX {
-            let own = match self.0.get(&at) {
+    /// The rank of a process, or of its nearest ancestor that has one.
+    fn rank_of(&self, pid: i32, usages: &BTreeMap<i32, process::ProcessUsage>) -> Option<u32> {
+        let mut ancestor = pid;
+        for _ in 0..ANCESTORS_MAX {
+            let rank = match self.0.get(&ancestor) {
                 Some(member) => member.rank,
-                None => process::variable(at, &RANK).and_then(|rank| rank.parse().ok()),
+                None => {
+                    process::variable(ancestor, &RANK_VARIABLES).and_then(|rank| rank.parse().ok())
+                }
             };
-            if own.is_some() {
-                return own;
+            if rank.is_some() {
+                return rank;
             }
-            at = used.get(&at)?.parent;
+            ancestor = usages.get(&ancestor)?.parent;
         }
         None
     }
 }
 
-fn add(signs: &mut Activity, used: &process::ProcessUsage) {
-    signs.cpu_us = signs.cpu_us.saturating_add(used.cpu_us);
-    signs.io_bytes = signs.io_bytes.saturating_add(used.io_bytes);
+fn add(activity: &mut Activity, usage: &process::ProcessUsage) {
+    activity.cpu_us = activity.cpu_us.saturating_add(usage.cpu_us);
+    activity.io_bytes = activity.io_bytes.saturating_add(usage.io_bytes);
 }
 
 #[cfg(test)]
@@ -92,7 +94,7 @@ mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::process::{Child, Command, Stdio};
 
-    /// A rank that has a child, which does not say whose it is; both wait to be told to end.
+    /// Starts a rank with a child that lacks the rank variable. Both exit when stdin is closed.
     fn rank(number: u32) -> (Child, i32) {
         let script = "env -u YARD_RANK cat <&0 & echo $!; wait";
         let mut child = Command::new("bash")
@@ -109,33 +111,33 @@ mod tests {
 
     #[test]
     fn processes_belong_to_the_rank_that_started_them() {
-        let (mut first, of_first) = rank(3);
-        let (mut second, of_second) = rank(4);
-        let pids = [first.id() as i32, of_first, second.id() as i32, of_second];
+        let (mut first, first_child) = rank(3);
+        let (mut second, second_child) = rank(4);
+        let pids = [first.id() as i32, first_child, second.id() as i32, second_child];
         let mut processes = ProcessRanks::default();
-        let seen = processes.look(&pids);
-        let ranks: BTreeMap<i32, Option<u32>> = seen.pids.iter().copied().collect();
+        let sample = processes.sample(&pids);
+        let ranks: BTreeMap<i32, Option<u32>> = sample.pids.iter().copied().collect();
         let expected = pids.into_iter().zip([3, 3, 4, 4].map(Some)).collect();
         assert_eq!(ranks, expected);
-        assert_eq!(seen.ranks.keys().copied().collect::<Vec<_>>(), [3, 4]);
-        // What one of them moves is seen of its rank alone.
+        assert_eq!(sample.ranks.keys().copied().collect::<Vec<_>>(), [3, 4]);
+        // The I/O of a child counts only for its own rank.
         first.stdin.as_mut().unwrap().write_all(&[b'x'; 50_000]).unwrap();
-        let moved = |seen: &ProcessSample, rank: u32| seen.ranks[&rank].io_bytes;
+        let io_bytes = |sample: &ProcessSample, rank: u32| sample.ranks[&rank].io_bytes;
         let later = loop {
-            let later = processes.look(&pids);
-            if moved(&later, 3) >= moved(&seen, 3) + 50_000 {
+            let later = processes.sample(&pids);
+            if io_bytes(&later, 3) >= io_bytes(&sample, 3) + 50_000 {
                 break later;
             }
             std::thread::sleep(std::time::Duration::from_millis(2));
         };
-        assert!(moved(&later, 4) < moved(&seen, 4) + 50_000, "{later:?}");
+        assert!(io_bytes(&later, 4) < io_bytes(&sample, 4) + 50_000, "{later:?}");
         drop(first.stdin.take());
         first.wait().unwrap();
-        let later = processes.look(&pids);
-        assert_eq!(later.ranks.keys().copied().collect::<Vec<_>>(), [4], "it is gone");
+        let later = processes.sample(&pids);
+        assert_eq!(later.ranks.keys().copied().collect::<Vec<_>>(), [4], "rank 3 has exited");
         drop(second.stdin.take());
         second.wait().unwrap();
-        assert_eq!(processes.look(&pids), ProcessSample::default());
-        assert!(processes.0.is_empty(), "what is gone is forgotten");
+        assert_eq!(processes.sample(&pids), ProcessSample::default());
+        assert!(processes.0.is_empty(), "exited processes are forgotten");
     }
 }

@@ -1,9 +1,9 @@
-//! Bytes that TCP connections of processes carried, as the kernel counts them for each socket.
+//! The TCP traffic of processes, from the kernel's per-socket counters.
 //!
-//! Processes of an attempt share the network of their machine, so its interfaces say nothing about
-//! one attempt. The kernel tells of each connection how many bytes came in and were acknowledged,
-//! and `/proc` which process holds it. What is not seen: UDP, RDMA, unix sockets, shared memory,
-//! and connections that began and ended between two looks.
+//! An attempt shares the node's network interfaces, so their counters say nothing about it.
+//! Instead, `sock_diag` gives the bytes received and acknowledged per connection, and `/proc` gives
+//! the process that holds it. This misses UDP, RDMA, Unix sockets, shared memory, and connections
+//! that open and close between two samples.
 
 use crate::limits::STALL_SOCKETS_MAX;
 use nix::sys::socket::sockopt::ReceiveTimeout;
@@ -15,12 +15,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// Bytes of one answer of the kernel; it makes them no longer than 32 KiB.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// The buffer size for one netlink reply. The kernel sends at most 32 KiB.
+const REPLY_BYTES_MAX: usize = 64 * 1024;
 /// How long the kernel may take, in seconds.
-const PATIENCE_S: i64 = 2;
+const RECEIVE_TIMEOUT_S: i64 = 2;
 
-// Of linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
+// From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 const HEADER_BYTES: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -28,46 +28,47 @@ const NLM_F_REQUEST_DUMP: u16 = 0x301;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u16 = 2;
 const TCP: u8 = 6;
-/// `struct inet_diag_msg`, and where its inode is.
+/// The size of `struct inet_diag_msg`, and the offset of its inode.
 const MESSAGE_BYTES: usize = 72;
-const INODE_AT: usize = 68;
-/// Where `struct tcp_info` has the bytes that were acknowledged, and then those that came.
-const ACKED_AT: usize = 120;
-const RECEIVED_AT: usize = 128;
+const INODE_OFFSET: usize = 68;
+/// The offsets of `tcpi_bytes_acked` and `tcpi_bytes_received` in `struct tcp_info`.
+const ACKED_OFFSET: usize = 120;
+const RECEIVED_OFFSET: usize = 128;
 
-/// Bytes of every TCP connection of this machine, both ways, by the inode of its socket.
+/// The bytes sent and received by every TCP connection of this node, by socket inode.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub(super) fn all() -> io::Result<BTreeMap<u64, u64>> {
-    let mut found = BTreeMap::new();
+pub(super) fn bytes_by_inode() -> io::Result<BTreeMap<u64, u64>> {
+    let mut totals = BTreeMap::new();
     for family in [nix::libc::AF_INET, nix::libc::AF_INET6] {
-        of_family(family as u8, &mut found)?;
+        dump_family(family as u8, &mut totals)?;
     }
-    Ok(found)
+    Ok(totals)
 }
 
-fn of_family(family: u8, found: &mut BTreeMap<u64, u64>) -> io::Result<()> {
-    let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_CLOEXEC);
+fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
+    let kind = SockType::Datagram;
+    let flags = SockFlag::SOCK_CLOEXEC;
     let protocol = SockProtocol::NetlinkSockDiag;
     let socket = socket(AddressFamily::Netlink, kind, flags, protocol)?;
-    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(PATIENCE_S))?;
-    send(socket.as_raw_fd(), &question(family), MsgFlags::empty())?;
-    let mut answer = vec![0; ANSWER_BYTES_MAX];
+    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(RECEIVE_TIMEOUT_S))?;
+    send(socket.as_raw_fd(), &dump_request(family), MsgFlags::empty())?;
+    let mut reply = vec![0; REPLY_BYTES_MAX];
     loop {
-        let len = recv(socket.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-        if !take(&answer[..len], found)? {
+        let len = recv(socket.as_raw_fd(), &mut reply, MsgFlags::empty())?;
+        if !parse_reply(&reply[..len], totals)? {
             return Ok(());
         }
     }
 }
 
-/// Asks for all connections but those that only listen, with their counts.
-fn question(family: u8) -> Vec<u8> {
+/// The request for all TCP sockets except listening ones, with their counters.
+fn dump_request(family: u8) -> Vec<u8> {
     const LISTEN: u32 = 1 << 10;
     let mut body = vec![family, TCP, 1 << (INET_DIAG_INFO - 1), 0];
     body.extend_from_slice(&(0xfff & !LISTEN).to_ne_bytes());
-    // Whichever address.
+    // A zeroed socket id matches every address.
     body.extend_from_slice(&[0; 48]);
     let len = (HEADER_BYTES + body.len()) as u32;
     let mut message = len.to_ne_bytes().to_vec();
@@ -78,11 +79,11 @@ fn question(family: u8) -> Vec<u8> {
     message
 }
 
-/// Takes the messages of an answer in. Returns whether there is more to come.
-fn take(mut answer: &[u8], found: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
-    while let (Some(len), Some(kind)) = (u32_at(answer, 0), u16_at(answer, 4)) {
+/// Adds the connections in one reply to `totals`. Returns whether more replies follow.
+fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
+    while let (Some(len), Some(kind)) = (u32_at(reply, 0), u16_at(reply, 4)) {
         let len = len as usize;
-        let Some(message) = answer.get(HEADER_BYTES..len) else { break };
+        let Some(message) = reply.get(HEADER_BYTES..len) else { break };
         match kind {
             NLMSG_DONE => return Ok(false),
             NLMSG_ERROR => {
@@ -90,26 +91,27 @@ fn take(mut answer: &[u8], found: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
                 return Err(io::Error::from_raw_os_error(error));
             }
             _ => {
-                if let Some((inode, bytes)) = connection(message)
-                    && found.len() < STALL_SOCKETS_MAX
+                if let Some((inode, bytes)) = parse_connection(message)
+                    && totals.len() < STALL_SOCKETS_MAX
                 {
-                    found.insert(inode, bytes);
+                    totals.insert(inode, bytes);
                 }
             }
         }
-        answer = answer.get(aligned(len)..).unwrap_or_default();
+        reply = reply.get(aligned(len)..).unwrap_or_default();
     }
     Ok(true)
 }
 
-/// Inode and bytes of one connection. One whose process has closed it has no inode.
-fn connection(message: &[u8]) -> Option<(u64, u64)> {
-    let inode = u64::from(u32_at(message, INODE_AT)?);
+/// The inode and byte count of one connection. A socket that its process has closed has no inode.
+fn parse_connection(message: &[u8]) -> Option<(u64, u64)> {
+    let inode = u64::from(u32_at(message, INODE_OFFSET)?);
     let mut rest = message.get(MESSAGE_BYTES..)?;
     while let (Some(len), Some(kind)) = (u16_at(rest, 0), u16_at(rest, 2)) {
         let value = rest.get(4..usize::from(len))?;
         if kind == INET_DIAG_INFO {
-            let bytes = u64_at(value, ACKED_AT)?.saturating_add(u64_at(value, RECEIVED_AT)?);
+            let bytes =
+                u64_at(value, ACKED_OFFSET)?.saturating_add(u64_at(value, RECEIVED_OFFSET)?);
             return (inode > 0).then_some((inode, bytes));
         }
         rest = rest.get(aligned(len.into())..)?;
@@ -121,20 +123,20 @@ fn aligned(len: usize) -> usize {
     len.saturating_add(3) & !3
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// Inodes of the sockets that a process holds, `files_max` of its files looked at.
-fn held(pid: i32, files_max: usize) -> Vec<u64> {
+/// The inodes of a process's sockets, among its first `files_max` open files.
+fn socket_inodes(pid: i32, files_max: usize) -> Vec<u64> {
     let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
     let inode = |file: io::Result<std::fs::DirEntry>| {
         let target = std::fs::read_link(file.ok()?.path()).ok()?;
@@ -143,63 +145,67 @@ fn held(pid: i32, files_max: usize) -> Vec<u64> {
     files.take(files_max).filter_map(inode).collect()
 }
 
-/// What the connections of one assignment carried since somebody began to look.
+/// The accumulated TCP traffic of one assignment, over the periods in which it was sampled.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Traffic {
-    /// By inode, at the last look; none: what was before the next look is unknown.
-    before: Option<BTreeMap<u64, u64>>,
-    all_bytes: u64,
+    /// The counters at the last sample, by inode; `None` if the next sample only sets the baseline.
+    previous: Option<BTreeMap<u64, u64>>,
+    total_bytes: u64,
     by_rank: BTreeMap<u32, u64>,
 }
 
 impl Traffic {
-    /// Looks at the connections of these processes. `all`: those of the machine.
-    pub(super) fn look(&mut self, pids: &[(i32, Option<u32>)], all: &BTreeMap<u64, u64>) {
-        let mut now = BTreeMap::new();
-        let mut left = STALL_SOCKETS_MAX;
+    /// Samples the connections of these processes. `bytes_by_inode` has those of the whole node.
+    pub(super) fn sample(
+        &mut self,
+        pids: &[(i32, Option<u32>)],
+        bytes_by_inode: &BTreeMap<u64, u64>,
+    ) {
+        let mut current = BTreeMap::new();
+        let mut files_remaining = STALL_SOCKETS_MAX;
         for (pid, rank) in pids {
-            let inodes = held(*pid, left);
-            left = left.saturating_sub(inodes.len());
-            // Processes that share a connection count it once, for the first of them.
+            let inodes = socket_inodes(*pid, files_remaining);
+            files_remaining = files_remaining.saturating_sub(inodes.len());
+            // A connection that processes share counts once, for the first of them.
             for inode in inodes {
-                let Some(bytes) = all.get(&inode) else { continue };
-                now.entry(inode).or_insert((*bytes, *rank));
+                let Some(bytes) = bytes_by_inode.get(&inode) else { continue };
+                current.entry(inode).or_insert((*bytes, *rank));
             }
         }
-        self.count(&now);
+        self.count(&current);
     }
 
-    /// Nobody looks for now: what is carried meanwhile is not counted.
+    /// Suspends sampling. Traffic until the next sample is not counted.
     pub(super) fn pause(&mut self) {
-        self.before = None;
+        self.previous = None;
     }
 
-    /// Whether the last look counted.
-    pub(super) fn is_looked_at(&self) -> bool {
-        self.before.is_some()
+    /// Whether a sample was taken since the last pause.
+    pub(super) fn is_sampling(&self) -> bool {
+        self.previous.is_some()
     }
 
-    fn count(&mut self, now: &BTreeMap<u64, (u64, Option<u32>)>) {
-        let after = now.iter().map(|(inode, (bytes, _))| (*inode, *bytes)).collect();
-        let Some(before) = self.before.replace(after) else { return };
-        for (inode, (bytes, rank)) in now {
-            // A connection that is new since the last look carried all of its bytes since then.
-            let more = bytes.saturating_sub(before.get(inode).copied().unwrap_or(0));
-            self.all_bytes = self.all_bytes.saturating_add(more);
+    fn count(&mut self, current: &BTreeMap<u64, (u64, Option<u32>)>) {
+        let totals = current.iter().map(|(inode, (bytes, _))| (*inode, *bytes)).collect();
+        let Some(previous) = self.previous.replace(totals) else { return };
+        for (inode, (bytes, rank)) in current {
+            // A connection that is new since the last sample counts with all its bytes.
+            let delta = bytes.saturating_sub(previous.get(inode).copied().unwrap_or(0));
+            self.total_bytes = self.total_bytes.saturating_add(delta);
             if let Some(rank) = rank {
-                let of_rank = self.by_rank.entry(*rank).or_default();
-                *of_rank = of_rank.saturating_add(more);
+                let rank_total = self.by_rank.entry(*rank).or_default();
+                *rank_total = rank_total.saturating_add(delta);
             }
         }
     }
 
-    /// Bytes of all of them.
-    pub(super) fn all_bytes(&self) -> u64 {
-        self.all_bytes
+    /// The traffic of all processes.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.total_bytes
     }
 
-    /// Bytes of a rank.
-    pub(super) fn of(&self, rank: u32) -> u64 {
+    /// The traffic of one rank.
+    pub(super) fn rank_bytes(&self, rank: u32) -> u64 {
         self.by_rank.get(&rank).copied().unwrap_or(0)
     }
 }
@@ -211,61 +217,64 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn bytes_of_a_connection_are_those_of_its_process() {
+    fn traffic_counts_for_the_process_that_holds_the_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut to = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (mut from, _) = listener.accept().unwrap();
-        let me = [(std::process::id() as i32, Some(7))];
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        let own_process = [(std::process::id() as i32, Some(7))];
         let mut traffic = Traffic::default();
-        traffic.look(&me, &all().unwrap());
-        let before = traffic.all_bytes();
-        to.write_all(&[b'x'; 50_000]).unwrap();
-        from.read_exact(&mut [0; 50_000]).unwrap();
-        // What comes back says that all of it was acknowledged.
-        from.write_all(b"y").unwrap();
-        to.read_exact(&mut [0]).unwrap();
-        traffic.look(&me, &all().unwrap());
-        // Both ends are of this process.
-        let carried = traffic.all_bytes() - before;
+        traffic.sample(&own_process, &bytes_by_inode().unwrap());
+        let previous = traffic.total_bytes();
+        client.write_all(&[b'x'; 50_000]).unwrap();
+        server.read_exact(&mut [0; 50_000]).unwrap();
+        // The reply ensures that all data has been acknowledged.
+        server.write_all(b"y").unwrap();
+        client.read_exact(&mut [0]).unwrap();
+        traffic.sample(&own_process, &bytes_by_inode().unwrap());
+        // Both ends belong to this process.
+        let carried = traffic.total_bytes() - previous;
         assert!(carried >= 100_000, "{carried}");
-        assert_eq!(traffic.of(7), traffic.all_bytes());
-        assert_eq!(traffic.of(8), 0);
-        let quiet = traffic.all_bytes();
-        traffic.look(&me, &BTreeMap::new());
-        assert_eq!(traffic.all_bytes(), quiet, "what is gone carries nothing");
+        assert_eq!(traffic.rank_bytes(7), traffic.total_bytes());
+        assert_eq!(traffic.rank_bytes(8), 0);
+        let total_before = traffic.total_bytes();
+        traffic.sample(&own_process, &BTreeMap::new());
+        assert_eq!(traffic.total_bytes(), total_before, "closed connections add nothing");
     }
 
     #[test]
-    fn a_new_connection_counts_whole_and_a_known_one_what_came_since() {
+    fn a_new_connection_counts_fully_and_a_known_one_by_its_increase() {
         let mut traffic = Traffic::default();
         traffic.count(&BTreeMap::from([(1, (100, Some(0))), (2, (5, None))]));
-        assert_eq!(traffic.all_bytes(), 0, "it is not known since when");
+        assert_eq!(traffic.total_bytes(), 0, "the first sample is only the baseline");
         traffic.count(&BTreeMap::from([(1, (130, Some(0))), (3, (7, Some(1)))]));
-        assert_eq!((traffic.all_bytes(), traffic.of(0), traffic.of(1)), (37, 30, 7));
+        assert_eq!(
+            (traffic.total_bytes(), traffic.rank_bytes(0), traffic.rank_bytes(1)),
+            (37, 30, 7)
+        );
         traffic.pause();
         traffic.count(&BTreeMap::from([(1, (900, Some(0)))]));
-        assert_eq!(traffic.all_bytes(), 37, "nobody looked meanwhile");
+        assert_eq!(traffic.total_bytes(), 37, "traffic during a pause is not counted");
     }
 
     #[test]
-    fn answers_that_cannot_be_are_left_out() {
-        let mut found = BTreeMap::new();
-        // Cut off in every place, and of a length that is none.
+    fn malformed_netlink_replies_are_ignored() {
+        let mut totals = BTreeMap::new();
+        // Truncated at every offset, and then with an invalid length.
         let mut message = vec![0; HEADER_BYTES + MESSAGE_BYTES + 4];
         let len = message.len() as u32;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
         for cut in 0..message.len() {
-            assert!(take(&message[..cut], &mut found).unwrap());
+            assert!(parse_reply(&message[..cut], &mut totals).unwrap());
         }
         message[..4].copy_from_slice(&3u32.to_ne_bytes());
-        assert!(take(&message, &mut found).unwrap());
-        assert!(found.is_empty());
+        assert!(parse_reply(&message, &mut totals).unwrap());
+        assert!(totals.is_empty());
         message[..4].copy_from_slice(&20u32.to_ne_bytes());
         message[4..6].copy_from_slice(&NLMSG_ERROR.to_ne_bytes());
         message[16..20].copy_from_slice(&(-13i32).to_ne_bytes());
-        assert_eq!(take(&message, &mut found).unwrap_err().raw_os_error(), Some(13));
+        assert_eq!(parse_reply(&message, &mut totals).unwrap_err().raw_os_error(), Some(13));
         message[4..6].copy_from_slice(&NLMSG_DONE.to_ne_bytes());
-        assert!(!take(&message, &mut found).unwrap());
+        assert!(!parse_reply(&message, &mut totals).unwrap());
     }
 }
