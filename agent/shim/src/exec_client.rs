@@ -1,5 +1,5 @@
-//! Client of a shim's exec socket: how the agent reaches the shim of an assignment, and what it
-//! answers.
+//! The client of a shim's exec socket, through which the agent sends requests to the shim of an
+//! assignment.
 
 use crate::shim::message::{ExecReply, ExecRequest};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -14,7 +14,7 @@ use yard_agent_base::shim_dir::EXEC_SOCKET;
 use yard_agent_base::wire::{frame, short_path};
 use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 
-/// Why a shim cannot be asked.
+/// Why a request to a shim failed.
 #[derive(Debug, Error)]
 pub enum ExecError {
     /// No shim listens.
@@ -23,7 +23,7 @@ pub enum ExecError {
     /// The connection failed.
     #[error("cannot connect to the job's shim")]
     Io(#[from] io::Error),
-    /// What came is no answer.
+    /// The reply is too large or cannot be decoded.
     #[error("the job's shim sent an invalid reply")]
     Strange,
 }
@@ -32,17 +32,19 @@ pub enum ExecError {
 #[derive(Debug)]
 pub struct ExecClient(tokio::net::UnixStream);
 
-/// Asks the shim that lives in this directory. Waits for the connection, not for the answer.
+/// Sends a request and its file descriptors to the shim whose directory is `home`. Returns the
+/// connection without waiting for the reply.
 pub fn ask(home: &Path, request: &ExecRequest, files: &[OwnedFd]) -> Result<UnixStream, ExecError> {
-    let nobody = |error: io::Error| match error.kind() {
+    let classify_error = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ExecError::Nobody,
         _ => ExecError::Io(error),
     };
-    let directory = File::open(home).map_err(nobody)?;
-    let mut stream = UnixStream::connect(short_path(&directory, EXEC_SOCKET)).map_err(nobody)?;
-    let raw: Vec<_> = files.iter().map(AsRawFd::as_raw_fd).collect();
-    let rights = [ControlMessage::ScmRights(&raw)];
-    let rights = if raw.is_empty() { &[][..] } else { &rights[..] };
+    let directory = File::open(home).map_err(classify_error)?;
+    let mut stream =
+        UnixStream::connect(short_path(&directory, EXEC_SOCKET)).map_err(classify_error)?;
+    let raw_fds: Vec<_> = files.iter().map(AsRawFd::as_raw_fd).collect();
+    let rights = [ControlMessage::ScmRights(&raw_fds)];
+    let rights = if raw_fds.is_empty() { &[][..] } else { &rights[..] };
     let parts = [IoSlice::new(&[0])];
     sendmsg::<()>(stream.as_raw_fd(), &parts, rights, MsgFlags::MSG_NOSIGNAL, None)
         .map_err(io::Error::from)?;
@@ -52,12 +54,12 @@ pub fn ask(home: &Path, request: &ExecRequest, files: &[OwnedFd]) -> Result<Unix
 }
 
 impl ExecClient {
-    /// Goes on with a connection.
+    /// Wraps a connection that [`ask`] returned.
     pub fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
         Ok(ExecClient(tokio::net::UnixStream::from_std(stream)?))
     }
 
-    /// What the shim says next.
+    /// Receives the shim's next reply.
     pub async fn receive(&mut self) -> Result<ExecReply, ExecError> {
         let len = self.0.read_u32_le().await? as usize;
         if len > SHIM_MESSAGE_BYTES_MAX {

@@ -1,6 +1,6 @@
-//! Connections between the shims of a gang whose nodes are all on one machine, as those of
-//! `yard dev`: sockets in a directory that all of their agents share, which only root and the
-//! agent's own user may use. Between machines the agents carry them, see `peers`.
+//! Connections between the shims of a gang whose nodes all run on one host, as in `yard dev`. They
+//! are Unix sockets in a directory that the agents share, and that only root and the agent's user
+//! may access. Between hosts, the agents relay the connections: see `yard_agent::peers`.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use yard_agent_base::wire::short_path;
 use yard_common::id::AllocationId;
 
-/// All nodes of the gang are on this machine.
+/// The sockets of a gang whose nodes all run on this host.
 #[derive(Clone, Debug)]
 pub struct LocalGang {
     directory: PathBuf,
@@ -24,40 +24,40 @@ impl LocalGang {
         LocalGang { directory, allocation }
     }
 
-    fn open(&self) -> io::Result<File> {
+    fn open_directory(&self) -> io::Result<File> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         File::open(&self.directory)
     }
 
-    fn name(&self, node_rank: u32) -> String {
+    fn socket_name(&self, node_rank: u32) -> String {
         format!("{}.{node_rank}", self.allocation)
     }
 
-    /// A stream to the shim of another node.
+    /// Connects to the shim of another node.
     ///
     /// # Errors
-    /// If it cannot be reached.
+    /// If that shim does not listen.
     pub fn dial(&self, node_rank: u32) -> io::Result<UnixStream> {
-        UnixStream::connect(short_path(&self.open()?, &self.name(node_rank)))
+        UnixStream::connect(short_path(&self.open_directory()?, &self.socket_name(node_rank)))
     }
 
-    /// Where streams of other nodes to this one arrive.
+    /// Listens for connections from other nodes to the node `node_rank`.
     ///
     /// # Errors
-    /// If there is no such place.
+    /// If the socket cannot be created.
     pub fn listen(&self, node_rank: u32) -> io::Result<UnixListener> {
-        let directory = self.open()?;
-        let name = self.name(node_rank);
-        let _ = std::fs::remove_file(self.directory.join(&name));
-        let listener = UnixListener::bind(short_path(&directory, &name))?;
-        std::fs::set_permissions(self.directory.join(&name), Permissions::from_mode(0o600))?;
+        let directory = self.open_directory()?;
+        let socket_name = self.socket_name(node_rank);
+        let _ = std::fs::remove_file(self.directory.join(&socket_name));
+        let listener = UnixListener::bind(short_path(&directory, &socket_name))?;
+        std::fs::set_permissions(self.directory.join(&socket_name), Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
         Ok(listener)
     }
 
-    /// Nothing arrives any more.
+    /// Removes the socket of a node.
     pub fn close(&self, node_rank: u32) {
-        let _ = std::fs::remove_file(self.directory.join(self.name(node_rank)));
+        let _ = std::fs::remove_file(self.directory.join(self.socket_name(node_rank)));
     }
 }
 
