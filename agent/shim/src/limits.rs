@@ -2,66 +2,67 @@
 
 pub(crate) use yard_common::limits::*;
 
-// --- Machines --------------------------------------------------------------------------------
+// --- Shims -----------------------------------------------------------------------------------
 
-/// The path of a shim's directory.
+/// The length of the path of a shim's directory.
 pub(crate) const SHIM_PATH_BYTES_MAX: usize = 4_096;
-/// Tasks of a chain that may start ahead of what is on disk. After a loss of power this many
-/// count as started beyond the last one that is known to have ended.
+/// Tasks of a chain that may start beyond the last durable exit. After a power loss, this many
+/// tasks after the last known exit count as started.
 pub(crate) const SHIM_STARTS_AHEAD: u32 = 32;
-/// How long starts and ends of tasks may wait to be told together, in milliseconds. An end after
-/// which nothing starts waits for nothing.
+/// How long task starts and exits may be delayed to report them in one batch, in milliseconds. An
+/// exit after which no task starts is reported immediately.
 pub(crate) const SHIM_HOLD_MS: u64 = 20;
 /// How long an exit may wait for the agent to make it durable, in milliseconds; then the shim
 /// flushes its record itself.
 pub(crate) const SHIM_FLUSH_MS: u64 = 25;
-/// How long ranks of a node may go on after one of them failed, in milliseconds, if the job's own
-/// grace is not shorter.
+/// How long the ranks of a node may keep running after one of them has failed, in milliseconds. A
+/// shorter grace period of the job takes precedence.
 pub(crate) const SIBLING_GRACE_MS: u64 = 5_000;
-/// Programs that other nodes of a gang may start at a time in one assignment.
+/// Concurrent remote commands (helpers) that a job's launcher may request from one shim.
 pub(crate) const HELPERS_MAX: usize = 1_024;
-/// Words of one such program.
+/// Arguments of one remote command.
 pub(crate) const HELPER_WORDS_MAX: usize = 1_024;
-/// One request for such a program: a shell takes no longer line.
+/// The size of one remote command request. A shell accepts no longer command line.
 pub(crate) const HELPER_BYTES_MAX: usize = 128 * 1024;
-/// Such requests that a shim reads, or has read and cannot fulfil yet. The others wait in their
-/// sockets, where they are memory of the job.
-pub(crate) const HELPERS_IN_HAND_MAX: usize = 8;
-/// One line that a rank of MPI says to its shim, by PMI. Libraries make none above 1 KiB.
+/// Remote command requests that a shim holds in memory: partly read, or waiting to run. Further
+/// ones stay in their sockets, where they count as the job's memory.
+pub(crate) const HELPERS_BUFFERED_MAX: usize = 8;
+/// The length of one PMI line from an MPI rank to its shim. Libraries send at most 1 KiB.
 pub(crate) const PMI_LINE_BYTES_MAX: usize = 4 * 1024;
-/// What the ranks of a gang tell each other that way: some KiB each.
+/// The data that the ranks of a gang exchange through PMI or PMIx: a few KiB per rank.
 pub(crate) const PMI_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A file of shim records as it is read back.
+/// The size of a shim's record file, when it is read.
 pub(crate) const SHIM_RECORD_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Processes and threads that an assignment may have at the least, if its job does not say.
+/// The lowest default limit on the processes and threads of an assignment.
 pub(crate) const ASSIGNMENT_PIDS_MIN: u32 = 1_024;
 
-// --- Output in a directory of the user's -----------------------------------------------------
+// --- Log export ------------------------------------------------------------------------------
 
-/// Files that one process that delivers has open; it closes those that it used longest ago.
+/// Files that one log export process keeps open. It closes the least recently used ones.
 pub(crate) const LOG_EXPORT_FILES_MAX: usize = 64;
-/// How long it may take to make the directory of a job's output, in milliseconds; then the attempt
-/// fails.
+/// How long creating a job's log export directory may take before the attempt fails, in
+/// milliseconds.
 pub(crate) const LOG_EXPORT_DIR_MS: u64 = 30 * 1_000;
 
-// --- An agent and its coordinator ------------------------------------------------------------
+// --- Usage samples and exec sessions ---------------------------------------------------------
 
-/// Assignments of which a node keeps samples.
+/// Assignments per node whose resource usage is sampled.
 pub(crate) const SAMPLED_MAX: usize = 4_096;
-/// Programs that people run at a time beside the ranks of one assignment; further ones are refused.
+/// Concurrent `yard exec` sessions of one assignment. Further ones are rejected.
 pub(crate) const EXEC_SESSIONS_MAX: usize = 16;
 
-// --- Silence of attempts ---------------------------------------------------------------------
+// --- Stall detection -------------------------------------------------------------------------
 
-/// Connections of a machine, and files of an assignment, that are looked at for their bytes.
+/// TCP connections of a node, and open files of an assignment, that are scanned for traffic.
 pub(crate) const STALL_SOCKETS_MAX: usize = 262_144;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// Between two checkpoints of a node that go into the log, in milliseconds; of those that come
-/// meanwhile, the last one goes. A job is not asked for them more often either.
+/// The minimum interval between two checkpoints of a node that enter the Raft log, in milliseconds.
+/// Of the reports in between, only the last is sent. Also the minimum interval between periodic
+/// checkpoint requests.
 pub(crate) const CHECKPOINT_PAUSE_MS: u64 = 1_000;
-/// Processes of a job on one node that wait for the answer to a report. One more is refused.
+/// Processes of a job on one node that wait for the reply to a report. Further ones are rejected.
 pub(crate) const CHECKPOINT_WAITERS_MAX: usize = 256;
 /// How long it may take to make the directory of an attempt's checkpoints, in milliseconds.
 pub(crate) const CHECKPOINT_DIR_MS: u64 = 60_000;

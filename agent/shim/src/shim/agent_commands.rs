@@ -1,4 +1,4 @@
-//! Commands of the agent to a shim.
+//! Handles the agent's commands to a shim.
 
 use super::ShimError;
 use super::message::{FromShim, ToShim};
@@ -6,20 +6,20 @@ use super::record::{Entry, KillReason};
 use super::run::Shim;
 
 impl Shim {
-    /// Hears the agent, and those that want to be it.
-    pub(super) fn listen_to_agents(&mut self) -> Result<(), ShimError> {
-        self.hear_agent()?;
+    /// Serves the connected agent, and accepts new ones.
+    pub(super) fn serve_agents(&mut self) -> Result<(), ShimError> {
+        self.receive_agent_commands()?;
         self.accept_agents()
     }
 
-    /// Does what the agent has said.
-    pub(super) fn hear_agent(&mut self) -> Result<(), ShimError> {
+    /// Executes the commands that the agent has sent.
+    pub(super) fn receive_agent_commands(&mut self) -> Result<(), ShimError> {
         let Some(agent) = &mut self.journal.agent else { return Ok(()) };
-        let heard = agent.flush().and_then(|()| agent.receive::<ToShim>());
-        match heard {
+        let received = agent.flush().and_then(|()| agent.receive::<ToShim>());
+        match received {
             Ok(messages) => {
                 for message in messages {
-                    self.obey(&message)?;
+                    self.handle_command(&message)?;
                 }
             }
             Err(_) => self.journal.agent = None,
@@ -27,19 +27,16 @@ impl Shim {
         Ok(())
     }
 
-    fn obey(&mut self, message: &ToShim) -> Result<(), ShimError> {
+    fn handle_command(&mut self, message: &ToShim) -> Result<(), ShimError> {
         match message {
             ToShim::Start(len) => {
                 if !self.journal.history.start_given && self.journal.history.failed.is_none() {
-                    let len = match self.journal.is_stopping() {
-                        true => 0,
-                        false => *len,
-                    };
+                    let len = if self.journal.is_stopping() { 0 } else { *len };
                     self.journal.write(&Entry::StartGiven(len))?;
                 }
                 Ok(())
             }
-            ToShim::Cut(len) => self.cut(*len),
+            ToShim::Cut(len) => self.truncate_chain(*len),
             ToShim::SignalStop => self.stop(),
             ToShim::Kill => {
                 if self.journal.history.reaped {
@@ -48,10 +45,8 @@ impl Shim {
                 }
                 self.kill(KillReason::Ordered)
             }
-            ToShim::Full => match self.journal.history.reaped {
-                true => Ok(()),
-                false => self.kill(KillReason::Disk),
-            },
+            ToShim::Full if self.journal.history.reaped => Ok(()),
+            ToShim::Full => self.kill(KillReason::Disk),
             ToShim::Saved(ended) => {
                 self.journal.on_saved(*ended);
                 Ok(())
@@ -60,8 +55,8 @@ impl Shim {
                 self.time_limit_ms = *limit_ms;
                 Ok(())
             }
-            ToShim::AskBeforeStop(cause, signal_by_ms) => {
-                self.ask_before_stop(*cause, *signal_by_ms);
+            ToShim::AskBeforeStop(cause, stop_signal_by_ms) => {
+                self.request_checkpoint_before_stop(*cause, *stop_signal_by_ms);
                 Ok(())
             }
             ToShim::Published(number) => {
@@ -72,53 +67,55 @@ impl Shim {
                 self.permit = Some(permit.clone());
                 Ok(())
             }
-            // The loop looks at it.
+            // The main loop reads the lease again.
             ToShim::LeaseMoved => {
-                self.fence.has_moved = true;
+                self.fence.has_lease_changed = true;
                 Ok(())
             }
             ToShim::Leave => {
-                self.leaves = self.journal.history.reaped;
+                self.should_exit = self.journal.history.reaped;
                 Ok(())
             }
         }
     }
 
-    /// Starts nothing from a position on. What has started, stays.
-    fn cut(&mut self, len: u32) -> Result<(), ShimError> {
+    /// Limits the chain to `len` tasks. Tasks that have started are not affected.
+    fn truncate_chain(&mut self, len: u32) -> Result<(), ShimError> {
         let len = len.max(self.journal.history.started).max(self.journal.history.starting);
         if self.journal.history.start_given && len < self.journal.history.len {
             self.journal.write(&Entry::Cut(len))?;
         }
-        let now = if self.journal.history.start_given { self.journal.history.len } else { len };
-        self.journal.report(FromShim::Cut(now));
+        let final_len =
+            if self.journal.history.start_given { self.journal.history.len } else { len };
+        self.journal.report(FromShim::Cut(final_len));
         Ok(())
     }
 
-    /// Sends the stop signal once, and starts nothing more.
+    /// Sends the stop signal once, and starts no further task.
     fn stop(&mut self) -> Result<(), ShimError> {
         if !self.journal.history.signalled {
             self.journal.write(&Entry::Signalled)?;
-            // A start that waited for the lease has not happened.
-            self.give_up_waiting()?;
+            // A task that was waiting for the lease has not started.
+            self.cancel_pending_start()?;
             if let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) {
                 running.signal(sandbox);
             }
         }
-        self.cut(0)
+        self.truncate_chain(0)
     }
 
-    /// Kills everything.
+    /// Starts killing all processes of the assignment.
     pub(super) fn kill(&mut self, reason: KillReason) -> Result<(), ShimError> {
         if self.journal.history.killing.is_none() {
             self.journal.write(&Entry::Killing(reason))?;
-            self.give_up_waiting()?;
+            self.cancel_pending_start()?;
         }
         self.is_killing = true;
         Ok(())
     }
 
-    fn give_up_waiting(&mut self) -> Result<(), ShimError> {
+    /// Abandons a start that waits for the lease.
+    fn cancel_pending_start(&mut self) -> Result<(), ShimError> {
         if self.waits_for_lease && self.running.is_none() {
             self.waits_for_lease = false;
             if self.journal.history.starting > self.journal.history.started {

@@ -1,62 +1,64 @@
-//! Background processes that a task leaves behind when its main processes have ended.
+//! Background processes that a task leaves behind when its main processes have exited.
 //!
-//! Most of it ends by itself in a moment, and has to: `exec > >(tee run.log)` of a script leaves a
-//! `tee` that still holds the last lines, the error itself among them. What goes on is asked to
-//! end, then killed, and that is said: whoever wrote `nohup train.py &` last takes it for running.
+//! Most of them exit within a moment, and must be allowed to: `exec > >(tee run.log)` in a script
+//! leaves a `tee` that still buffers the last lines, including the error message. The remaining
+//! ones get SIGTERM and then SIGKILL, and the user is warned: a script that ends in
+//! `nohup train.py &` was meant to keep running.
 
 use nix::libc;
 use yard_agent_base::process;
 
-/// How long it has to end by itself, in milliseconds.
-const ALONE_MS: u64 = 1_000;
-/// How long it has once it was asked to.
-const ASKED_MS: u64 = 2_000;
-/// Programs that are named.
-const NAMED_MAX: usize = 4;
+/// How long the processes have to exit before SIGTERM, in milliseconds.
+const TERMINATE_AFTER_MS: u64 = 1_000;
+/// How long they have after SIGTERM, in milliseconds.
+const TERMINATE_GRACE_MS: u64 = 2_000;
+/// Program names that the warning lists.
+const LISTED_NAMES_MAX: usize = 4;
 
 /// The processes that outlive their task.
 #[derive(Debug)]
 pub(super) struct BackgroundProcesses {
-    /// When the last main process had ended.
+    /// When the last main process exited.
     since_ms: u64,
-    /// What was asked to end, by name; none: nothing yet.
-    asked: Option<Vec<String>>,
+    /// The names of the processes that got SIGTERM; `None` until it is sent.
+    terminated: Option<Vec<String>>,
 }
 
 impl BackgroundProcesses {
     pub(super) fn new(since_ms: u64) -> BackgroundProcesses {
-        BackgroundProcesses { since_ms, asked: None }
+        BackgroundProcesses { since_ms, terminated: None }
     }
 
-    /// Does what is due with those that are left. Returns whether it is time to kill them.
-    pub(super) fn go_on(&mut self, left: &[i32], now_ms: u64) -> bool {
-        if now_ms < self.since_ms + ALONE_MS {
+    /// Sends SIGTERM to the remaining processes once it is due. Returns whether to kill them.
+    pub(super) fn advance(&mut self, remaining: &[i32], now_ms: u64) -> bool {
+        if now_ms < self.since_ms + TERMINATE_AFTER_MS {
             return false;
         }
-        if self.asked.is_none() {
-            self.asked = Some(left.iter().filter_map(|pid| process::name(*pid)).collect());
-            for pid in left {
+        if self.terminated.is_none() {
+            self.terminated =
+                Some(remaining.iter().filter_map(|pid| process::name(*pid)).collect());
+            for pid in remaining {
                 process::send(*pid, libc::SIGTERM);
             }
         }
-        now_ms >= self.since_ms + ALONE_MS + ASKED_MS
+        now_ms >= self.since_ms + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS
     }
 
-    /// When something is due next.
+    /// When SIGTERM or the kill is due.
     pub(super) fn due_ms(&self) -> u64 {
-        let asked_ms = if self.asked.is_some() { ASKED_MS } else { 0 };
-        self.since_ms + ALONE_MS + asked_ms
+        let grace_ms = if self.terminated.is_some() { TERMINATE_GRACE_MS } else { 0 };
+        self.since_ms + TERMINATE_AFTER_MS + grace_ms
     }
 
-    /// What to tell the job's user of those that did not end by themselves.
-    pub(super) fn remark(&self) -> Option<String> {
-        let mut names = self.asked.clone().filter(|names| !names.is_empty())?;
+    /// The warning for the user, if processes had to be terminated.
+    pub(super) fn warning(&self) -> Option<String> {
+        let mut names = self.terminated.clone().filter(|names| !names.is_empty())?;
         names.sort_unstable();
         names.dedup();
-        let more = if names.len() > NAMED_MAX { " and others" } else { "" };
-        names.truncate(NAMED_MAX);
+        let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
+        names.truncate(LISTED_NAMES_MAX);
         Some(format!(
-            "yard: background processes were terminated when the command exited: {}{more}. A \
+            "yard: background processes were terminated when the command exited: {}{suffix}. A \
              job lasts only as long as its command: run the main program without `&`, or end \
              the script with `wait`\n",
             names.join(", ")
@@ -69,20 +71,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_has_a_moment_is_asked_and_then_killed() {
+    fn background_processes_get_a_delay_then_sigterm_then_the_kill() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
-        let left = [child.id() as i32];
-        // Its parent may go on before the kernel has given it its name.
+        let remaining = [child.id() as i32];
+        // `spawn` may return before the kernel has set the child's name.
         let name = format!("/proc/{}/comm", child.id());
         while std::fs::read_to_string(&name).unwrap() != "sleep\n" {}
         let mut background = BackgroundProcesses::new(7);
-        assert!(!background.go_on(&left, 7) && background.remark().is_none());
-        assert_eq!(background.due_ms(), 7 + ALONE_MS);
-        assert!(!background.go_on(&left, 7 + ALONE_MS));
-        assert_eq!(child.wait().unwrap().code(), None, "it was asked to end");
-        assert_eq!(background.due_ms(), 7 + ALONE_MS + ASKED_MS);
-        assert!(background.go_on(&left, 7 + ALONE_MS + ASKED_MS));
-        let remark = background.remark().unwrap();
-        assert!(remark.contains("the command exited: sleep. A job"), "{remark}");
+        assert!(!background.advance(&remaining, 7) && background.warning().is_none());
+        assert_eq!(background.due_ms(), 7 + TERMINATE_AFTER_MS);
+        assert!(!background.advance(&remaining, 7 + TERMINATE_AFTER_MS));
+        assert_eq!(child.wait().unwrap().code(), None, "SIGTERM terminated it");
+        assert_eq!(background.due_ms(), 7 + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS);
+        assert!(background.advance(&remaining, 7 + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS));
+        let warning = background.warning().unwrap();
+        assert!(warning.contains("the command exited: sleep. A job"), "{warning}");
     }
 }

@@ -1,5 +1,4 @@
-//! Requests for checkpoints: because somebody wants one, the job wants one every so often, its time
-//! limit is near, or it is about to be stopped.
+//! Checkpoint requests: from a user, periodic, shortly before the time limit, or before a stop.
 
 use super::run::Shim;
 use super::task::Running;
@@ -16,42 +15,43 @@ const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint
     precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \
     keep running after that request, or exit with another code";
 
-/// What a task was asked for by the clock, in milliseconds from its start.
+/// The timed checkpoint requests that a task has received. Times are milliseconds from its start.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
-    /// When it was asked last for `checkpoint.every`.
+pub(super) struct TimedRequests {
+    /// The time of the last request for `checkpoint.every`.
     every_ms: u64,
-    /// The time limit before which it was asked. One that is moved brings a new request.
+    /// The time limit that has triggered a request. A changed limit triggers another.
     limit_ms: Option<u64>,
 }
 
-/// Why the clock asks.
+/// The reason for a timed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Timed {
+enum Trigger {
     /// This time limit is near.
     Limit(u64),
     Every,
 }
 
-impl Asked {
-    /// The next request, and when it is due. The nodes of a gang start together, and all count from
-    /// there: so they ask at the same moments without a word between them.
+impl TimedRequests {
+    /// The next request, and when it is due. The nodes of a gang start together and count from
+    /// their start, so they request checkpoints simultaneously without communicating.
     fn next(
         &self,
         every_ms: Option<u64>,
         limit_ms: Option<u64>,
         notice_ms: u64,
-    ) -> Option<(u64, Timed)> {
+    ) -> Option<(u64, Trigger)> {
         let every_ms = every_ms.map(|every_ms| every_ms.max(CHECKPOINT_PAUSE_MS));
-        let every = every_ms.map(|ms| ((self.every_ms / ms + 1).saturating_mul(ms), Timed::Every));
+        let every =
+            every_ms.map(|ms| ((self.every_ms / ms + 1).saturating_mul(ms), Trigger::Every));
         let limit_ms = limit_ms.filter(|limit_ms| self.limit_ms != Some(*limit_ms));
-        let limit = limit_ms.map(|ms| (ms.saturating_sub(notice_ms), Timed::Limit(ms)));
+        let limit = limit_ms.map(|ms| (ms.saturating_sub(notice_ms), Trigger::Limit(ms)));
         every.into_iter().chain(limit).min()
     }
 }
 
-/// What the file of the request says of a stop.
-fn word_of(cause: ExitCause) -> &'static str {
+/// The reason that the request file gives for a stop with this cause.
+fn stop_reason(cause: ExitCause) -> &'static str {
     match cause {
         ExitCause::TimedOut => "timed out",
         ExitCause::Drained => "drain",
@@ -65,66 +65,72 @@ fn word_of(cause: ExitCause) -> &'static str {
 }
 
 impl Shim {
-    /// The next request by the clock, and when it is due by the boot clock.
-    fn timed_request(&self) -> Option<(u64, Timed)> {
+    /// The next timed request, and when it is due by the boot clock.
+    fn timed_request(&self) -> Option<(u64, Trigger)> {
         let (sandbox, running) = self.sandbox.as_ref().zip(self.running.as_ref())?;
         let checkpoint = sandbox.launch.checkpoint.as_ref()?;
-        if self.signal_by_ms.is_some() || self.journal.is_stopping() || self.is_killing {
+        if self.stop_signal_by_ms.is_some() || self.journal.is_stopping() || self.is_killing {
             return None;
         }
         let limit_ms = self.time_limit_ms.or(sandbox.orders.assignment.time_limit_ms);
-        let (ms, why) = running.asked.next(checkpoint.every_ms, limit_ms, checkpoint.notice_ms)?;
-        Some((running.started_ms.saturating_add(ms), why))
+        let (ms, reason) =
+            running.timed_requests.next(checkpoint.every_ms, limit_ms, checkpoint.notice_ms)?;
+        Some((running.started_ms.saturating_add(ms), reason))
     }
 
-    /// When the task that runs is asked by itself.
+    /// When the next timed request is due.
     pub(super) fn checkpoint_due_ms(&self) -> Option<u64> {
         self.timed_request().map(|(at_ms, _)| at_ms)
     }
 
-    /// Asks the task that runs if it is time for that.
-    pub(super) fn look_at_checkpoint(&mut self) {
+    /// Requests a checkpoint from the running task if a timed request is due.
+    pub(super) fn request_due_checkpoint(&mut self) {
         let now_ms = sys::boot_ms();
         let due = self.timed_request().filter(|(at_ms, _)| now_ms >= *at_ms);
-        let Some(((_, why), running)) = due.zip(self.running.as_mut()) else { return };
-        match why {
-            Timed::Limit(limit_ms) => {
-                running.asked.limit_ms = Some(limit_ms);
-                // Not the word of the stop: a job that left after this one would have succeeded.
-                self.ask_unprompted("time limit");
+        let Some(((_, reason), running)) = due.zip(self.running.as_mut()) else { return };
+        match reason {
+            Trigger::Limit(limit_ms) => {
+                running.timed_requests.limit_ms = Some(limit_ms);
+                // Not a stop's reason: a job that exits after this request counts as succeeded.
+                self.request_checkpoint_or_log("time limit");
             }
-            Timed::Every => {
-                running.asked.every_ms = now_ms - running.started_ms;
-                self.ask_unprompted("every");
+            Trigger::Every => {
+                running.timed_requests.every_ms = now_ms - running.started_ms;
+                self.request_checkpoint_or_log("every");
             }
         }
     }
 
-    /// A stop has begun, whose signal comes by then at the latest: the task is asked once.
-    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
-        if self.signal_by_ms.replace(signal_by_ms).is_none() {
-            self.ask_unprompted(word_of(cause));
+    /// Requests a checkpoint, once, for a stop whose signal follows by `stop_signal_by_ms`.
+    pub(super) fn request_checkpoint_before_stop(
+        &mut self,
+        cause: ExitCause,
+        stop_signal_by_ms: u64,
+    ) {
+        if self.stop_signal_by_ms.replace(stop_signal_by_ms).is_none() {
+            self.request_checkpoint_or_log(stop_reason(cause));
         }
     }
 
-    /// Asks where nobody waits for an answer.
-    fn ask_unprompted(&mut self, why: &str) {
-        if let Err(problem) = self.ask_for_checkpoint(None, why) {
+    /// Requests a checkpoint for which no client waits, and logs a failure.
+    fn request_checkpoint_or_log(&mut self, reason: &str) {
+        if let Err(problem) = self.request_checkpoint(None, reason) {
             log(format_args!("cannot request a checkpoint: {problem}"));
         }
     }
 
-    /// Asks the task that runs, if it is one of these. Returns how many main processes it has, of
-    /// which each can see the file. The signal stays pending until a process handles it.
-    pub(super) fn ask_for_checkpoint(
+    /// Requests a checkpoint from the running task, unless `tasks` excludes it. Returns the number
+    /// of its main processes, which can all see the request file. The signal stays pending until a
+    /// process handles it.
+    pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,
-        why: &str,
+        reason: &str,
     ) -> Result<u32, String> {
         let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running) else { return Ok(0) };
         let task = sandbox.orders.chain.tasks().nth(running.position as usize);
-        let is_meant = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
-        if !tasks.is_none_or(is_meant) {
+        let is_selected = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
+        if !tasks.is_none_or(is_selected) {
             return Ok(0);
         }
         let request = sandbox
@@ -134,9 +140,10 @@ impl Shim {
             return Err("the attempt is being stopped on this node".into());
         }
         request
-            .write(why)
+            .write(reason)
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
-        let (count, has_signal) = (running.mains.len() as u32, request.signal.is_some());
+        let count = running.mains.len() as u32;
+        let has_signal = request.signal.is_some();
         let roots = match running.plan.part {
             Part::Ranks | Part::Launcher => running.live_mains(),
             Part::Helpers => self.helpers(),
@@ -151,7 +158,8 @@ impl Shim {
     /// When the pending checkpoint signal is tried again. A task that is stopping gets none.
     pub(super) fn checkpoint_signal_due_ms(&self) -> Option<u64> {
         let is_stopping = self.journal.is_stopping() || self.is_killing;
-        let running = self.running.as_ref().filter(|it| it.blame.is_none() && !is_stopping)?;
+        let running =
+            self.running.as_ref().filter(|running| running.failure.is_none() && !is_stopping)?;
         running.checkpoint_signal.due_ms()
     }
 
@@ -168,9 +176,9 @@ impl Shim {
 }
 
 impl Running {
-    /// After the exit: says if the checkpoint signal was never delivered, or terminated the job.
+    /// After the exit: warns if the checkpoint signal was never delivered, or terminated the job.
     pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
-        let (status, rank) = self.blame.unwrap_or((ExitCause::Exited(0), None));
+        let (status, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
         let signal = sandbox.checkpoint().and_then(|request| request.signal);
         if let Some(text) = signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, status))
         {
@@ -181,7 +189,7 @@ impl Running {
     /// After an exit that no stop caused: warns if the job may have saved and exited because its
     /// time limit was near. That cannot be distinguished from finishing its work.
     pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
-        if self.blame.is_none() && self.asked.limit_ms.is_some() {
+        if self.failure.is_none() && self.timed_requests.limit_ms.is_some() {
             self.report(sandbox, None, EARLY_SUCCESS);
         }
     }
@@ -190,12 +198,13 @@ impl Running {
     fn report(&self, sandbox: &Sandbox, rank: Option<u32>, text: &str) {
         self.plan.log_finding(text);
         let processes = &self.plan.processes;
-        let process = processes.iter().find(|one| one.local_rank == rank).or(processes.first());
+        let process =
+            processes.iter().find(|process| process.local_rank == rank).or(processes.first());
         if let Some(process) = process {
             // A full disk is no reason to fail the task.
-            let errors = open_output(&process.streams[1], sandbox.owner());
+            let stderr = open_output(&process.streams[1], sandbox.owner());
             let _ =
-                errors.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
+                stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }
     }
 }
@@ -205,16 +214,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_keep_to_their_grid_and_follow_the_limit() {
-        let mut asked = Asked::default();
-        assert_eq!(asked.next(None, None, 500), None);
-        assert_eq!(asked.next(Some(1), None, 500), Some((CHECKPOINT_PAUSE_MS, Timed::Every)));
-        // A machine that was frozen for two periods asks once.
-        asked.every_ms = 6_100;
-        assert_eq!(asked.next(Some(2_000), Some(9_000), 500), Some((8_000, Timed::Every)));
-        assert_eq!(asked.next(Some(2_000), Some(8_000), 500), Some((7_500, Timed::Limit(8_000))));
-        asked.limit_ms = Some(8_000);
-        assert_eq!(asked.next(None, Some(8_000), 500), None);
-        assert_eq!(asked.next(None, Some(9_000), 500), Some((8_500, Timed::Limit(9_000))));
+    fn periodic_requests_stay_aligned_and_a_new_time_limit_triggers_a_request() {
+        let mut timed_requests = TimedRequests::default();
+        assert_eq!(timed_requests.next(None, None, 500), None);
+        assert_eq!(
+            timed_requests.next(Some(1), None, 500),
+            Some((CHECKPOINT_PAUSE_MS, Trigger::Every))
+        );
+        // A node that was frozen for two periods makes only one request.
+        timed_requests.every_ms = 6_100;
+        assert_eq!(
+            timed_requests.next(Some(2_000), Some(9_000), 500),
+            Some((8_000, Trigger::Every))
+        );
+        assert_eq!(
+            timed_requests.next(Some(2_000), Some(8_000), 500),
+            Some((7_500, Trigger::Limit(8_000)))
+        );
+        timed_requests.limit_ms = Some(8_000);
+        assert_eq!(timed_requests.next(None, Some(8_000), 500), None);
+        assert_eq!(
+            timed_requests.next(None, Some(9_000), 500),
+            Some((8_500, Trigger::Limit(9_000)))
+        );
     }
 }

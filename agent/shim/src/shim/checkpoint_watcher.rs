@@ -3,7 +3,7 @@
 //! directory itself.
 
 use super::run::Shim;
-use super::task::start_on;
+use super::task::start_with_stdio;
 use crate::checkpoints::{FINISH_SIGNAL, NODES_DISAGREE};
 use crate::launch::{Process, Sandbox};
 use std::fs::File;
@@ -23,7 +23,8 @@ pub(super) const FINISH_MS: u64 = 3_000;
 /// How often it is signalled meanwhile. It misses a signal that arrives while it starts.
 const SIGNAL_EVERY_MS: u64 = 20;
 
-/// The state of a process that scans files next to the ranks. Its task has an assignment to itself.
+/// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
+/// reader. A task that has one never shares its assignment with other tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Watcher {
     #[default]
@@ -37,12 +38,13 @@ pub(super) enum Watcher {
 }
 
 impl Watcher {
-    /// Whether this is its process.
-    pub(super) fn is(self, other: i32) -> bool {
+    /// Whether the watcher runs with this process id.
+    pub(super) fn has_pid(self, other: i32) -> bool {
         matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == other)
     }
 
-    /// The ranks have exited. Returns whether the end of the task has to wait for the last scan.
+    /// Signals the last scan, once the ranks have exited. Returns whether the task has to wait for
+    /// it.
     pub(super) fn finish(&mut self, timeout_ms: u64) -> bool {
         let now_ms = sys::boot_ms();
         if let Self::Running(pid) = *self {
@@ -73,9 +75,10 @@ impl Shim {
         self.reports.watcher = started.map_or(Watcher::Ended, Watcher::Running);
     }
 
-    /// A process was reaped. Returns whether it is the watcher, which may fail the attempt.
+    /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
+    /// attempt.
     pub(super) fn checkpoint_watcher_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
-        if !self.reports.watcher.is(pid) {
+        if !self.reports.watcher.has_pid(pid) {
             return false;
         }
         self.reports.watcher = Watcher::Ended;
@@ -93,15 +96,15 @@ fn start(sandbox: &Sandbox, first_rank: Option<&Process>) -> io::Result<Option<i
     let Some(watcher) = sandbox.checkpoint_watcher().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let notes = open_output(&watcher.streams[1], sandbox.owner())?;
-    // A log that is kept in parts has one writer.
+    let watcher_log = open_output(&watcher.streams[1], sandbox.owner())?;
+    // A segmented log allows only one writer.
     let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_holes) {
         Some(rank) => open_output(&rank.streams[1], sandbox.owner())?,
         None => File::options().write(true).open("/dev/null")?,
     };
     let order = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
-    let stdio = [order.as_fd(), notes.as_fd(), warnings.as_fd()];
+    let stdio = [order.as_fd(), watcher_log.as_fd(), warnings.as_fd()];
     // No deadline: the ranks have just started under the lease, and the fence covers both.
-    let started = start_on(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
+    let started = start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
     started.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

@@ -17,7 +17,7 @@ use yard_agent_sys as sys;
 use yard_core::launch::{Finding, Starts};
 
 /// The shortest and the longest pause between two samples, in milliseconds. `TIME_WAIT` is longer.
-const SAMPLE_MS: (u64, u64) = (500, 20_000);
+const SAMPLE_INTERVAL_MS: (u64, u64) = (500, 20_000);
 /// After how long a running job without a connection is reported, in milliseconds.
 const REPORT_AFTER_MS: u64 = 60_000;
 /// Sockets of one address family, and open files of the job, that one sample reads.
@@ -29,7 +29,7 @@ const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
 #[derive(Debug)]
 pub(super) struct ConnectionWatch {
     peers: Peers,
-    /// Connections of the rendezvous port that an earlier job left.
+    /// Connections on the rendezvous port that remain from an earlier job.
     earlier: BTreeSet<Connection>,
     since_ms: u64,
     /// When the next sample is taken.
@@ -40,7 +40,7 @@ pub(super) struct ConnectionWatch {
 /// How the other nodes appear in the TCP table.
 #[derive(Debug)]
 struct Peers {
-    /// The rendezvous port, on which the first node listens; none: the launcher has none.
+    /// The rendezvous port, on which the first node listens; `None` if the launcher uses none.
     port: Option<u16>,
     addresses: Vec<IpAddr>,
     /// Whether another node runs on this host, as in `yard dev`.
@@ -55,7 +55,7 @@ struct Connection {
 }
 
 impl ConnectionWatch {
-    /// For a task that is about to start; none: this node does not watch it.
+    /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.orders.assignment;
         let port = sandbox.launch.port.map(|_| plan.rendezvous_port());
@@ -65,7 +65,8 @@ impl ConnectionWatch {
             Starts::Program(_) => false,
         };
         let own = assignment.node().filter(|_| watches && assignment.nodes.len() > 1)?;
-        let others = (0..).zip(&assignment.nodes).filter(|(at, _)| *at != assignment.node_rank);
+        let others =
+            (0..).zip(&assignment.nodes).filter(|(index, _)| *index != assignment.node_rank);
         let others: Vec<&str> = others.map(|(_, node)| node.address.as_str()).collect();
         let addresses: Vec<IpAddr> = others.iter().filter_map(|text| text.parse().ok()).collect();
         let shares_host =
@@ -74,15 +75,17 @@ impl ConnectionWatch {
         let earlier = tcp_table()?.into_iter().map(|(connection, _)| connection);
         let earlier = earlier.filter(|connection| peers.is_rendezvous(connection)).collect();
         let since_ms = sys::boot_ms();
-        let due_ms = since_ms + SAMPLE_MS.0;
+        let due_ms = since_ms + SAMPLE_INTERVAL_MS.0;
         Some(ConnectionWatch { peers, earlier, since_ms, due_ms, is_reported: false })
     }
 
     fn has_connected(&self) -> bool {
         let Some(table) = tcp_table() else { return false };
-        let is_new =
-            |one: &Connection| self.peers.is_rendezvous(one) && !self.earlier.contains(one);
-        table.iter().any(|(one, _)| is_new(one)) || self.peers.is_job_connected(&table, &sockets())
+        let is_new = |connection: &Connection| {
+            self.peers.is_rendezvous(connection) && !self.earlier.contains(connection)
+        };
+        table.iter().any(|(connection, _)| is_new(connection))
+            || self.peers.is_job_connected(&table, &sockets())
     }
 }
 
@@ -114,7 +117,7 @@ impl Shim {
             return;
         };
         let age_ms = now_ms - watch.since_ms;
-        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_MS.0, SAMPLE_MS.1);
+        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS.0, SAMPLE_INTERVAL_MS.1);
         let line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
             let was_reported = watch.is_reported;
             running.connections = None;
@@ -124,7 +127,7 @@ impl Shim {
             Some(Finding::UNCONNECTED.raised)
         } else {
             // A task that failed or was stopped early may not have had the time to connect.
-            let has_succeeded = running.blame.is_none() && !self.journal.is_stopping();
+            let has_succeeded = running.failure.is_none() && !self.journal.is_stopping();
             (has_exited && has_succeeded && !watch.is_reported)
                 .then_some(Finding::UNCONNECTED.raised)
         };
@@ -134,14 +137,14 @@ impl Shim {
     }
 }
 
-/// The connections of this host, each with the inode of its socket; none: they cannot be read.
+/// The connections of this host, each with its socket's inode; `None` if they cannot be read.
 fn tcp_table() -> Option<Vec<(Connection, u64)>> {
     let files = [Some(File::open("/proc/net/tcp").ok()?), File::open("/proc/net/tcp6").ok()];
     let lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
     Some(files.into_iter().flatten().flat_map(lines).filter_map(|line| parse(&line)).collect())
 }
 
-/// A line of the table, see `proc_net(5)`; none: it is the heading, or the socket has no peer.
+/// Parses a line of the table, see `proc_net(5)`; `None` for the heading or an unconnected socket.
 fn parse(line: &str) -> Option<(Connection, u64)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let &[_, local, remote, state, _, _, _, _, _, inode, ..] = fields.as_slice() else {
@@ -154,8 +157,9 @@ fn parse(line: &str) -> Option<(Connection, u64)> {
 /// The kernel prints an address as 32-bit words in the byte order of the host.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
-    let word =
-        |at: usize| u32::from_str_radix(host.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let word = |index: usize| {
+        u32::from_str_radix(host.get(index..index + 8)?, 16).ok().map(u32::to_ne_bytes)
+    };
     let bytes = (0..host.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
     let address = match <[u8; 4]>::try_from(bytes.as_slice()) {
         Ok(bytes) => IpAddr::V4(Ipv4Addr::from(bytes)),
@@ -194,8 +198,8 @@ mod tests {
         drop(listener.accept().unwrap());
         let table = || tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
         // The kernel may skip an entry while other tests change the table.
-        assert!((0..5).any(|_| table().any(|one| one == expected)));
-        assert!(table().all(|one| one.remote.port() != 0));
+        assert!((0..5).any(|_| table().any(|connection| connection == expected)));
+        assert!(table().all(|connection| connection.remote.port() != 0));
     }
 
     #[test]

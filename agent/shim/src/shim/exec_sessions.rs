@@ -1,13 +1,13 @@
-//! Exec sessions: programs that people run beside the ranks by `yard exec`.
+//! Exec sessions: programs that users run next to the ranks with `yard exec`.
 //!
-//! The agent connects to `visit.sock`, sends the program's files and then what it wants. The shim
-//! starts the program as it starts a rank: as the job's user, in the groups and the directory of
-//! the assignment. So it ends with the assignment, and whatever counts or limits the ranks counts
-//! it too. When the connection ends, the program is hung up.
+//! The agent connects to `visit.sock`, and sends the program's file descriptors and then its
+//! request. The shim starts the program like a rank: as the job's user, in the assignment's cgroups
+//! and directory. So the program is killed with the assignment, and shares the ranks' accounting
+//! and limits. When the connection closes, the program gets SIGHUP.
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
-use super::task::{start_on, step_name};
+use super::task::{start_with_stdio, step_name};
 use crate::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -21,99 +21,102 @@ use yard_agent_base::wire::{Wire, is_trusted};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 
-/// How long a program has to end after it was hung up.
-const HANG_UP_MS: u64 = 2_000;
+/// How long a program has to exit after SIGHUP.
+const HANG_UP_GRACE_MS: u64 = 2_000;
 
 /// The exec sessions of an assignment.
 #[derive(Default)]
 pub(super) struct ExecSessions {
     listener: Option<UnixListener>,
-    list: Vec<ExecSession>,
-    /// Sessions of programs that were started: what they leave behind is in them.
-    sessions: BTreeSet<i32>,
+    connections: Vec<ExecSession>,
+    /// The Unix session ids of the started programs, which also identify their leftover processes.
+    unix_sessions: BTreeSet<i32>,
 }
 
-/// One connection, or what is left of it.
+/// The state of one connection.
 enum ExecSession {
-    /// The files have not come.
+    /// The file descriptors have not arrived.
     AwaitsFiles(UnixStream),
-    /// It has not said what it wants.
+    /// The request has not arrived.
     AwaitsRequest(Wire, Vec<OwnedFd>),
-    /// Its program runs.
+    /// The program runs with this process id.
     Running(Wire, i32),
-    /// It is gone, and its program was hung up: killed at this time, if it is still there.
+    /// The client has disconnected, and the program got SIGHUP. It is killed at this time; `None`
+    /// once it has been.
     HungUp(i32, Option<u64>),
-    /// It has heard all.
+    /// The last reply is queued, and the client has yet to disconnect.
     Done(Wire),
 }
 
 impl ExecSessions {
-    /// Those that come through this listener.
+    /// Serves the connections to this listener.
     pub(super) fn new(listener: UnixListener) -> ExecSessions {
         ExecSessions { listener: Some(listener), ..ExecSessions::default() }
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         let mut add = |fd, flags| fds.push(PollFd::new(fd, flags));
         if let Some(listener) = &self.listener {
             add(listener.as_fd(), PollFlags::POLLIN);
         }
-        for exec in &self.list {
+        for exec in &self.connections {
             match exec {
                 ExecSession::AwaitsFiles(stream) => add(stream.as_fd(), PollFlags::POLLIN),
                 ExecSession::AwaitsRequest(wire, _)
                 | ExecSession::Running(wire, _)
                 | ExecSession::Done(wire) => {
-                    let waits = wire.is_waiting();
-                    let out = if waits { PollFlags::POLLOUT } else { PollFlags::empty() };
-                    add(wire.fd(), PollFlags::POLLIN | out);
+                    let has_unsent = wire.is_waiting();
+                    let writable = if has_unsent { PollFlags::POLLOUT } else { PollFlags::empty() };
+                    add(wire.fd(), PollFlags::POLLIN | writable);
                 }
                 ExecSession::HungUp(..) => {}
             }
         }
     }
 
-    /// When a program that was hung up is to be killed.
+    /// When the next program that got SIGHUP must be killed.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let due = self.list.iter().filter_map(|exec| match exec {
+        let due = self.connections.iter().filter_map(|exec| match exec {
             ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
             _ => None,
         });
         due.min()
     }
 
-    /// Whether a session of Unix is that of an `exec`.
+    /// Whether this Unix session belongs to an exec session.
     pub(super) fn has_session(&self, session: i32) -> bool {
-        self.sessions.contains(&session)
+        self.unix_sessions.contains(&session)
     }
 
-    /// A process has ended; if it was that of an `exec`, its client hears how.
+    /// Handles a reaped process. If it is an exec program, its client gets the exit code.
     pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) {
-        let is = |exec: &ExecSession| match exec {
-            ExecSession::Running(_, of) | ExecSession::HungUp(of, _) => *of == pid,
+        let has_pid = |exec: &ExecSession| match exec {
+            ExecSession::Running(_, session_pid) | ExecSession::HungUp(session_pid, _) => {
+                *session_pid == pid
+            }
             ExecSession::AwaitsFiles(_) | ExecSession::AwaitsRequest(..) | ExecSession::Done(_) => {
                 false
             }
         };
-        let Some(at) = self.list.iter().position(is) else { return };
+        let Some(index) = self.connections.iter().position(has_pid) else { return };
         let code = match status {
             WaitStatus::Exited(code) => code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
-        if let ExecSession::Running(mut wire, _) = self.list.swap_remove(at) {
-            // Whoever has gone does not need it.
+        if let ExecSession::Running(mut wire, _) = self.connections.swap_remove(index) {
+            // The client may have disconnected.
             let _ = wire.send(&ExecReply::Ended(code));
-            self.list.push(ExecSession::Done(wire));
+            self.connections.push(ExecSession::Done(wire));
         }
     }
 
     fn accept(&mut self) {
         let Some(listener) = &self.listener else { return };
         while let Some(stream) = yard_agent_base::wire::accept(listener) {
-            let is_welcome = is_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
-            if is_welcome && self.list.len() < EXEC_SESSIONS_MAX {
-                self.list.push(ExecSession::AwaitsFiles(stream));
+            let is_accepted = is_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
+            if is_accepted && self.connections.len() < EXEC_SESSIONS_MAX {
+                self.connections.push(ExecSession::AwaitsFiles(stream));
             }
         }
     }
@@ -123,21 +126,22 @@ impl Shim {
     /// Serves exec sessions.
     pub(super) fn serve_exec_sessions(&mut self) {
         self.exec_sessions.accept();
-        for exec in std::mem::take(&mut self.exec_sessions.list) {
-            let exec = self.advance(exec);
-            self.exec_sessions.list.extend(exec);
+        for exec in std::mem::take(&mut self.exec_sessions.connections) {
+            let exec = self.advance_session(exec);
+            self.exec_sessions.connections.extend(exec);
         }
     }
 
-    /// The next state of an exec session; none: it is over.
-    fn advance(&mut self, exec: ExecSession) -> Option<ExecSession> {
+    /// The next state of an exec session; `None` once it is finished.
+    fn advance_session(&mut self, exec: ExecSession) -> Option<ExecSession> {
         match exec {
             ExecSession::AwaitsFiles(stream) => {
                 let mut byte = [0];
                 match sys::receive_files(stream.as_fd(), &mut byte) {
-                    Ok((1, files)) => {
-                        self.advance(ExecSession::AwaitsRequest(Wire::new(stream).ok()?, files))
-                    }
+                    Ok((1, files)) => self.advance_session(ExecSession::AwaitsRequest(
+                        Wire::new(stream).ok()?,
+                        files,
+                    )),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         Some(ExecSession::AwaitsFiles(stream))
                     }
@@ -151,21 +155,22 @@ impl Shim {
                 }
             }
             ExecSession::Running(mut wire, pid) => {
-                let heard = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
-                if heard.is_ok() {
+                let received = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
+                if received.is_ok() {
                     return Some(ExecSession::Running(wire, pid));
                 }
-                // The program leads a session, and so a group: what it started hears it too.
+                // The program leads a session and thus a process group, so its children get the
+                // signal too.
                 process::send(-pid, libc::SIGHUP);
-                Some(ExecSession::HungUp(pid, Some(sys::boot_ms() + HANG_UP_MS)))
+                Some(ExecSession::HungUp(pid, Some(sys::boot_ms() + HANG_UP_GRACE_MS)))
             }
             ExecSession::HungUp(pid, Some(at_ms)) if sys::boot_ms() >= at_ms => {
                 process::send(-pid, libc::SIGKILL);
                 Some(ExecSession::HungUp(pid, None))
             }
             ExecSession::Done(mut wire) => {
-                let heard = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
-                heard.is_ok().then_some(ExecSession::Done(wire))
+                let received = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
+                received.is_ok().then_some(ExecSession::Done(wire))
             }
             hung_up @ ExecSession::HungUp(..) => Some(hung_up),
         }
@@ -179,16 +184,16 @@ impl Shim {
     ) -> ExecSession {
         let (reply, pid) = match request {
             ExecRequest::Members => (ExecReply::Members(self.members()), None),
-            ExecRequest::Run(program) => match self.run_beside(program, files) {
+            ExecRequest::Run(program) => match self.start_exec_program(program, files) {
                 Ok(pid) => (ExecReply::Started, Some(pid)),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
-            ExecRequest::Checkpoint(tasks) => match self.ask_for_checkpoint(*tasks, "user") {
+            ExecRequest::Checkpoint(tasks) => match self.request_checkpoint(*tasks, "user") {
                 Ok(count) => (ExecReply::Asked(count), None),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
         };
-        // One that has gone is noticed at the next look.
+        // The next poll detects a disconnected client.
         let _ = wire.send(&reply);
         match pid {
             Some(pid) => ExecSession::Running(wire, pid),
@@ -198,16 +203,21 @@ impl Shim {
 
     /// Every process of the assignment.
     fn members(&self) -> Vec<i32> {
-        let group = self.sandbox.as_ref().map(|sandbox| sandbox.group.members());
-        let all = process::descendants(std::process::id() as i32);
-        all.into_iter()
-            .chain(group.unwrap_or_default())
+        let cgroup_members = self.sandbox.as_ref().map(|sandbox| sandbox.group.members());
+        let descendants = process::descendants(std::process::id() as i32);
+        descendants
+            .into_iter()
+            .chain(cgroup_members.unwrap_or_default())
             .collect::<BTreeSet<_>>()
             .into_iter()
             .collect()
     }
 
-    fn run_beside(&mut self, program: &ExecProgram, files: Vec<OwnedFd>) -> Result<i32, String> {
+    fn start_exec_program(
+        &mut self,
+        program: &ExecProgram,
+        files: Vec<OwnedFd>,
+    ) -> Result<i32, String> {
         let files = <[OwnedFd; 3]>::try_from(files)
             .map_err(|files| format!("expected 3 file descriptors, received {}", files.len()))?;
         if program.words.len() > EXEC_WORDS_MAX {
@@ -219,8 +229,8 @@ impl Shim {
         let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else {
             return Err("the job's ranks are not running".into());
         };
-        let now = sandbox.orders.chain.tasks().nth(running.position as usize);
-        if now != Some((program.task, program.attempt)) {
+        let running_task = sandbox.orders.chain.tasks().nth(running.position as usize);
+        if running_task != Some((program.task, program.attempt)) {
             return Err("this attempt of the task is not running".into());
         }
         if self.journal.is_stopping() || self.is_killing {
@@ -229,24 +239,26 @@ impl Shim {
         let term = program.term.as_deref();
         let process = running.plan.exec_process(sandbox, program.local_rank, &program.words, term);
         let process = process.map_err(|error| error.to_string())?;
-        let strict_ms = self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |l| l.strict_ms);
-        let session_kind = match program.on_terminal {
-            true => SessionKind::Terminal,
-            false => SessionKind::Session,
-        };
-        let [input, output, errors] = &files;
-        let stdio = [input.as_fd(), output.as_fd(), errors.as_fd()];
-        let started = start_on(sandbox, &process, (stdio, None), session_kind, strict_ms);
+        let strict_ms =
+            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
+        let session_kind =
+            if program.on_terminal { SessionKind::Terminal } else { SessionKind::Session };
+        let [stdin, stdout, stderr] = &files;
+        let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+        let started = start_with_stdio(sandbox, &process, (stdio, None), session_kind, strict_ms);
         let name = process.words.first().map(|word| word.to_string_lossy().into_owned());
         let pid = started.map_err(|error| {
-            let why = io::Error::from_raw_os_error(error.errno);
+            let reason = io::Error::from_raw_os_error(error.errno);
             let step = step_name(error.step);
-            format!("{} did not start ({step}): {why}", name.unwrap_or_default())
+            format!("{} did not start ({step}): {reason}", name.unwrap_or_default())
         })?;
-        let living: BTreeSet<i32> =
-            self.living().into_iter().filter_map(|pid| Some(process::stat(pid)?.session)).collect();
-        self.exec_sessions.sessions.retain(|session| living.contains(session));
-        self.exec_sessions.sessions.insert(pid);
+        let live_sessions: BTreeSet<i32> = self
+            .live_children()
+            .into_iter()
+            .filter_map(|pid| Some(process::stat(pid)?.session))
+            .collect();
+        self.exec_sessions.unix_sessions.retain(|session| live_sessions.contains(session));
+        self.exec_sessions.unix_sessions.insert(pid);
         Ok(pid)
     }
 }

@@ -1,5 +1,5 @@
-//! The end of ranks whose machine is out of touch: the stop signal, and at the deadline the kill.
-//! The shim sees to both, since its agent may be what has died.
+//! Fencing: stops the ranks of a node that has lost its lease, first with the stop signal and then,
+//! at the deadline, with a kill. The shim does both, because the agent may have died.
 
 use super::ShimError;
 use super::record::{Entry, KillReason};
@@ -9,66 +9,73 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far a deadline moves until that is written down: it is for people, and a record must not
-/// grow with the weeks that a job runs.
-const DEADLINE_NOTE_MS: u64 = 600_000;
+/// How far the deadline must advance before it is recorded again. The entry is only for diagnosis,
+/// and the record must stay small even if a job runs for weeks.
+const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
-/// What a shim knows of its deadline.
+/// The fencing deadlines, as last read from the lease file.
 #[derive(Debug, Default)]
 pub(super) struct Fence {
-    /// When ranks get their stop signal, and when they must be dead, as read last; 0: never read.
+    /// When the ranks get the stop signal; 0 until the lease has been read.
     signal_ms: u64,
+    /// When the ranks must be dead; 0 until the lease has been read.
     deadline_ms: u64,
-    /// When it is read again: it has moved on by then, or something is due.
-    pub(super) look_at_ms: u64,
-    /// It may have moved back since.
-    pub(super) has_moved: bool,
-    /// The deadline that was written down last.
-    noted_ms: u64,
+    /// When the lease is read again. By then it has been renewed, or the signal or kill is due.
+    pub(super) check_at_ms: u64,
+    /// Whether the agent has reported a lease change, which may have made a deadline earlier.
+    pub(super) has_lease_changed: bool,
+    /// The last deadline that was written to the record.
+    recorded_deadline_ms: u64,
 }
 
 impl Shim {
-    /// Ends what runs when its time has come, unless the deadline moved meanwhile.
-    pub(super) fn look_at_deadline(&mut self) -> Result<(), ShimError> {
+    /// Stops or kills the ranks when their deadline has passed, unless the lease was renewed.
+    pub(super) fn enforce_fence(&mut self) -> Result<(), ShimError> {
         let now_ms = sys::boot_ms();
-        let is_due = std::mem::take(&mut self.fence.has_moved) || now_ms >= self.fence.look_at_ms;
-        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_due && self.is_guardian()) else {
+        let is_due =
+            std::mem::take(&mut self.fence.has_lease_changed) || now_ms >= self.fence.check_at_ms;
+        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_due && self.is_fence_armed())
+        else {
             return Ok(());
         };
         let fence = &mut self.fence;
         match self.lease.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
-                let (class, extra_ms) = (sandbox.orders.isolation, sandbox.orders.lease_extra_ms);
-                fence.deadline_ms = lease.deadline_ms(class, extra_ms);
-                fence.signal_ms = lease.signal_ms(class, extra_ms, sandbox.launch.stop.grace_ms);
+                let isolation = sandbox.orders.isolation;
+                let extra_ms = sandbox.orders.lease_extra_ms;
+                fence.deadline_ms = lease.deadline_ms(isolation, extra_ms);
+                fence.signal_ms =
+                    lease.signal_ms(isolation, extra_ms, sandbox.launch.stop.grace_ms);
             }
-            // What cannot be read has not moved.
+            // An unreadable lease counts as not renewed.
             None if fence.deadline_ms > 0 => {}
             None => return Ok(()),
         }
         let Fence { signal_ms, deadline_ms, .. } = *fence;
-        fence.look_at_ms = if now_ms < signal_ms { signal_ms } else { deadline_ms };
+        fence.check_at_ms = if now_ms < signal_ms { signal_ms } else { deadline_ms };
         if now_ms >= deadline_ms {
             self.kill(KillReason::Deadline)?;
         } else if now_ms >= signal_ms {
             self.stop_for_fence(deadline_ms);
         }
-        if deadline_ms >= self.fence.noted_ms + DEADLINE_NOTE_MS {
-            self.fence.noted_ms = deadline_ms;
+        if deadline_ms >= self.fence.recorded_deadline_ms + DEADLINE_RECORD_STEP_MS {
+            self.fence.recorded_deadline_ms = deadline_ms;
             self.journal.write(&Entry::Deadline(deadline_ms))?;
         }
         Ok(())
     }
 
-    /// Asks ranks to stop. That is not taken back if the lease returns: they may have heeded it.
+    /// Sends the stop signal. The stop stands even if the lease returns: the ranks may have acted
+    /// on it.
     fn stop_for_fence(&mut self, kill_at_ms: u64) {
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
-        if self.journal.history.signalled || running.blame.is_some() || running.is_over() {
+        if self.journal.history.signalled || running.failure.is_some() || running.is_over() {
             return;
         }
-        // Whoever leaves with 0 on the signal has not done its work.
-        running.blame = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
+        // A rank that exits with 0 on the signal has not finished its work.
+        running.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
         running.signal(sandbox);
-        (running.is_fenced, running.kill_at_ms) = (true, Some(kill_at_ms));
+        running.is_fenced = true;
+        running.kill_at_ms = Some(kill_at_ms);
     }
 }

@@ -1,7 +1,7 @@
-//! What a shim has done, as everybody else knows it: the record on disk, and the agent that is
-//! told.
+//! A shim's journal: writes its state changes to the record on disk, and reports them to the agent.
 //!
-//! **Invariant:** what is told is written down before, or waits for room on the disk.
+//! **Invariant:** a change is appended to the record before it is reported. If the disk is full,
+//! the entry waits in memory.
 
 use super::ShimError;
 use super::event_batch::EventBatch;
@@ -12,21 +12,21 @@ use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_core::agent::{CheckpointReport, Progress};
 
-/// How often a record that waits for room on the disk is tried again.
-const ROOM_LOOK_MS: u64 = 500;
+/// How often a record that waits for free disk space is retried.
+const DISK_FULL_RETRY_MS: u64 = 500;
 
-/// The record of a shim, and who hears of it.
+/// A shim's record, and its connection to the agent.
 pub(super) struct Journal {
     record: Writer,
-    /// What the record adds up to.
+    /// The state that the record's entries add up to.
     pub(super) history: History,
-    /// None: nobody listens.
+    /// The connected agent, if any.
     pub(super) agent: Option<Wire>,
-    /// What the agent was not told yet.
+    /// Starts and exits that have not been sent to the agent yet.
     pub(super) events: EventBatch,
-    /// Ends that are on disk, here or with the agent.
+    /// The number of task exits that are durable, in this record or in the agent's.
     pub(super) durable: u32,
-    /// When the record is flushed unless the agent was quicker.
+    /// When the record is flushed, unless the agent makes the exits durable first.
     pub(super) flush_at_ms: Option<u64>,
     /// The last checkpoint that the job has reported.
     pub(super) checkpoint: Option<CheckpointReport>,
@@ -48,12 +48,12 @@ impl Journal {
         }
     }
 
-    /// Whether some of the record waits for room on the disk.
-    pub(super) fn is_late(&self) -> bool {
-        self.record.is_late()
+    /// Whether entries are waiting for free disk space.
+    pub(super) fn has_unwritten_entries(&self) -> bool {
+        self.record.has_unwritten_entries()
     }
 
-    /// Whether what runs was asked to stop, or is killed: nothing new starts.
+    /// Whether the stop signal was sent or the kill has begun. No further task starts.
     pub(super) fn is_stopping(&self) -> bool {
         self.history.signalled || self.history.killing.is_some()
     }
@@ -63,30 +63,30 @@ impl Journal {
         self.history.endings.len() as u32
     }
 
-    /// Writes an entry and takes it in.
+    /// Appends an entry to the record, and applies it to the history.
     pub(super) fn write(&mut self, entry: &Entry) -> Result<(), ShimError> {
         self.record.append(entry).map_err(ShimError::Record)?;
         self.history.apply(entry);
         Ok(())
     }
 
-    /// Tells the agent, if one is there, behind all that was held back.
+    /// Sends the batched events and then this message, if an agent is connected.
     pub(super) fn report(&mut self, message: FromShim) {
         let events = self.events.take();
         self.send(events.chain([message]));
     }
 
-    /// Tells what was held back, if it is due or nothing more comes for now.
-    pub(super) fn tell_events(&mut self, goes_on: bool) {
+    /// Sends the batched events if they are due, or if no more are expected.
+    pub(super) fn flush_events(&mut self, expects_more: bool) {
         let Some(due_ms) = self.events.due_ms else { return };
-        if !goes_on || sys::boot_ms() >= due_ms {
+        if !expects_more || sys::boot_ms() >= due_ms {
             let events = self.events.take();
             self.send(events);
         }
     }
 
-    /// Sends to the agent, if one is there, so that it hears all of it at once. An agent that does
-    /// not listen is dropped: it hears the whole state when it comes back.
+    /// Sends the messages in one write. An agent that does not read them is disconnected: it
+    /// receives the whole state when it reconnects.
     fn send(&mut self, mut messages: impl Iterator<Item = FromShim>) {
         let Some(agent) = &mut self.agent else { return };
         let queued = messages.try_for_each(|message| agent.queue(&message));
@@ -95,10 +95,10 @@ impl Journal {
         }
     }
 
-    /// There is a new agent, which hears the whole state.
-    pub(super) fn greet(&mut self, agent: Wire) {
+    /// Switches to a new agent, and sends it the whole state.
+    pub(super) fn attach_agent(&mut self, agent: Wire) {
         self.agent = Some(agent);
-        // The state has it all.
+        // The state includes the batched events.
         self.events = EventBatch::default();
         self.report(FromShim::State(self.state()));
     }
@@ -119,20 +119,22 @@ impl Journal {
         }
     }
 
-    /// Flushes the record when it is due. `has_zombies`: processes wait for that to be reaped.
+    /// Flushes the record when that is due. `has_zombies`: exited processes can only be reaped
+    /// after the flush.
     pub(super) fn make_durable(&mut self, has_zombies: bool) -> Result<(), ShimError> {
         let ended = self.ended();
         if self.durable < ended {
             let now_ms = sys::boot_ms();
             let due_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_MS);
-            // Alone, nobody else makes it durable.
-            let alone = self.agent.is_none();
-            let last = self.history.killing.is_some() && has_zombies;
-            if alone || last || now_ms >= due_ms {
-                match self.record.sync().map_err(ShimError::Record)? {
-                    true => self.durable = ended,
-                    // The agent may be quicker to have it on disk, which has room of its own.
-                    false => self.flush_at_ms = Some(now_ms + ROOM_LOOK_MS),
+            // Without an agent, only the shim can make the exits durable.
+            let has_no_agent = self.agent.is_none();
+            let is_final_flush = self.history.killing.is_some() && has_zombies;
+            if has_no_agent || is_final_flush || now_ms >= due_ms {
+                if self.record.sync().map_err(ShimError::Record)? {
+                    self.durable = ended;
+                } else {
+                    // The disk is full. The agent has reserved space, and may save the exits first.
+                    self.flush_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
                 }
             }
         }
@@ -142,12 +144,13 @@ impl Journal {
         Ok(())
     }
 
-    /// An agent has so many ends on disk.
+    /// Records that the agent has made `ended` exits durable.
     pub(super) fn on_saved(&mut self, ended: u32) {
         let durable = ended.min(self.ended());
         if durable > self.durable {
-            // What ended since has a time of its own.
-            (self.durable, self.flush_at_ms) = (durable, None);
+            // Later exits get a new flush deadline.
+            self.durable = durable;
+            self.flush_at_ms = None;
         }
     }
 }

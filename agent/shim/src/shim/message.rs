@@ -1,47 +1,48 @@
-//! Messages to and from a shim: of the agent, of a job's own processes, and of exec sessions.
+//! Messages between the agent and a shim, including those of exec sessions.
 //!
-//! Everything that a shim says is a fact that only grows, so that a repeat does no harm. Whoever
-//! connects gets the whole state first. A message that the other side does not know is skipped.
+//! A shim reports only monotonic facts, so duplicates are harmless. A connecting agent first
+//! receives the whole state. Unknown messages are skipped.
 
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
 use yard_core::agent::{CheckpointReport, Ending, Permit, Progress};
 
-/// From the agent.
+/// A command from the agent to a shim.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ToShim {
-    /// Run so many tasks of the chain.
+    /// Run this many tasks of the chain.
     #[n(0)]
     Start(#[n(0)] u32),
     /// Start no task from this position on.
     #[n(1)]
     Cut(#[n(0)] u32),
-    /// Send the stop signal, start nothing more.
+    /// Send the stop signal, and start no further task.
     #[n(2)]
     SignalStop,
-    /// Kill everything.
+    /// Kill all processes.
     #[n(3)]
     Kill,
-    /// The agent has so many ends on disk.
+    /// The agent has made this many task exits durable.
     #[n(4)]
     Saved(#[n(0)] u32),
-    /// The lease is held again, or a deadline of it moved back. Told with each connection too.
+    /// The lease was regained, or one of its deadlines became earlier. Also sent on every connect.
     #[n(5)]
     LeaseMoved,
-    /// Nothing is left to do.
+    /// Exit. Ignored until all processes have been reaped.
     #[n(6)]
     Leave,
-    /// The assignment uses more of the disk than its job may: kill everything, for that.
+    /// Kill all processes, because the assignment exceeds its disk quota.
     #[n(7)]
     Full,
-    /// End a task that has run for so many milliseconds, whether an agent is there or not.
+    /// Stop a task that has run for this many milliseconds, even if no agent is connected.
     #[n(8)]
     TimeLimit(#[n(0)] Option<u64>),
-    /// A stop has begun: ask for a checkpoint. Its signal comes by this time of the boot clock.
+    /// Request a checkpoint for a stop with this cause. The stop signal follows by this time of the
+    /// boot clock.
     #[n(9)]
     AskBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
-    /// The checkpoint of this number is published.
+    /// The checkpoint with this number is published.
     #[n(10)]
     Published(#[n(0)] u64),
     /// What a trial or a batch worker may do next.
@@ -49,7 +50,7 @@ pub enum ToShim {
     Permit(#[n(0)] Permit),
 }
 
-/// From the shim.
+/// A report from a shim to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FromShim {
     /// The whole state.
@@ -58,34 +59,34 @@ pub enum FromShim {
     /// Ready for the first task.
     #[n(1)]
     Prepared,
-    /// Preparing failed.
+    /// Preparation failed.
     #[n(2)]
     Failed(#[n(0)] ExitCause),
-    /// So many tasks have started.
+    /// This many tasks have started.
     #[n(3)]
     Started(#[n(0)] u32),
-    /// Tasks from a position on have ended.
+    /// The exits of consecutive tasks, starting at this position.
     #[n(4)]
     Ended(#[n(0)] u32, #[n(1)] Vec<End>),
-    /// So many tasks have started or may still.
+    /// The chain was truncated to this many tasks, including those that have started.
     #[n(5)]
     Cut(#[n(0)] u32),
     /// No process is left.
     #[n(6)]
     Reaped,
-    /// It stands by, and has no assignment yet.
+    /// The shim is on standby, and has no assignment yet.
     #[n(7)]
     Standby,
-    /// What was killed does not end: which processes, for people.
+    /// Killed processes have not exited. The text describes them for users.
     #[n(8)]
     Stuck(#[n(0)] String),
-    /// A step of preparing takes its time: which, and since when, in UTC milliseconds.
+    /// A prepare step is slow: its name, and its start time in UTC milliseconds.
     #[n(9)]
     Preparing(#[n(0)] String, #[n(1)] u64),
     /// The job has reported a checkpoint.
     #[n(10)]
     Checkpoint(#[n(0)] CheckpointReport),
-    /// It gets on with one.
+    /// The job is making progress with a checkpoint.
     #[n(11)]
     CheckpointProgress,
     /// A trial or a batch worker has made progress.
@@ -117,7 +118,7 @@ pub struct State {
     /// Whether no process of the assignment is left.
     #[n(6)]
     pub reaped: bool,
-    /// The release of the shim, for people.
+    /// The shim's release, for display.
     #[n(7)]
     pub version: String,
     /// The last checkpoint that the job has reported.
@@ -134,10 +135,10 @@ pub struct End {
     /// The exit cause.
     #[n(0)]
     pub status: ExitCause,
-    /// Whether the task had been told to stop.
+    /// Whether a stop had been ordered.
     #[n(1)]
     pub stopped: bool,
-    /// The rank that caused the end, if one did.
+    /// The local rank that caused the exit, if any.
     #[n(2)]
     pub rank: Option<u32>,
 }
@@ -154,24 +155,24 @@ impl From<End> for Ending {
     }
 }
 
-/// What the agent asks of a shim for people: `exec` and the like.
+/// A request on the exec socket, which the agent sends on behalf of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecRequest {
-    /// Runs a program. Its standard input, output and error came before, as open files.
+    /// Runs a program. Its stdin, stdout and stderr were passed before, as file descriptors.
     #[n(0)]
     Run(#[n(0)] ExecProgram),
-    /// Asks which processes belong to the assignment.
+    /// Lists the processes of the assignment.
     #[n(1)]
     Members,
-    /// Wants a checkpoint of the task that runs, if it is one of these.
+    /// Requests a checkpoint from the running task, unless the range excludes it.
     #[n(2)]
     Checkpoint(#[n(0)] Option<TaskRange>),
 }
 
-/// A program to run beside a rank.
+/// A program to run next to a rank.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ExecProgram {
-    /// The task, which has to run.
+    /// The task, which must be running.
     #[n(0)]
     pub task: TaskIndex,
     /// Its attempt.
@@ -180,33 +181,33 @@ pub struct ExecProgram {
     /// The rank on this node.
     #[n(2)]
     pub local_rank: u32,
-    /// Program and arguments; none: the shell of the job's user.
+    /// The program and its arguments; if empty, the shell of the job's user.
     #[n(3)]
     pub words: Vec<String>,
-    /// Whether its files are a terminal.
+    /// Whether its stdin, stdout and stderr are a terminal.
     #[n(4)]
     pub on_terminal: bool,
-    /// `TERM`; none: as the rank has it.
+    /// The value of `TERM`; `None` keeps the rank's.
     #[n(5)]
     pub term: Option<String>,
 }
 
-/// The answers to it.
+/// A reply to an [`ExecRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecReply {
     /// The program runs.
     #[n(0)]
     Started,
-    /// It has ended with this code, or 128 and the signal.
+    /// The program exited with this code, or with 128 plus the signal that killed it.
     #[n(1)]
     Ended(#[n(0)] i32),
-    /// It does not run, and why.
+    /// The request was rejected for this reason.
     #[n(2)]
     Refused(#[n(0)] String),
-    /// The processes.
+    /// The process ids of the assignment.
     #[n(3)]
     Members(#[n(0)] Vec<i32>),
-    /// So many main processes were asked for a checkpoint.
+    /// A checkpoint was requested from this many main processes.
     #[n(4)]
     Asked(#[n(0)] u32),
 }

@@ -1,20 +1,22 @@
 //! The shim: one small, single-threaded process per assignment that outlives the agent.
 //!
-//! It is our own program with a hidden argument, `yard shim GROUP...`; some of them stand by for
-//! assignments that are to come, see `standby`. It has its own session and cgroup, is the subreaper
-//! of everything that its ranks leave behind, and speaks to the agent over a socket in its
-//! directory; agents come and go. It holds a lock on its directory for as long as it lives, so that
-//! nobody takes a dead shim for a living one.
+//! The shim is the `yard` binary with a hidden subcommand, `yard shim GROUP...`. Some shims are
+//! started ahead of their assignment, see `standby`. A shim has its own session and cgroup, and is
+//! the subreaper of its ranks' descendants. It communicates with the agent over a socket in its
+//! directory, so agents can restart and reconnect. It holds a lock on its directory until it exits,
+//! which shows whether it is alive.
 //!
-//! Per exit: `waitid(WNOWAIT)`, record, durable, reap. While an agent is connected, starts and ends
-//! are told together, at most `SHIM_HOLD_MS` late, or at once when nothing more starts. The agent
-//! makes them durable before it reports them, together with those of other shims; the shim flushes
-//! its own record if that takes longer than `SHIM_FLUSH_MS`, and always when it is alone. At most
-//! `SHIM_STARTS_AHEAD` tasks start beyond the last end that is durable.
+//! Each exit is handled in this order: `waitid(WNOWAIT)`, record, make durable, reap. While an
+//! agent is connected, starts and exits are reported in batches, at most `SHIM_HOLD_MS` late, or
+//! immediately when no further task starts. The agent makes them durable, together with those of
+//! other shims, before it reports them. The shim flushes its own record if that takes longer than
+//! `SHIM_FLUSH_MS`, and always when no agent is connected. At most `SHIM_STARTS_AHEAD` tasks start
+//! beyond the last durable exit.
 //!
-//! **Invariants:** a task starts only under the lease, which is looked at again between fork and
-//! exec. A rank's status is in the record before it is reaped. When the shim says `Reaped`, no
-//! process of the assignment is left: it has no child, and its cgroup is empty.
+//! **Invariants:** a task starts only under a valid lease, which is checked again between fork and
+//! exec. A rank's status is in the record before the rank is reaped. When the shim reports
+//! `Reaped`, no process of the assignment is left: the shim has no child, and the assignment's
+//! cgroup is empty.
 
 mod agent_commands;
 mod background_processes;
@@ -65,11 +67,11 @@ use yard_runtime::reserved_space::is_full;
 
 /// The file, in the directory of the shim, with the last checkpoint that the job has reported.
 const CHECKPOINT: &str = "checkpoint";
-/// The group of all shims, apart from those of their ranks.
+/// The cgroup of all shims, separate from the cgroups of their ranks.
 pub const GROUP: &str = "shims";
 
-/// Stands by in these control groups until the agent, whose connection is the standard input, has
-/// an assignment; then runs its shim until the agent lets it go.
+/// Enters these cgroups, and waits for an assignment from the agent, whose connection is stdin.
+/// Then runs the assignment until the agent orders the shim to exit.
 #[must_use]
 pub fn main(groups: impl Iterator<Item = OsString>) -> ExitCode {
     let run = || match startup::stand_by(groups.map(PathBuf::from).collect())? {
@@ -79,38 +81,38 @@ pub fn main(groups: impl Iterator<Item = OsString>) -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Without its record or its children it has nothing to go on with; what it leaves
-            // behind is found and ended by the agent.
+            // The shim cannot continue without its record or its children's statuses. The agent
+            // finds and kills the remaining processes.
             log(format_args!("shim: {error}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Why a shim gives up.
+/// A fatal error of the shim.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShimError {
-    /// A step of its start failed.
+    /// A startup step failed.
     #[error("cannot {step}: {source}")]
     Setup {
-        /// Which.
+        /// The step.
         step: &'static str,
-        /// The system's answer.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// Its record cannot be written.
+    /// The record cannot be written.
     #[error("cannot write the shim's record: {0}")]
     Record(std::io::Error),
-    /// It cannot ask about its children.
+    /// `waitid` failed.
     #[error("cannot wait for child processes: {0}")]
     Wait(std::io::Error),
-    /// It cannot wait for events.
+    /// `poll` failed.
     #[error("poll: {0}")]
     Poll(nix::errno::Errno),
 }
 
 impl ShimError {
-    /// Whether there was no room on the disk.
+    /// Whether the cause is a full disk.
     fn is_full(&self) -> bool {
         match self {
             ShimError::Setup { source, .. } | ShimError::Record(source) => is_full(source),

@@ -47,7 +47,8 @@ impl NodeShutdown {
 }
 
 impl Shim {
-    /// The cause to report for a task or a preparation that exited with `cause` on its own.
+    /// The cause to report for a task or prepare step that exited with `cause` without being
+    /// stopped.
     pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
         let is_terminated = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
         if self.node_shutdown.signaled_ms.is_none() && is_terminated.contains(&cause) {

@@ -1,7 +1,7 @@
-//! Pipes for the output of ranks, which the shim writes to files.
+//! The pipes for the stdout and stderr of ranks, which the shim copies to log files.
 //!
-//! A program that opens `/dev/stdout` opens what its output is, by name and anew. Of a file it
-//! would cut off what stands there, and write over what comes; a pipe is a pipe again.
+//! A program that opens `/dev/stdout` reopens its stdout by name. With a regular file, that would
+//! truncate the log and overwrite later writes. Reopening a pipe is harmless.
 
 use super::run::Shim;
 use super::write_order::OrderRecorder;
@@ -23,28 +23,28 @@ use yard_agent_base::task_files::open_output;
 use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
 
-/// Bytes of one read: what a pipe holds.
+/// The size of one read, which is the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
-/// Bytes that are held of all pipes together, but for the last read. What is beyond stays in the
-/// pipes, where it is memory of the job.
-const HELD_BYTES_MAX: usize = 1024 * 1024;
-/// Reads when the ranks have ended: somebody who got a pipe from them may write on for ever.
-const READS_LAST: u32 = 256;
-/// Writes of one look that are told apart.
-const TURNS_MAX: usize = 512;
-/// Bytes of news that are read at a time.
-const NEWS_BYTES: usize = 4 * 1024;
+/// Bytes buffered from all pipes together; the last read may exceed it. Further data stays in the
+/// pipes, where it counts as the job's memory.
+const BUFFERED_BYTES_MAX: usize = 1024 * 1024;
+/// Reads after the ranks have exited. A process that inherited a pipe could write forever.
+const DRAIN_READS_MAX: u32 = 256;
+/// Writes per poll whose order is tracked.
+const ORDERED_WRITES_MAX: usize = 512;
+/// The buffer size for `inotify` events.
+const INOTIFY_BUFFER_BYTES: usize = 4 * 1024;
 
-/// The pipes of the ranks that run.
+/// The log pipes of the running processes.
 #[derive(Debug, Default)]
 pub(super) struct Pipes {
     pipes: Vec<Pipe>,
-    /// By which the kernel tells in which order they are written to (`inotify`). It stays for the
-    /// next task: to close it waits for all processors, tens of milliseconds if busy.
-    news: Option<OwnedFd>,
-    /// What it was asked to tell of since the last task.
+    /// Reports the order in which the pipes are written to. It is reused by the next task, because
+    /// closing it synchronizes with all CPUs, which takes tens of milliseconds on a busy node.
+    inotify_fd: Option<OwnedFd>,
+    /// The `inotify` watches that were added for the current task.
     watches: Vec<i32>,
-    /// In which order that went into the files.
+    /// Records the order in which the streams were written.
     order: Option<OrderRecorder>,
     /// The directory of the logs, until the first byte creates `order`.
     directory: Option<PathBuf>,
@@ -54,13 +54,13 @@ pub(super) struct Pipes {
 
 #[derive(Debug)]
 struct Pipe {
-    from: File,
-    to: Sink,
+    reader: File,
+    sink: Sink,
     stream: Option<(Writer, Kind)>,
-    /// What it is called in the news.
+    /// The pipe's `inotify` watch descriptor.
     watch: Option<i32>,
-    /// What was read, and is not written down.
-    held: Vec<u8>,
+    /// Bytes that were read, but not yet written to the log.
+    buffered: Vec<u8>,
     /// Present if the job's secrets are masked in its logs.
     masked: Option<MaskedStream>,
 }
@@ -68,68 +68,68 @@ struct Pipe {
 impl Drop for Pipe {
     fn drop(&mut self) {
         if let Some(masked) = &mut self.masked {
-            self.to.write(&masked.finish());
+            self.sink.write(&masked.finish());
         }
     }
 }
 
-/// Where the bytes of a stream go.
+/// The destination of a stream.
 #[derive(Debug)]
 enum Sink {
-    /// Into its file, in whose middle somebody makes a hole when it is too long.
-    Whole(Whole),
-    /// Where the file system makes no holes.
-    Parted(SegmentWriter),
+    /// One file, in which a hole is punched when it exceeds its size limit.
+    SingleFile(SingleFile),
+    /// Segment files, for file systems that cannot punch holes.
+    Segmented(SegmentWriter),
 }
 
 /// A stream in one file.
 #[derive(Debug)]
-struct Whole {
+struct SingleFile {
     path: PathBuf,
-    /// Whose output it is: user and group.
+    /// The user and group that own the file.
     owner: (u32, u32),
-    /// None before the first byte: most tasks write no errors, and a small disk has few inodes.
+    /// Created on the first write: most tasks write no stderr, and a small disk has few inodes.
     file: Option<File>,
-    /// How many bytes could not be written.
-    missing: u64,
+    /// Bytes that could not be written since the last successful write.
+    lost_bytes: u64,
 }
 
-impl Whole {
-    /// The file is made at once where its name says something: which ranks there are, and what a
-    /// user finds in a directory of output.
-    fn new(path: &Path, sandbox: &Sandbox) -> io::Result<Whole> {
-        let is_named = matches!(stream_of(path), Some((_, (Writer::Rank(_), Kind::Out))));
-        let at_once = is_named || sandbox.launch.output.dir.is_some();
+impl SingleFile {
+    /// Creates the file immediately if its existence matters: a rank's stdout shows which ranks
+    /// exist, and users expect every file in `logs.dir`.
+    fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
+        let is_rank_stdout = matches!(stream_of(path), Some((_, (Writer::Rank(_), Kind::Out))));
+        let create_now = is_rank_stdout || sandbox.launch.output.dir.is_some();
         let owner = sandbox.owner();
-        let file = at_once.then(|| open_output(path, owner)).transpose()?;
-        Ok(Whole { path: path.into(), owner, file, missing: 0 })
+        let file = create_now.then(|| open_output(path, owner)).transpose()?;
+        Ok(SingleFile { path: path.into(), owner, file, lost_bytes: 0 })
     }
 
     fn file(&mut self) -> io::Result<&mut File> {
         match &mut self.file {
             Some(file) => Ok(file),
-            none => Ok(none.insert(open_output(&self.path, self.owner)?)),
+            slot => Ok(slot.insert(open_output(&self.path, self.owner)?)),
         }
     }
 
-    /// Writes what there is room for. Nobody waits for the disk: the rank goes on.
+    /// Writes as much as the disk accepts, and drops the rest. A full disk never blocks a rank.
     fn write(&mut self, bytes: &[u8]) {
-        if self.missing > 0 {
-            let missing = self.missing;
-            let told = format!("\n[yard: {missing} bytes are missing here: the disk was full]\n");
-            if self.file().and_then(|file| file.write_all(told.as_bytes())).is_err() {
-                self.missing += bytes.len() as u64;
+        if self.lost_bytes > 0 {
+            let missing = self.lost_bytes;
+            let notice = format!("\n[yard: {missing} bytes are missing here: the disk was full]\n");
+            if self.file().and_then(|file| file.write_all(notice.as_bytes())).is_err() {
+                self.lost_bytes += bytes.len() as u64;
                 return;
             }
-            self.missing = 0;
+            self.lost_bytes = 0;
         }
-        let mut left = bytes;
-        while !left.is_empty() {
-            match self.file().and_then(|file| file.write(left)) {
-                Ok(count) if count > 0 => left = &left[count..],
+        let mut remaining = bytes;
+        while !remaining.is_empty() {
+            match self.file().and_then(|file| file.write(remaining)) {
+                Ok(count) if count > 0 => remaining = &remaining[count..],
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
-                    self.missing = left.len() as u64;
+                    self.lost_bytes = remaining.len() as u64;
                     return;
                 }
             }
@@ -139,47 +139,47 @@ impl Whole {
 
 impl Sink {
     fn new(stream: &Path, sandbox: &Sandbox) -> io::Result<Sink> {
-        // Both streams of a rank share what it may have.
+        // The two streams of a rank share its size limit.
         let bytes_max = sandbox.launch.output.bytes_max / 2;
-        match sandbox.orders.settings.lacks_holes {
-            true => SegmentWriter::new(stream, bytes_max, sandbox.owner()).map(Sink::Parted),
-            false => Whole::new(stream, sandbox).map(Sink::Whole),
+        if sandbox.orders.settings.lacks_holes {
+            SegmentWriter::new(stream, bytes_max, sandbox.owner()).map(Sink::Segmented)
+        } else {
+            SingleFile::new(stream, sandbox).map(Sink::SingleFile)
         }
     }
 
     /// Bytes of the stream so far.
     fn len(&mut self) -> u64 {
         match self {
-            Sink::Whole(Whole { file, .. }) => {
+            Sink::SingleFile(SingleFile { file, .. }) => {
                 file.as_mut().and_then(|file| file.stream_position().ok()).unwrap_or(0)
             }
-            Sink::Parted(parted) => parted.len(),
+            Sink::Segmented(segments) => segments.len(),
         }
     }
 
     fn write(&mut self, bytes: &[u8]) {
         match self {
-            Sink::Whole(whole) => whole.write(bytes),
-            Sink::Parted(parted) => parted.write(bytes),
+            Sink::SingleFile(single_file) => single_file.write(bytes),
+            Sink::Segmented(segments) => segments.write(bytes),
         }
     }
 }
 
 impl Pipes {
-    /// A pipe into the file of a stream, which begins with a text of ours. Returns the end that is
-    /// written to.
+    /// Creates a pipe to the log of a stream, which starts with `preamble`. Returns the write end.
     pub(super) fn open(
         &mut self,
         stream: &Path,
         sandbox: &Sandbox,
-        first: &str,
+        preamble: &str,
     ) -> io::Result<OwnedFd> {
         let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
-        give(&write, sandbox)?;
+        chown_to_job_user(&write, sandbox)?;
         fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        let mut to = Sink::new(stream, sandbox)?;
-        to.write(first.as_bytes());
-        self.add(File::from(read), to, stream, sandbox);
+        let mut sink = Sink::new(stream, sandbox)?;
+        sink.write(preamble.as_bytes());
+        self.add(File::from(read), sink, stream, sandbox);
         Ok(write)
     }
 
@@ -190,127 +190,127 @@ impl Pipes {
         self.write_ends = self.pipes.iter().all(|pipe| pipe.masked.is_none()).then_some(ends);
     }
 
-    /// A pipe with a name, for a process that somebody else starts.
+    /// Creates a named pipe for a process that the job's launcher starts.
     pub(super) fn open_named(
         &mut self,
         output_pipe: &OutputPipe,
         sandbox: &Sandbox,
     ) -> io::Result<()> {
-        let from = make_pipe(&output_pipe.name, sandbox)?;
-        self.add(from, Sink::new(&output_pipe.stream, sandbox)?, &output_pipe.stream, sandbox);
+        let reader = make_pipe(&output_pipe.name, sandbox)?;
+        self.add(reader, Sink::new(&output_pipe.stream, sandbox)?, &output_pipe.stream, sandbox);
         Ok(())
     }
 
-    fn add(&mut self, from: File, to: Sink, stream: &Path, sandbox: &Sandbox) {
-        if self.news.is_none() {
-            self.news = news_for(sandbox);
+    fn add(&mut self, reader: File, sink: Sink, stream: &Path, sandbox: &Sandbox) {
+        if self.inotify_fd.is_none() {
+            self.inotify_fd = create_inotify(sandbox);
         }
-        // A machine that has no more of them does without: each stream is whole in any case.
-        let name = format!("/proc/self/fd/{}", from.as_raw_fd());
-        let watch = self
-            .news
-            .as_ref()
-            .and_then(|news| inotify::add_watch(news, name.as_str(), WatchFlags::MODIFY).ok());
+        // Without a watch, only the order between streams is lost. Each stream is still complete.
+        let name = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        let watch = self.inotify_fd.as_ref().and_then(|inotify_fd| {
+            inotify::add_watch(inotify_fd, name.as_str(), WatchFlags::MODIFY).ok()
+        });
         self.watches.extend(watch);
         let (directory, stream) = stream_of(stream).unzip();
         self.directory = self.directory.take().or(directory);
         let masked = sandbox.masker.clone().map(MaskedStream::new);
-        self.pipes.push(Pipe { from, to, stream, watch, held: Vec::new(), masked });
+        self.pipes.push(Pipe { reader, sink, stream, watch, buffered: Vec::new(), masked });
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         let pipes = self.pipes.iter();
-        fds.extend(pipes.map(|pipe| PollFd::new(pipe.from.as_fd(), PollFlags::POLLIN)));
+        fds.extend(pipes.map(|pipe| PollFd::new(pipe.reader.as_fd(), PollFlags::POLLIN)));
     }
 
-    /// Writes down what has come, in the order in which it was written: a warning stands beside its
-    /// epoch then, for whoever reads both streams. Returns whether there was anything.
+    /// Copies pending data to the logs in the order in which it was written, so that a merged view
+    /// shows a warning next to its epoch. Returns whether there was any data.
     fn pump(&mut self) -> bool {
-        let mut turns = Vec::new();
-        self.hear(&mut turns);
+        let mut write_order = Vec::new();
+        self.read_write_order(&mut write_order);
         self.read();
-        let count = self.pipes.iter().filter(|pipe| !pipe.held.is_empty()).count();
+        let count = self.pipes.iter().filter(|pipe| !pipe.buffered.is_empty()).count();
         if count > 0 && self.order.is_none() {
             self.order = self.directory.take().map(OrderRecorder::new);
         }
         if count > 1 {
-            self.hear(&mut turns);
-            for (at, watch) in turns.iter().enumerate() {
-                let wrote = |pipe: &&mut Pipe| pipe.watch == Some(*watch);
-                let Some(pipe) = self.pipes.iter_mut().find(wrote) else { continue };
-                // Programs write line by line. Who did so several times has the rest at last.
-                let goes_on = turns[at + 1..].contains(watch);
-                let len = if goes_on { pipe.line_len() } else { pipe.held.len() };
+            self.read_write_order(&mut write_order);
+            for (index, watch) in write_order.iter().enumerate() {
+                let has_watch = |pipe: &&mut Pipe| pipe.watch == Some(*watch);
+                let Some(pipe) = self.pipes.iter_mut().find(has_watch) else { continue };
+                // Assume one line per write. A pipe's last write gets all its remaining data.
+                let writes_again = write_order[index + 1..].contains(watch);
+                let len = if writes_again { pipe.line_len() } else { pipe.buffered.len() };
                 pipe.write(len, &mut self.order);
             }
         }
         for pipe in &mut self.pipes {
-            pipe.write(pipe.held.len(), &mut self.order);
+            pipe.write(pipe.buffered.len(), &mut self.order);
         }
         if let Some(order) = &mut self.order {
-            order.note();
+            order.flush();
         }
         count > 0
     }
 
-    /// Writes all that the pipes hold to the logs.
+    /// Copies all remaining data from the pipes to the logs.
     pub(super) fn drain(&mut self) {
-        let mut reads = 0..READS_LAST;
+        let mut reads = 0..DRAIN_READS_MAX;
         while reads.next().is_some() && self.pump() {}
     }
 
-    /// Reads from pipes in turn, as far as there is room.
+    /// Reads the pipes round-robin, up to the buffer limit.
     fn read(&mut self) {
         let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
-        let (mut held, mut read) = (0, 0);
+        let mut buffered = 0;
+        let mut pipes_read = 0;
         self.pipes.retain_mut(|pipe| {
-            if held >= HELD_BYTES_MAX {
+            if buffered >= BUFFERED_BYTES_MAX {
                 return true;
             }
-            let stays = pipe.read(&mut bytes);
-            held += pipe.held.len();
-            read += usize::from(stays);
-            stays
+            let is_open = pipe.read(&mut bytes);
+            buffered += pipe.buffered.len();
+            pipes_read += usize::from(is_open);
+            is_open
         });
-        // Those that had no turn are the first next time.
-        self.pipes.rotate_left(read);
+        // Pipes that were skipped go first next time.
+        self.pipes.rotate_left(pipes_read);
     }
 
-    /// Hears which pipes were written to, in order.
-    fn hear(&self, turns: &mut Vec<i32>) {
-        let Some(news) = &self.news else { return };
-        let mut buffer = [MaybeUninit::uninit(); NEWS_BYTES];
-        let mut reader = inotify::Reader::new(news, &mut buffer);
+    /// Appends the watch descriptors of the pipes that were written to, in order.
+    fn read_write_order(&self, write_order: &mut Vec<i32>) {
+        let Some(inotify_fd) = &self.inotify_fd else { return };
+        let mut buffer = [MaybeUninit::uninit(); INOTIFY_BUFFER_BYTES];
+        let mut reader = inotify::Reader::new(inotify_fd, &mut buffer);
         while let Ok(event) = reader.next() {
-            if turns.len() < TURNS_MAX && turns.last() != Some(&event.wd()) {
-                turns.push(event.wd());
+            if write_order.len() < ORDERED_WRITES_MAX && write_order.last() != Some(&event.wd()) {
+                write_order.push(event.wd());
             }
         }
     }
 
-    /// Writes down what is left of ranks that have ended, and lets go of their pipes.
+    /// Drains and closes the pipes, once their processes have exited.
     pub(super) fn finish(&mut self) {
         self.drain();
-        let Pipes { news, watches, order, .. } = std::mem::take(self);
-        // One that is watched stays in the kernel's memory.
+        let Pipes { inotify_fd, watches, order, .. } = std::mem::take(self);
+        // A watch would keep its pipe in kernel memory.
         for watch in watches {
-            let _ = news.as_ref().map(|news| inotify::remove_watch(news, watch));
+            let _ = inotify_fd.as_ref().map(|inotify_fd| inotify::remove_watch(inotify_fd, watch));
         }
-        self.news = news;
+        self.inotify_fd = inotify_fd;
         if let Some(order) = order {
-            order.end();
+            order.finish();
         }
     }
 }
 
 impl Pipe {
-    /// Reads what it holds. Returns whether more may come.
+    /// Reads from the pipe into `buffered`. Returns whether the pipe is still open.
     fn read(&mut self, buffer: &mut [MaybeUninit<u8>]) -> bool {
         loop {
-            match rustix::io::read(&self.from, &mut *buffer) {
+            match rustix::io::read(&self.reader, &mut *buffer) {
                 Ok((bytes, _)) => {
-                    self.held.extend_from_slice(bytes);
+                    self.buffered.extend_from_slice(bytes);
                     return !bytes.is_empty();
                 }
                 Err(rustix::io::Errno::INTR) => {}
@@ -319,58 +319,58 @@ impl Pipe {
         }
     }
 
-    /// Length of the first line that it holds.
+    /// The length of the first complete line in `buffered`, or 0.
     fn line_len(&self) -> usize {
-        self.held.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1)
+        self.buffered.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1)
     }
 
-    /// Writes down so many bytes of what it holds.
+    /// Writes the first `len` buffered bytes to the log.
     fn write(&mut self, len: usize, order: &mut Option<OrderRecorder>) {
         if len == 0 {
             return;
         }
         match &mut self.masked {
-            Some(masked) => self.to.write(&masked.push(&self.held[..len])),
-            None => self.to.write(&self.held[..len]),
+            Some(masked) => self.sink.write(&masked.push(&self.buffered[..len])),
+            None => self.sink.write(&self.buffered[..len]),
         }
-        self.held.drain(..len);
-        if self.held.is_empty() {
-            self.held = Vec::new();
+        self.buffered.drain(..len);
+        if self.buffered.is_empty() {
+            self.buffered = Vec::new();
         }
         if let (Some(order), Some(stream)) = (order, self.stream) {
-            order.wrote(stream, self.to.len(), (sys::wall_ms(), sys::boot_ms()));
+            order.record_write(stream, self.sink.len(), (sys::wall_ms(), sys::boot_ms()));
         }
     }
 }
 
-/// Makes a pipe with a name, for processes of the job that somebody else starts.
+/// Creates and opens a named pipe, for processes that the job's launcher starts.
 pub(super) fn make_pipe(name: &Path, sandbox: &Sandbox) -> io::Result<File> {
     match mkfifo(name, Mode::S_IRUSR | Mode::S_IWUSR) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(errno) => return Err(errno.into()),
     }
     let mut options = OpenOptions::new();
-    // For writing too: else it would be over before anybody has begun to write.
+    // Also open it for writing, or reads would return end-of-file until a writer opens it.
     options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_NOFOLLOW);
     let pipe = options.open(name)?;
-    give(&pipe, sandbox)?;
+    chown_to_job_user(&pipe, sandbox)?;
     Ok(pipe)
 }
 
-/// A way for the kernel to tell of writes. A user may have few of them (128 by default), and root's
-/// are for the daemons of the machine: so it counts as one of the job's user.
-fn news_for(sandbox: &Sandbox) -> Option<OwnedFd> {
-    let own = geteuid();
-    if own.is_root() {
+/// Creates an `inotify` instance that counts against the job's user. Each user may have only a few
+/// (128 by default), and root's are needed by the node's daemons.
+fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
+    let own_uid = geteuid();
+    if own_uid.is_root() {
         seteuid(Uid::from_raw(sandbox.owner().0)).ok()?;
     }
-    let news = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
-    seteuid(own).expect("a process can always restore its original user id");
-    news
+    let inotify_fd = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
+    seteuid(own_uid).expect("a process can always restore its original user id");
+    inotify_fd
 }
 
-/// Whoever writes may open it anew.
-fn give(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
+/// Changes the owner of a pipe, so that the job can reopen it.
+fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
     if geteuid().is_root() {
         let (uid, gid) = sandbox.owner();
         fchown(pipe, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
@@ -379,8 +379,8 @@ fn give(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
 }
 
 impl Shim {
-    /// Writes down what ranks have written.
-    pub(super) fn pump_output(&mut self) {
+    /// Copies the ranks' pending stdout and stderr to their logs.
+    pub(super) fn pump_logs(&mut self) {
         self.pipes.pump();
     }
 }
@@ -390,9 +390,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_ranks_that_write_much_take_turns() {
+    fn many_busy_pipes_are_all_served_within_the_buffer_limit() {
         const COUNT: usize = 40;
-        let place = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut pipes = Pipes::default();
         let mut writers = Vec::new();
         for number in 0..COUNT {
@@ -400,19 +400,27 @@ mod tests {
             let mut write = File::from(write);
             write.write_all(&[b'x'; READ_BYTES]).unwrap();
             writers.push(write);
-            let path = place.path().join(number.to_string());
+            let path = directory.path().join(number.to_string());
             let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
-            let to = Sink::Whole(Whole { path, owner, file: None, missing: 0 });
-            let (from, held) = (File::from(read), Vec::new());
-            pipes.pipes.push(Pipe { from, to, stream: None, watch: None, held, masked: None });
+            let sink = Sink::SingleFile(SingleFile { path, owner, file: None, lost_bytes: 0 });
+            let reader = File::from(read);
+            let buffered = Vec::new();
+            pipes.pipes.push(Pipe {
+                reader,
+                sink,
+                stream: None,
+                watch: None,
+                buffered,
+                masked: None,
+            });
         }
         pipes.read();
-        let held: usize = pipes.pipes.iter().map(|pipe| pipe.held.len()).sum();
-        assert_eq!(held, HELD_BYTES_MAX);
+        let buffered: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
+        assert_eq!(buffered, BUFFERED_BYTES_MAX);
         while pipes.pump() {}
         for number in 0..COUNT {
-            let found = place.path().join(number.to_string()).metadata().unwrap();
-            assert_eq!(found.len(), READ_BYTES as u64, "{number}");
+            let metadata = directory.path().join(number.to_string()).metadata().unwrap();
+            assert_eq!(metadata.len(), READ_BYTES as u64, "{number}");
         }
     }
 }

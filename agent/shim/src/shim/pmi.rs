@@ -1,9 +1,9 @@
-//! The sockets on which the ranks of a node speak PMI.
+//! The sockets over which the ranks of a node speak PMI.
 //!
-//! What they say is answered within the wait for events, as output is written down there: a start
-//! of many ranks is thousands of short lines, and none of them is a reason to look at all children.
+//! Requests are answered inside the poll loop, like log copying: starting many ranks takes
+//! thousands of short lines, and none of them warrants a full pass of the main loop.
 
-use super::rank_server::Due;
+use super::rank_server::ShimAction;
 use crate::launch::Sandbox;
 use crate::limits::PMI_LINE_BYTES_MAX;
 use crate::pmi::{Act, Server};
@@ -14,32 +14,31 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use yard_agent_sys as sys;
 
-/// Bytes that are read of a rank before the others have their turn.
+/// Bytes that are read from one rank before the others are served.
 const READ_BYTES: usize = 16 * 1024;
-/// How long a rank waits in a barrier before it goes on: see [`Server::release`].
-const BARRIER_MS: u64 = 1_000;
-/// A rank that has so many bytes of answers before it is not heard until it reads them.
+/// How long a rank waits in a barrier before it is released: see [`Server::release`].
+const BARRIER_TIMEOUT_MS: u64 = 1_000;
+/// A rank with this many bytes of unread replies is not served until it reads them.
 const BACKLOG_BYTES: usize = 64 * 1024;
 
-/// The ranks of one node, as their library speaks to whoever started them.
+/// The PMI server of one node, and its connections to the ranks.
 #[derive(Debug)]
 pub(super) struct PmiRanks {
     server: Server,
-    /// By their number on this node; none: it has hung up.
+    /// The connections by local rank; `None` once closed.
     links: Vec<Option<Link>>,
-    /// Whether there are no other nodes.
-    is_alone: bool,
-    /// The round of the gang that is next for them; the first is that of the start.
+    is_single_node: bool,
+    /// The gang round of the next exchange. Round 0 is the start barrier.
     round: u32,
-    /// Whether those of all nodes have ended.
-    is_over: bool,
-    /// When those that wait in a barrier are released from it.
+    /// Whether the ranks of all nodes have exited.
+    all_ranks_exited: bool,
+    /// When the ranks that wait in a barrier are released.
     release_at_ms: Option<u64>,
-    /// What only the shim can do.
-    pub(super) due: VecDeque<Due>,
+    /// Actions for the shim to perform.
+    pub(super) pending: VecDeque<ShimAction>,
 }
 
-/// One rank.
+/// The connection to one rank.
 #[derive(Debug)]
 struct Link {
     stream: UnixStream,
@@ -47,36 +46,36 @@ struct Link {
     output: Vec<u8>,
 }
 
-/// Why nothing more is heard of a rank.
+/// Why a rank's connection is closed.
 #[derive(Debug)]
-enum LinkEnd {
+enum LinkError {
     Closed,
     TooLong,
 }
 
 impl PmiRanks {
-    /// Those of a task.
-    pub(super) fn of(sandbox: &Sandbox) -> PmiRanks {
+    /// Creates the server for a task of this sandbox.
+    pub(super) fn for_task(sandbox: &Sandbox) -> PmiRanks {
         let assignment = &sandbox.orders.assignment;
         let ranks: Vec<u32> = assignment.nodes.iter().map(|node| node.ranks).collect();
         PmiRanks::new(&ranks, assignment.node_rank as usize)
     }
 
-    /// For a gang with so many ranks on each of its nodes, on one of them.
-    fn new(nodes: &[u32], here: usize) -> PmiRanks {
-        let server = Server::new(nodes, here);
+    /// `nodes` has the number of ranks on each node of the gang.
+    fn new(nodes: &[u32], node_rank: usize) -> PmiRanks {
+        let server = Server::new(nodes, node_rank);
         PmiRanks {
             server,
             links: Vec::new(),
-            is_alone: nodes.len() == 1,
+            is_single_node: nodes.len() == 1,
             round: 1,
-            is_over: false,
+            all_ranks_exited: false,
             release_at_ms: None,
-            due: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 
-    /// The socket for the next rank that starts.
+    /// Creates the socket for the next rank that starts, and returns the rank's end.
     pub(super) fn open(&mut self) -> io::Result<OwnedFd> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -85,68 +84,68 @@ impl PmiRanks {
         Ok(theirs.into())
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         for link in self.links.iter().flatten() {
             let mut events = PollFlags::empty();
-            events.set(PollFlags::POLLIN, link.is_heard());
+            events.set(PollFlags::POLLIN, link.accepts_requests());
             events.set(PollFlags::POLLOUT, !link.output.is_empty());
             fds.push(PollFd::new(link.stream.as_fd(), events));
         }
     }
 
-    /// When it is to be looked at by itself.
+    /// When the barrier times out.
     pub(super) fn due_ms(&self) -> Option<u64> {
         self.release_at_ms
     }
 
-    /// Releases those that have waited in a barrier for long.
-    pub(super) fn look_at_barrier(&mut self) {
+    /// Releases the ranks whose barrier has timed out.
+    pub(super) fn release_expired_barrier(&mut self) {
         if self.release_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
             let acts = self.server.release();
             self.perform(acts);
         }
     }
 
-    /// Whether ranks of other nodes go on.
-    pub(super) fn others_go_on(&self) -> bool {
-        !self.is_alone && !self.is_over
+    /// Whether ranks on other nodes may still be running.
+    pub(super) fn has_running_remote_ranks(&self) -> bool {
+        !self.is_single_node && !self.all_ranks_exited
     }
 
-    /// Whether every rank of this node has begun to look for the others.
-    pub(super) fn have_come(&self) -> bool {
+    /// Whether every rank of this node has connected to the server.
+    pub(super) fn all_ranks_connected(&self) -> bool {
         self.server.have_come()
     }
 
-    /// Answers what ranks have said.
+    /// Answers the ranks' requests.
     pub(super) fn serve(&mut self) {
         for rank in 0..self.links.len() {
             let Some(link) = &mut self.links[rank] else { continue };
-            let number = rank as u32;
+            let local_rank = rank as u32;
             match link.receive() {
                 Ok(lines) => {
                     for line in lines {
-                        let acts = self.server.on_line(number, &line);
+                        let acts = self.server.on_line(local_rank, &line);
                         self.perform(acts);
                     }
                 }
-                Err(LinkEnd::Closed) => self.links[rank] = None,
-                Err(LinkEnd::TooLong) => {
-                    let why =
+                Err(LinkError::Closed) => self.links[rank] = None,
+                Err(LinkError::TooLong) => {
+                    let reason =
                         format!("the rank sent a PMI line longer than {PMI_LINE_BYTES_MAX} bytes");
-                    self.perform(vec![Act::HangUp(number, why)]);
+                    self.perform(vec![Act::HangUp(local_rank, reason)]);
                 }
             }
         }
     }
 
-    /// A rank has ended.
+    /// Handles the exit of a rank.
     pub(super) fn ended(&mut self, rank: u32) {
         let acts = self.server.ended(rank);
         self.perform(acts);
     }
 
-    /// All nodes have given what their ranks say to the others.
+    /// Handles a completed exchange, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
         let acts = self.server.shared(parts);
         self.perform(acts);
@@ -160,62 +159,63 @@ impl PmiRanks {
                     if let Some(Some(link)) = self.links.get_mut(rank as usize) {
                         link.output.extend_from_slice(line.as_bytes());
                         link.output.push(b'\n');
-                        // Whoever has gone is seen to have, when it is heard next.
+                        // The next receive detects a closed connection.
                         let _ = link.flush();
                     }
                 }
-                Act::Share(part) if self.is_alone => acts.extend(self.server.shared(&[part])),
+                Act::Share(part) if self.is_single_node => acts.extend(self.server.shared(&[part])),
                 Act::Share(part) => {
-                    self.due.push_back(Due::Share(self.round, part));
+                    self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
-                Act::HangUp(rank, why) => {
+                Act::HangUp(rank, reason) => {
                     if let Some(link) = self.links.get_mut(rank as usize) {
                         *link = None;
                     }
-                    self.due.push_back(Due::Tell(rank, why));
+                    self.pending.push_back(ShimAction::Warn(rank, reason));
                 }
-                Act::Abort(rank, code) => self.due.push_back(Due::Abort(rank, code)),
-                Act::Left(rank) => self.due.push_back(Due::Left(rank)),
+                Act::Abort(rank, code) => self.pending.push_back(ShimAction::Abort(rank, code)),
+                Act::Left(rank) => self.pending.push_back(ShimAction::Left(rank)),
                 Act::Over => {
-                    self.is_over = true;
-                    self.due.push_back(Due::Look);
+                    self.all_ranks_exited = true;
+                    self.pending.push_back(ShimAction::Wake);
                 }
             }
         }
-        let waits = !self.is_alone && self.server.is_waited();
-        let since = |at_ms: Option<u64>| at_ms.unwrap_or_else(|| sys::boot_ms() + BARRIER_MS);
-        self.release_at_ms = waits.then(|| since(self.release_at_ms));
+        let has_waiters = !self.is_single_node && self.server.is_waited();
+        let or_new_deadline =
+            |at_ms: Option<u64>| at_ms.unwrap_or_else(|| sys::boot_ms() + BARRIER_TIMEOUT_MS);
+        self.release_at_ms = has_waiters.then(|| or_new_deadline(self.release_at_ms));
     }
 }
 
 impl Link {
-    /// Whether it reads what it is told.
-    fn is_heard(&self) -> bool {
+    /// Whether the backlog of unread replies is small enough to read further requests.
+    fn accepts_requests(&self) -> bool {
         self.output.len() < BACKLOG_BYTES
     }
 
-    /// Whole lines that have come.
-    fn receive(&mut self) -> Result<Vec<String>, LinkEnd> {
-        self.flush().map_err(|_| LinkEnd::Closed)?;
-        if !self.is_heard() {
+    /// Returns the complete lines that have arrived.
+    fn receive(&mut self) -> Result<Vec<String>, LinkError> {
+        self.flush().map_err(|_| LinkError::Closed)?;
+        if !self.accepts_requests() {
             return Ok(Vec::new());
         }
         let mut bytes = [0; READ_BYTES];
         match self.stream.read(&mut bytes) {
-            Ok(0) => return Err(LinkEnd::Closed),
+            Ok(0) => return Err(LinkError::Closed),
             Ok(count) => self.input.extend_from_slice(&bytes[..count]),
-            Err(error) if is_later(&error) => {}
-            Err(_) => return Err(LinkEnd::Closed),
+            Err(error) if is_retryable(&error) => {}
+            Err(_) => return Err(LinkError::Closed),
         }
-        let end = self.input.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let end = self.input.iter().rposition(|byte| *byte == b'\n').map_or(0, |offset| offset + 1);
         let lines: Vec<u8> = self.input.drain(..end).collect();
         let is_long = |line: &[u8]| line.len() > PMI_LINE_BYTES_MAX;
         let lines = lines.split(|byte| *byte == b'\n');
         if is_long(&self.input) || lines.clone().any(is_long) {
-            return Err(LinkEnd::TooLong);
+            return Err(LinkError::TooLong);
         }
-        // The last is what stands behind the last end of a line: nothing.
+        // The split yields an empty item after the last newline.
         let lines = lines.filter(|line| !line.is_empty());
         Ok(lines.map(|line| String::from_utf8_lossy(line).into_owned()).collect())
     }
@@ -225,7 +225,7 @@ impl Link {
             match self.stream.write(&self.output) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => drop(self.output.drain(..count)),
-                Err(error) if is_later(&error) => break,
+                Err(error) if is_retryable(&error) => break,
                 Err(error) => return Err(error),
             }
         }
@@ -233,7 +233,7 @@ impl Link {
     }
 }
 
-fn is_later(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
     use std::io::{BufRead, BufReader};
 
-    /// A rank of a node with this many, and what it reads.
+    /// A server for `count` ranks, and the ranks' ends of their sockets.
     fn ranks(count: u32) -> (PmiRanks, Vec<BufReader<UnixStream>>) {
         let mut pmi = PmiRanks::new(&[count], 0);
         let open = |_| BufReader::new(UnixStream::from(pmi.open().unwrap()));
@@ -250,42 +250,43 @@ mod tests {
         (pmi, ranks)
     }
 
-    fn say(rank: &BufReader<UnixStream>, text: &str) {
+    fn send(rank: &BufReader<UnixStream>, text: &str) {
         rank.get_ref().write_all(text.as_bytes()).unwrap();
     }
 
-    fn hear(rank: &mut BufReader<UnixStream>) -> String {
+    fn receive_line(rank: &mut BufReader<UnixStream>) -> String {
         let mut line = String::new();
         rank.read_line(&mut line).unwrap();
         line
     }
 
     #[test]
-    fn lines_are_answered_however_they_come() {
+    fn lines_are_answered_however_they_are_split() {
         let (mut pmi, mut ranks) = ranks(2);
-        say(&ranks[0], "cmd=get_app");
+        send(&ranks[0], "cmd=get_app");
         pmi.serve();
-        say(&ranks[0], "num\ncmd=barrier_in\n");
-        say(&ranks[1], "cmd=barrier_in\n");
+        send(&ranks[0], "num\ncmd=barrier_in\n");
+        send(&ranks[1], "cmd=barrier_in\n");
         pmi.serve();
-        assert_eq!(hear(&mut ranks[0]), "cmd=appnum rc=0 appnum=0\n");
+        assert_eq!(receive_line(&mut ranks[0]), "cmd=appnum rc=0 appnum=0\n");
         for rank in &mut ranks {
-            assert_eq!(hear(rank), "cmd=barrier_out rc=0\n");
+            assert_eq!(receive_line(rank), "cmd=barrier_out rc=0\n");
         }
-        assert!(pmi.due.is_empty());
+        assert!(pmi.pending.is_empty());
     }
 
     #[test]
-    fn who_says_too_much_or_reads_nothing_costs_no_memory() {
+    fn a_rank_that_sends_long_lines_or_reads_no_replies_uses_limited_memory() {
         let (mut pmi, ranks) = ranks(2);
-        say(&ranks[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
+        send(&ranks[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
         pmi.serve();
-        assert!(matches!(pmi.due.pop_front(), Some(Due::Tell(0, _))));
+        assert!(matches!(pmi.pending.pop_front(), Some(ShimAction::Warn(0, _))));
         ranks[1].get_ref().set_nonblocking(true).unwrap();
-        let (asks, mut at) = ("cmd=get_maxes\n".repeat(1_000), 0);
+        let requests = "cmd=get_maxes\n".repeat(1_000);
+        let mut offset = 0;
         for _ in 0..1_000 {
-            let written = ranks[1].get_ref().write(&asks.as_bytes()[at..]).unwrap_or(0);
-            at = (at + written) % asks.len();
+            let written = ranks[1].get_ref().write(&requests.as_bytes()[offset..]).unwrap_or(0);
+            offset = (offset + written) % requests.len();
             pmi.serve();
         }
         let link = pmi.links[1].as_ref().unwrap();

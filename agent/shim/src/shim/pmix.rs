@@ -1,9 +1,9 @@
-//! The process that serves ranks of Open MPI, see [`crate::pmix`]: it starts before them, and ends
-//! after them. If it ends too early, ranks see that by themselves.
+//! Supervises the PMIx server process for Open MPI ranks, see [`crate::pmix`]. The server starts
+//! before the ranks, and exits after them. If it exits early, the ranks detect that themselves.
 
-use super::rank_server::{Due, RankServer};
+use super::rank_server::{RankServer, ShimAction};
 use super::run::Shim;
-use super::task::start_one;
+use super::task::start_with_log_files;
 use crate::launch::Sandbox;
 use crate::limits::PMI_BYTES_MAX;
 use crate::pmix::{Act, FromServer, Ranks, ToServer, Variables};
@@ -21,53 +21,54 @@ use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Space, StartError, StartStep, WaitStatus};
 
-/// How long it may take to be ready: a library on a slow share.
-const READY_MS: u64 = 60_000;
-/// How long it may take to clean up and leave.
-const LEAVE_MS: u64 = 1_000;
-/// Fences that may be open, and what is told at them, in bytes. Ranks of MPI wait at each.
+/// How long the server may take to become ready. Its library may be on a slow share.
+const READY_TIMEOUT_MS: u64 = 60_000;
+/// How long the server may take to clean up and exit.
+const EXIT_TIMEOUT_MS: u64 = 1_000;
+/// The maximum number of pending PMIx fences (barriers), and of their data in bytes. MPI ranks wait
+/// at each one.
 const FENCES_MAX: (usize, usize) = (16, PMI_BYTES_MAX);
-/// Questions of ranks to other nodes that may be open.
-const ASKING_MAX: usize = 1_024;
-/// Questions of ranks to other nodes have numbers from here on.
-pub(super) const OF_RANKS: u64 = 1 << 63;
+/// Pending requests from local ranks to other nodes.
+const OUTGOING_REQUESTS_MAX: usize = 1_024;
+/// Set in the number of a gang request that is for PMIx, rather than for a remote command.
+pub(super) const PMIX_REQUEST_BIT: u64 = 1 << 63;
 
-/// The process, as the shim sees it.
+/// The shim's state of the server process.
 #[derive(Debug)]
 pub(super) struct PmixServer {
-    /// None: it has ended.
+    /// `None` once the process has exited.
     pid: Option<i32>,
-    /// None: nobody listens any more.
+    /// `None` once the connection is closed.
     wire: Option<Wire>,
     space: Space,
     state: State,
-    /// When it is killed, if it is not ready by then, or has not left. None: it has no such time,
-    /// or was killed.
-    until_ms: Option<u64>,
-    /// It was let go.
+    /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
+    /// applies, or if it has been killed.
+    kill_at_ms: Option<u64>,
+    /// Whether the shim has closed the connection to make the server exit.
     is_dismissed: bool,
     ranks: Ranks,
-    /// The round of the gang that is next for them; the first is that of the start.
+    /// The gang round of the next exchange. Round 0 is the start barrier.
     round: u32,
-    /// Whether those of all nodes have ended.
-    is_over: bool,
-    /// Questions of other nodes that it has not answered: node, and number there.
-    asked: BTreeMap<u64, (u32, u64)>,
-    /// How many questions to other nodes have no answer.
-    asking: usize,
-    last: u64,
-    pub(super) due: VecDeque<Due>,
+    /// Whether the ranks of all nodes have exited.
+    all_ranks_exited: bool,
+    /// Unanswered requests of other nodes, by local number: the node, and its own number.
+    incoming_requests: BTreeMap<u64, (u32, u64)>,
+    /// The number of unanswered requests to other nodes.
+    outgoing_requests: usize,
+    last_request_number: u64,
+    pub(super) pending: VecDeque<ShimAction>,
 }
 
 #[derive(Debug)]
 enum State {
-    Starts,
-    /// With variables for each rank.
+    Starting,
+    /// Ready, with the environment variables for each rank.
     Ready(Vec<Variables>),
-    /// There will be none, for this reason.
+    /// The server failed to start, for this reason.
     Failed(String),
-    /// Its ranks have started.
-    Serves,
+    /// The ranks have started.
+    Serving,
 }
 
 impl PmixServer {
@@ -77,123 +78,129 @@ impl PmixServer {
             wire: Some(wire),
             ranks: Ranks::new(space.ranks().len() as u32),
             space,
-            state: State::Starts,
-            until_ms: Some(sys::boot_ms() + READY_MS),
+            state: State::Starting,
+            kill_at_ms: Some(sys::boot_ms() + READY_TIMEOUT_MS),
             is_dismissed: false,
             round: 1,
-            is_over: false,
-            asked: BTreeMap::new(),
-            asking: 0,
-            last: 0,
-            due: VecDeque::new(),
+            all_ranks_exited: false,
+            incoming_requests: BTreeMap::new(),
+            outgoing_requests: 0,
+            last_request_number: 0,
+            pending: VecDeque::new(),
         }
     }
 
-    /// What ranks that start now find it by.
+    /// Takes the environment variables with which the ranks find the server.
     pub(super) fn take_variables(&mut self) -> Vec<Variables> {
-        match std::mem::replace(&mut self.state, State::Serves) {
+        match std::mem::replace(&mut self.state, State::Serving) {
             State::Ready(variables) => variables,
-            State::Starts | State::Failed(_) | State::Serves => Vec::new(),
+            State::Starting | State::Failed(_) | State::Serving => Vec::new(),
         }
     }
 
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         if let Some(wire) = &self.wire {
-            let out = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | out));
+            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
 
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.until_ms.filter(|_| self.pid.is_some())
+        self.kill_at_ms.filter(|_| self.pid.is_some())
     }
 
-    pub(super) fn is(&self, pid: i32) -> bool {
+    pub(super) fn has_pid(&self, pid: i32) -> bool {
         self.pid == Some(pid)
     }
 
-    pub(super) fn others_go_on(&self) -> bool {
-        self.space.nodes.len() > 1 && !self.is_over
+    pub(super) fn has_running_remote_ranks(&self) -> bool {
+        self.space.nodes.len() > 1 && !self.all_ranks_exited
     }
 
-    pub(super) fn have_come(&self) -> bool {
+    pub(super) fn all_ranks_connected(&self) -> bool {
         self.ranks.have_come()
     }
 
-    /// Takes in what it says.
+    /// Handles the server's messages.
     pub(super) fn serve(&mut self) {
         let Some(wire) = &mut self.wire else { return };
         match wire.flush().and_then(|()| wire.receive::<FromServer>()) {
             Ok(messages) => messages.into_iter().for_each(|message| self.on_message(message)),
-            // How it ended is seen when it is reaped.
+            // The exit status is handled when the process is reaped.
             Err(WireError::Closed) => self.wire = None,
-            Err(error) => self.hang_up(&error.to_string()),
+            Err(error) => self.disconnect(&error.to_string()),
         }
     }
 
-    /// Gives it up, and says why.
-    fn hang_up(&mut self, why: &str) {
+    /// Closes the connection, and warns the user with the reason.
+    fn disconnect(&mut self, why: &str) {
         if self.wire.take().is_some() {
-            self.due.push_back(Due::Tell(0, format!("disconnected from the PMIx server: {why}")));
+            self.pending.push_back(ShimAction::Warn(
+                0,
+                format!("disconnected from the PMIx server: {why}"),
+            ));
         }
     }
 
     fn on_message(&mut self, message: FromServer) {
         let acts = match message {
-            FromServer::Ready(variables) => return self.is_now(State::Ready(variables)),
-            FromServer::Failed(why) => return self.is_now(State::Failed(why)),
+            FromServer::Ready(variables) => return self.set_state(State::Ready(variables)),
+            FromServer::Failed(why) => return self.set_state(State::Failed(why)),
             FromServer::Came(rank) => self.ranks.came(rank),
             FromServer::Left(rank) => {
                 self.ranks.left(rank);
                 Vec::new()
             }
-            FromServer::Aborted(rank, code) => return self.due.push_back(Due::Abort(rank, code)),
+            FromServer::Aborted(rank, code) => {
+                return self.pending.push_back(ShimAction::Abort(rank, code));
+            }
             FromServer::Fence(bytes) => {
-                let (open, told) = self.ranks.open_fences();
-                if open >= FENCES_MAX.0 || told + bytes.len() > FENCES_MAX.1 {
-                    return self.hang_up("the ranks exceeded the limit on pending barriers");
+                let (open, fence_bytes) = self.ranks.open_fences();
+                if open >= FENCES_MAX.0 || fence_bytes + bytes.len() > FENCES_MAX.1 {
+                    return self.disconnect("the ranks exceeded the limit on pending barriers");
                 }
                 self.ranks.fence(bytes.into())
             }
-            FromServer::Find(number, rank) => return self.find_elsewhere(number, rank),
+            FromServer::Find(number, rank) => return self.request_remote_data(number, rank),
             FromServer::Found(number, bytes) => {
-                let asker = self.asked.remove(&number);
-                self.due.extend(asker.map(|asker| answer(asker, bytes)));
+                let requester = self.incoming_requests.remove(&number);
+                self.pending.extend(requester.map(|requester| reply_action(requester, bytes)));
                 return;
             }
         };
         self.perform(acts);
     }
 
-    fn is_now(&mut self, state: State) {
-        (self.state, self.until_ms) = (state, None);
-        self.due.push_back(Due::Look);
+    fn set_state(&mut self, state: State) {
+        self.state = state;
+        self.kill_at_ms = None;
+        self.pending.push_back(ShimAction::Wake);
     }
 
-    /// A rank wants to know what one of another node has told.
-    fn find_elsewhere(&mut self, number: u64, rank: u32) {
+    /// Requests the data that a rank on another node has published.
+    fn request_remote_data(&mut self, number: u64, rank: u32) {
         match self.space.node_of(rank) {
-            Some(_) if self.asking >= ASKING_MAX => {
-                self.hang_up("the ranks have too many pending requests to other nodes");
+            Some(_) if self.outgoing_requests >= OUTGOING_REQUESTS_MAX => {
+                self.disconnect("the ranks have too many pending requests to other nodes");
             }
             Some(node) if node != self.space.here => {
-                self.asking += 1;
+                self.outgoing_requests += 1;
                 let body = minicbor::to_vec(rank).expect("writing to memory does not fail");
-                self.due.push_back(Due::Ask(node, OF_RANKS | number, body));
+                self.pending.push_back(ShimAction::Ask(node, PMIX_REQUEST_BIT | number, body));
             }
-            Some(_) | None => self.tell(&ToServer::Found(number, None)),
+            Some(_) | None => self.send(&ToServer::Found(number, None)),
         }
     }
 
-    /// A rank has ended.
+    /// Handles the exit of a rank.
     pub(super) fn ended(&mut self, rank: u32) {
-        // What it has said before is here already.
+        // First handle the messages that the rank caused before it exited.
         self.serve();
         let acts = self.ranks.ended(rank);
         self.perform(acts);
     }
 
-    /// All nodes have given what their ranks say to the others.
+    /// Handles a completed exchange, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
         let acts = self.ranks.shared(parts);
         self.perform(acts);
@@ -207,77 +214,80 @@ impl PmixServer {
                     acts.extend(self.ranks.shared(&[part]));
                 }
                 Act::Share(part) => {
-                    self.due.push_back(Due::Share(self.round, part));
+                    self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
-                Act::Pass(bytes) => self.tell(&ToServer::Fenced(bytes.map(ByteVec::from))),
-                Act::Left(rank) => self.due.push_back(Due::Left(rank)),
+                Act::Pass(bytes) => self.send(&ToServer::Fenced(bytes.map(ByteVec::from))),
+                Act::Left(rank) => self.pending.push_back(ShimAction::Left(rank)),
                 Act::Over => {
-                    self.is_over = true;
-                    self.due.push_back(Due::Look);
+                    self.all_ranks_exited = true;
+                    self.pending.push_back(ShimAction::Wake);
                 }
             }
         }
     }
 
-    fn tell(&mut self, message: &ToServer) {
+    fn send(&mut self, message: &ToServer) {
         match self.wire.as_mut().map(|wire| wire.send(message)) {
             Some(Err(error @ (WireError::TooLong(_) | WireError::Backlog))) => {
-                self.hang_up(&error.to_string());
+                self.disconnect(&error.to_string());
             }
-            // One that has gone is seen to have.
+            // The server's exit is handled when it is reaped.
             Some(Err(WireError::Closed | WireError::Io(_))) => self.wire = None,
             Some(Ok(())) | None => {}
         }
     }
 
-    /// Lets it go, upon which it cleans up and leaves. Returns whether it is still there.
+    /// Closes the connection, so that the server cleans up and exits. Returns whether its process
+    /// still exists.
     pub(super) fn dismiss(&mut self) -> bool {
         if self.pid.is_none() {
             return false;
         }
         self.wire = None;
         if !std::mem::replace(&mut self.is_dismissed, true) {
-            self.until_ms = Some(sys::boot_ms() + LEAVE_MS);
+            self.kill_at_ms = Some(sys::boot_ms() + EXIT_TIMEOUT_MS);
         }
-        self.kill_late();
+        self.kill_if_overdue();
         true
     }
 
-    /// Lets it go. Returns its process as long as it has time for that.
-    pub(super) fn leaving(&mut self) -> Option<i32> {
+    /// Dismisses the server. Returns its process id while it still has time to exit.
+    pub(super) fn dismiss_and_get_pid(&mut self) -> Option<i32> {
         self.dismiss();
-        self.pid.filter(|_| self.until_ms.is_some())
+        self.pid.filter(|_| self.kill_at_ms.is_some())
     }
 
-    /// Kills it if its time is over. Returns whether it was.
-    fn kill_late(&mut self) -> bool {
-        let is_late = self.until_ms.is_some_and(|until_ms| sys::boot_ms() >= until_ms);
-        if let Some(pid) = self.pid.filter(|_| is_late) {
+    /// Kills the server if its timeout has expired. Returns whether it has.
+    fn kill_if_overdue(&mut self) -> bool {
+        let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
+        if let Some(pid) = self.pid.filter(|_| is_overdue) {
             process::send(pid, libc::SIGKILL);
-            self.until_ms = None;
+            self.kill_at_ms = None;
         }
-        is_late
+        is_overdue
     }
 }
 
-/// The answer to a node: what a rank has told, if anything.
-fn answer((node, number): (u32, u64), found: Option<ByteVec>) -> Due {
+/// The reply to another node's request: the data that the rank has published, if any.
+fn reply_action((node, number): (u32, u64), found: Option<ByteVec>) -> ShimAction {
     let found = minicbor::to_vec(found).expect("writing to memory does not fail");
-    Due::Answer(node, number, found)
+    ShimAction::Answer(node, number, found)
 }
 
 impl Shim {
-    /// Starts it while the task still waits for its start. What fails is said then.
+    /// Starts the server before the task's start is ordered. Errors are reported at the start.
     pub(super) fn start_pmix_ahead(&mut self) {
-        let strict_ms = self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |l| l.strict_ms);
+        let strict_ms =
+            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
         if !self.journal.is_stopping() && sys::boot_ms() < strict_ms {
-            let _ = self.is_served(0, strict_ms);
+            let _ = self.ensure_pmix_server(0, strict_ms);
         }
     }
 
-    /// Whether ranks of the task at a position find who serves them. If not yet, it is on its way.
-    pub(super) fn is_served(
+    /// Starts the server for the task at `position`, if it needs one. Returns whether the ranks can
+    /// start: `false` while the server is not ready.
+    pub(super) fn ensure_pmix_server(
         &mut self,
         position: u32,
         strict_ms: u64,
@@ -289,20 +299,21 @@ impl Shim {
             Err(PrepareError::RankServer { node: sandbox.orders.settings.node.clone(), why })
         };
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
-            if matches!(server.state, State::Starts) && server.kill_late() {
-                server.state = State::Failed(format!("not ready after {} s", READY_MS / 1_000));
+            if matches!(server.state, State::Starting) && server.kill_if_overdue() {
+                server.state =
+                    State::Failed(format!("not ready after {} s", READY_TIMEOUT_MS / 1_000));
             }
             match &server.state {
-                State::Starts => return Ok(false),
+                State::Starting => return Ok(false),
                 State::Ready(_) => return Ok(true),
                 State::Failed(why) => {
                     let why = why.clone();
-                    // The next task tries anew.
+                    // The next task starts a new server.
                     self.rank_server = None;
                     return failed(why);
                 }
-                // That of the task before, or of one whose ranks did not start.
-                State::Serves => {
+                // The server of the previous task, or of one whose ranks did not start.
+                State::Serving => {
                     if server.dismiss() {
                         return Ok(false);
                     }
@@ -311,27 +322,29 @@ impl Shim {
         }
         match start(sandbox, position, strict_ms) {
             Ok(server) => self.rank_server = Some(RankServer::Pmix(server)),
-            Err(Start::Prepare(error)) => return Err(error),
-            Err(Start::Process(StartError { step: StartStep::Deadline, .. })) => {
+            Err(StartFailure::Prepare(error)) => return Err(error),
+            Err(StartFailure::Process(StartError { step: StartStep::Deadline, .. })) => {
                 self.waits_for_lease = true;
             }
-            Err(Start::Process(error)) => {
+            Err(StartFailure::Process(error)) => {
                 return failed(std::io::Error::from_raw_os_error(error.errno).to_string());
             }
         }
         Ok(false)
     }
 
-    /// A process was reaped. Returns whether it is the one that serves ranks.
+    /// Handles a reaped process. Returns whether it is the PMIx server.
     pub(super) fn rank_server_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
         let server = self.rank_server.as_mut().and_then(RankServer::pmix);
-        let Some(server) = server.filter(|server| server.is(pid)) else { return false };
-        // It may have said why.
+        let Some(server) = server.filter(|server| server.has_pid(pid)) else { return false };
+        // Its last message may give the reason.
         server.serve();
-        (server.pid, server.until_ms, server.wire) = (None, None, None);
-        // Whoever has asked it waits no longer.
-        let asked = std::mem::take(&mut server.asked).into_values();
-        server.due.extend(asked.map(|asker| answer(asker, None)));
+        server.pid = None;
+        server.kill_at_ms = None;
+        server.wire = None;
+        // Unblock the nodes that wait for a reply.
+        let incoming_requests = std::mem::take(&mut server.incoming_requests).into_values();
+        server.pending.extend(incoming_requests.map(|requester| reply_action(requester, None)));
         let why = match status {
             WaitStatus::Exited(code) => format!("the process exited with code {code}"),
             WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
@@ -340,59 +353,62 @@ impl Shim {
             },
         };
         match server.state {
-            State::Starts | State::Ready(_) => server.state = State::Failed(why),
-            State::Serves if !server.is_dismissed && !self.is_killing => {
-                server.due.push_back(Due::Tell(
+            State::Starting | State::Ready(_) => server.state = State::Failed(why),
+            State::Serving if !server.is_dismissed && !self.is_killing => {
+                server.pending.push_back(ShimAction::Warn(
                     0,
                     format!("the PMIx server stopped unexpectedly: {why}"),
                 ));
             }
-            State::Serves | State::Failed(_) => {}
+            State::Serving | State::Failed(_) => {}
         }
         true
     }
 
-    /// A rank of another node wants to know what one of this node has told.
-    pub(super) fn on_rank_asked(&mut self, node: u32, number: u64, body: &[u8]) {
+    /// Handles another node's request for the data that a local rank has published.
+    pub(super) fn on_pmix_request(&mut self, node: u32, number: u64, body: &[u8]) {
         let server = self.rank_server.as_mut().and_then(RankServer::pmix);
         let server = server.filter(|server| server.wire.is_some());
         if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
-            server.last += 1;
-            server.asked.insert(server.last, (node, number));
-            server.tell(&ToServer::Find(server.last, rank));
-        } else if let Due::Answer(node, number, none) = answer((node, number), None) {
-            self.gang.iter_mut().for_each(|gang| gang.answer(node, number, none.clone()));
+            server.last_request_number += 1;
+            server.incoming_requests.insert(server.last_request_number, (node, number));
+            server.send(&ToServer::Find(server.last_request_number, rank));
+        } else if let ShimAction::Answer(node, number, empty_reply) =
+            reply_action((node, number), None)
+        {
+            self.gang.iter_mut().for_each(|gang| gang.answer(node, number, empty_reply.clone()));
         }
     }
 
-    /// The answer to such a question.
-    pub(super) fn on_rank_answered(&mut self, number: u64, body: Option<Vec<u8>>) {
+    /// Handles another node's reply to a request for a rank's data.
+    pub(super) fn on_pmix_reply(&mut self, number: u64, body: Option<Vec<u8>>) {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
-            server.asking = server.asking.saturating_sub(1);
+            server.outgoing_requests = server.outgoing_requests.saturating_sub(1);
             let found = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
-            server.tell(&ToServer::Found(number & !OF_RANKS, found));
+            server.send(&ToServer::Found(number & !PMIX_REQUEST_BIT, found));
         }
     }
 }
 
-/// Why it does not start.
-enum Start {
+/// Why the server cannot be started.
+enum StartFailure {
     Prepare(PrepareError),
     Process(StartError),
 }
 
-fn start(sandbox: &Sandbox, position: u32, strict_ms: u64) -> Result<PmixServer, Start> {
-    let system = |error: std::io::Error| {
+fn start(sandbox: &Sandbox, position: u32, strict_ms: u64) -> Result<PmixServer, StartFailure> {
+    let setup_error = |error: std::io::Error| {
         let errno = error.raw_os_error().unwrap_or(libc::EIO);
-        Start::Process(StartError { step: StartStep::Setup, errno })
+        StartFailure::Process(StartError { step: StartStep::Setup, errno })
     };
-    let (ours, theirs) = UnixStream::pair().map_err(system)?;
+    let (ours, theirs) = UnixStream::pair().map_err(setup_error)?;
     let task = sandbox.orders.chain.tasks().nth(position as usize);
-    let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(Start::Prepare)?;
+    let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(StartFailure::Prepare)?;
     let process = sandbox.pmix_server(task, File::from(OwnedFd::from(theirs)));
-    let (process, space) = process.map_err(Start::Prepare)?;
-    let pid = start_one(sandbox, &process, strict_ms).map_err(Start::Process)?;
-    let mut server = PmixServer::new(pid, Wire::wide(ours, PMI_BYTES_MAX).map_err(system)?, space);
-    server.tell(&ToServer::Begin(server.space.clone()));
+    let (process, space) = process.map_err(StartFailure::Prepare)?;
+    let pid = start_with_log_files(sandbox, &process, strict_ms).map_err(StartFailure::Process)?;
+    let mut server =
+        PmixServer::new(pid, Wire::wide(ours, PMI_BYTES_MAX).map_err(setup_error)?, space);
+    server.send(&ToServer::Begin(server.space.clone()));
     Ok(server)
 }

@@ -1,7 +1,7 @@
-//! Preparing: takes the steps of [`crate::prepare`], and is ready when all of them have succeeded.
+//! Runs the steps of [`crate::prepare`]. The assignment is prepared when all have succeeded.
 //!
-//! Their programs are in no record: if the shim dies, what there is of them is found by its group
-//! or its mark, as is what ranks leave behind.
+//! The programs of steps are not recorded. If the shim dies, the agent finds them by their cgroup
+//! or marker variable, like the leftover processes of ranks.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -21,96 +21,97 @@ use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
-/// Steps that take longer are told.
-pub(super) const LONG_MS: u64 = 500;
+/// Steps that take longer than this are reported to the agent and logged.
+pub(super) const SLOW_STEP_MS: u64 = 500;
 
-/// A program of a step: about to run, or running.
+/// The program of a prepare step, which is about to start or is running.
 #[derive(Debug)]
 pub(super) struct Preparation {
-    /// The position of its step.
-    at: usize,
+    /// The step's index in [`STEPS`].
+    step_index: usize,
     program: StepProgram,
-    /// Whose output it writes: user and group.
+    /// The user and group that own its logs.
     owner: (u32, u32),
-    /// Its process; none: it has not started.
+    /// `None` until the program has started.
     pid: Option<i32>,
     /// When it started, by the boot clock.
     since_ms: u64,
-    /// Whether the agent knows of it.
-    is_told: bool,
-    /// Whether it has taken too long.
-    is_late: bool,
-    /// What the kernel had done for lack of memory before it started.
+    /// Whether the step has been reported to the agent as slow.
+    is_reported: bool,
+    has_timed_out: bool,
+    /// The cgroup's out-of-memory counters before the program started.
     out_of_memory: OutOfMemory,
     status: Option<WaitStatus>,
 }
 
 impl Preparation {
-    fn new(at: usize, program: StepProgram, owner: (u32, u32)) -> Preparation {
+    fn new(step_index: usize, program: StepProgram, owner: (u32, u32)) -> Preparation {
         Preparation {
-            at,
+            step_index,
             program,
             owner,
             pid: None,
             since_ms: 0,
-            is_told: false,
-            is_late: false,
+            is_reported: false,
+            has_timed_out: false,
             out_of_memory: OutOfMemory::default(),
             status: None,
         }
     }
 
-    /// Whether this is its process, and has not been reaped.
-    pub(super) fn is(&self, pid: i32) -> bool {
+    /// Whether the program has this process id, and has not been reaped.
+    pub(super) fn has_pid(&self, pid: i32) -> bool {
         self.pid == Some(pid) && self.status.is_none()
     }
 
-    /// Whether it has begun.
+    /// Whether the program has started.
     pub(super) fn has_started(&self) -> bool {
         self.pid.is_some()
     }
 
-    /// When it has taken too long.
-    fn until_ms(&self) -> u64 {
+    /// When the program times out.
+    fn deadline_ms(&self) -> u64 {
         self.since_ms.saturating_add(self.program.timeout_ms)
     }
 
-    /// When it is to be looked at by itself.
+    /// When the program times out, or must be reported as slow.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let runs = self.pid.is_some() && self.status.is_none() && !self.is_late;
-        let told_ms = if self.is_told { u64::MAX } else { self.since_ms.saturating_add(LONG_MS) };
-        runs.then(|| self.until_ms().min(told_ms))
+        let is_running = self.pid.is_some() && self.status.is_none() && !self.has_timed_out;
+        let report_at_ms =
+            if self.is_reported { u64::MAX } else { self.since_ms.saturating_add(SLOW_STEP_MS) };
+        is_running.then(|| self.deadline_ms().min(report_at_ms))
     }
 
-    /// There is a new agent, which does not know.
-    pub(super) fn tell_again(&mut self) {
-        self.is_told = false;
+    /// Reports a slow step again, for a new agent.
+    pub(super) fn report_again(&mut self) {
+        self.is_reported = false;
     }
 
-    /// Says for people why it failed, behind what it wrote itself.
-    fn note(&self, text: &str) {
-        // The cause is told in any case.
-        let errors = open_output(&self.program.process.streams[1], self.owner);
-        let _ = errors.and_then(|mut file| writeln!(file, "{text}"));
+    /// Appends an explanation of the failure to the program's stderr.
+    fn write_to_stderr(&self, text: &str) {
+        // The cause is reported to the agent even if this write fails.
+        let stderr = open_output(&self.program.process.streams[1], self.owner);
+        let _ = stderr.and_then(|mut file| writeln!(file, "{text}"));
     }
 }
 
 impl Shim {
-    /// Takes the steps from one on: to the end, or up to one with a program, which the loop starts.
+    /// Runs the steps from index `first` on, until the end or a step with a program. The main loop
+    /// starts that program.
     pub(super) fn prepare_from(&mut self, first: usize) -> Result<(), ShimError> {
-        for (at, step) in STEPS.iter().enumerate().skip(first) {
-            if step.is_of_gang() && self.enters_barrier(at) {
-                return self.hear_gang();
+        for (step_index, step) in STEPS.iter().enumerate().skip(first) {
+            if step.is_of_gang() && self.enters_barrier(step_index) {
+                return self.handle_gang_events();
             }
             let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
             let since_ms = sys::boot_ms();
             match step.prepare(sandbox).and_then(|()| step.program(sandbox)) {
-                Ok(None) => log_long(at, since_ms),
+                Ok(None) => log_if_slow(step_index, since_ms),
                 Ok(Some(program)) => {
-                    self.preparation = Some(Preparation::new(at, program, sandbox.owner()));
+                    self.preparation = Some(Preparation::new(step_index, program, sandbox.owner()));
                     return Ok(());
                 }
-                Err(error) => return self.refuse_and_explain(&error),
+                Err(error) => return self.fail_and_explain(&error),
             }
         }
         self.journal.write(&Entry::Prepared)?;
@@ -122,25 +123,25 @@ impl Shim {
         Ok(())
     }
 
-    /// Nothing will run, for this reason, which people find beside the output.
-    pub(super) fn refuse_and_explain(&mut self, error: &PrepareError) -> Result<(), ShimError> {
-        // Its kind alone does not say which value was wrong.
+    /// Fails the preparation, and writes the error to the attempt's logs for the user.
+    pub(super) fn fail_and_explain(&mut self, error: &PrepareError) -> Result<(), ShimError> {
+        // The exit cause alone does not say which value was wrong.
         if let Some(sandbox) = &self.sandbox
             && let Some((task, attempt)) = sandbox.orders.chain.tasks().next()
         {
             explain(&sandbox.log_directory(task, attempt), &error.to_string());
         }
-        self.refuse(error)
+        self.fail_preparation(error)
     }
 
-    /// Nothing will run, for this reason.
-    pub(super) fn refuse(&mut self, error: &PrepareError) -> Result<(), ShimError> {
+    /// Fails the preparation: no task will run.
+    pub(super) fn fail_preparation(&mut self, error: &PrepareError) -> Result<(), ShimError> {
         log(format_args!("{error}"));
         self.preparation_failed(error.cause())
     }
 
-    /// Takes in that its program has ended.
-    pub(super) fn look_at_preparation(&mut self) -> Result<(), ShimError> {
+    /// Reaps the step's program if it has exited.
+    pub(super) fn poll_preparation(&mut self) -> Result<(), ShimError> {
         let Some(preparation) = &mut self.preparation else { return Ok(()) };
         let Some(pid) = preparation.pid.filter(|_| preparation.status.is_none()) else {
             return Ok(());
@@ -151,8 +152,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Does what is due: the start of the program, its end.
-    pub(super) fn go_on_preparing(&mut self) -> Result<(), ShimError> {
+    /// Starts the step's program, enforces its timeout, or handles its exit.
+    pub(super) fn advance_preparation(&mut self) -> Result<(), ShimError> {
         let is_stopped = self.journal.is_stopping();
         let Some(preparation) = &mut self.preparation else { return Ok(()) };
         if !preparation.has_started() {
@@ -160,43 +161,45 @@ impl Shim {
                 self.preparation = None;
                 return Ok(());
             }
-            return self.start_preparing();
+            return self.start_step_program();
         }
         let Some(status) = preparation.status else {
-            if !preparation.is_late && sys::boot_ms() >= preparation.until_ms() {
-                preparation.is_late = true;
+            if !preparation.has_timed_out && sys::boot_ms() >= preparation.deadline_ms() {
+                preparation.has_timed_out = true;
                 self.is_killing = true;
             }
-            self.tell_long_step();
+            self.report_slow_step();
             return Ok(());
         };
-        if !self.is_empty() {
+        if !self.has_no_processes() {
             self.is_killing = true;
             return Ok(());
         }
         self.pipes.finish();
-        // Under a stop nobody waits for how it ended.
+        // During a stop, the program's exit status does not matter.
         match self.preparation.take() {
-            Some(over) if !is_stopped => self.preparation_over(&over, status),
+            Some(finished) if !is_stopped => self.finish_step_program(&finished, status),
             _ => Ok(()),
         }
     }
 
-    /// Tells which step takes its time. Of quick ones nobody hears: each would wake the agent.
-    fn tell_long_step(&mut self) {
-        let Some(preparation) = self.preparation.as_mut().filter(|one| !one.is_told) else {
+    /// Reports a slow step. Fast steps are not reported, since each report wakes the agent.
+    fn report_slow_step(&mut self) {
+        let Some(preparation) =
+            self.preparation.as_mut().filter(|preparation| !preparation.is_reported)
+        else {
             return;
         };
-        let for_ms = sys::boot_ms().saturating_sub(preparation.since_ms);
-        if for_ms >= LONG_MS {
-            preparation.is_told = true;
-            let since_ms = sys::wall_ms().saturating_sub(for_ms);
-            let name = STEPS[preparation.at].name().to_string();
+        let elapsed_ms = sys::boot_ms().saturating_sub(preparation.since_ms);
+        if elapsed_ms >= SLOW_STEP_MS {
+            preparation.is_reported = true;
+            let since_ms = sys::wall_ms().saturating_sub(elapsed_ms);
+            let name = STEPS[preparation.step_index].name().to_string();
             self.journal.report(FromShim::Preparing(name, since_ms));
         }
     }
 
-    fn start_preparing(&mut self) -> Result<(), ShimError> {
+    fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease.as_ref().and_then(LeaseFile::read);
         let strict_ms = lease.map_or(0, |lease| lease.strict_ms);
         let (Some(sandbox), Some(preparation)) = (&mut self.sandbox, &mut self.preparation) else {
@@ -211,16 +214,18 @@ impl Shim {
         match start_piped(sandbox, &program.process, None, strict_ms, &mut self.pipes) {
             Ok(pid) => {
                 self.waits_for_lease = false;
-                (preparation.pid, preparation.since_ms) = (Some(pid), sys::boot_ms());
+                preparation.pid = Some(pid);
+                preparation.since_ms = sys::boot_ms();
                 Ok(())
             }
             Err(StartError { step: StartStep::Deadline, .. }) => {
                 self.waits_for_lease = true;
                 Ok(())
             }
-            Err(_) if STEPS[preparation.at].answer(sandbox).is_some() => {
-                let next = preparation.at + 1;
-                (self.preparation, self.waits_for_lease) = (None, false);
+            Err(_) if STEPS[preparation.step_index].answer(sandbox).is_some() => {
+                let next = preparation.step_index + 1;
+                self.preparation = None;
+                self.waits_for_lease = false;
                 self.continue_preparing(next)
             }
             Err(error) => {
@@ -228,85 +233,96 @@ impl Shim {
                     ExitCause::StartFailed(_) => ExitCause::PrepareFailed(program.step),
                     cause => cause,
                 };
-                let system = std::io::Error::from_raw_os_error(error.errno);
+                let os_error = std::io::Error::from_raw_os_error(error.errno);
                 let fix = sandbox.start_fix(&program.process, error.errno);
-                preparation.note(&format!("{} did not start: {system}{fix}", program.name));
+                preparation
+                    .write_to_stderr(&format!("{} did not start: {os_error}{fix}", program.name));
                 self.preparation_failed(cause)
             }
         }
     }
 
-    fn preparation_over(
+    fn finish_step_program(
         &mut self,
-        over: &Preparation,
+        finished: &Preparation,
         status: WaitStatus,
     ) -> Result<(), ShimError> {
         let cause = cause_of(status);
-        let has_succeeded = cause.is_success() && !over.is_late;
-        let answer = self.sandbox.as_mut().and_then(|sandbox| STEPS[over.at].answer(sandbox));
+        let has_succeeded = cause.is_success() && !finished.has_timed_out;
+        let answer =
+            self.sandbox.as_mut().and_then(|sandbox| STEPS[finished.step_index].answer(sandbox));
         if answer.map(|answer| *answer = has_succeeded).is_some() || has_succeeded {
-            log_long(over.at, over.since_ms);
+            log_if_slow(finished.step_index, finished.since_ms);
             // A program that was killed for its timeout is gone; the next one must not be killed.
-            self.is_killing &= !over.is_late;
-            return self.continue_preparing(over.at + 1);
+            self.is_killing &= !finished.has_timed_out;
+            return self.continue_preparing(finished.step_index + 1);
         }
-        let counted = self.sandbox.as_ref().map(|sandbox| sandbox.group.out_of_memory());
+        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.group.out_of_memory());
         let killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
-        let lack = counted.unwrap_or_default().since(over.out_of_memory).filter(|_| killed);
-        let name = over.program.name;
-        match lack {
-            _ if over.is_late => over.note(&over.program.late),
+        let oom_kind =
+            oom_counts.unwrap_or_default().since(finished.out_of_memory).filter(|_| killed);
+        let name = finished.program.name;
+        match oom_kind {
+            _ if finished.has_timed_out => finished.write_to_stderr(&finished.program.late),
             Some(Lack::Machine) => {
-                over.note(&format!("{name} was killed: the node ran out of memory"));
+                finished.write_to_stderr(&format!("{name} was killed: the node ran out of memory"));
             }
             Some(Lack::Limit) => {
-                over.note(&format!("{name} ran out of memory: raise resources.memory"));
+                finished
+                    .write_to_stderr(&format!("{name} ran out of memory: raise resources.memory"));
             }
-            None if over.program.explains => {}
-            None => over.note(&format!("{name} failed: {cause:#}")),
+            None if finished.program.explains => {}
+            None => finished.write_to_stderr(&format!("{name} failed: {cause:#}")),
         }
-        let of_node = self.sandbox.as_ref().zip(lack).map(|(sandbox, lack)| sandbox.cause_of(lack));
-        let of_node = of_node.filter(|cause| *cause == ExitCause::NodeOutOfMemory && !over.is_late);
-        let step = failed_step(over.program.step, over.is_late, cause, lack);
-        self.preparation_failed(of_node.unwrap_or(ExitCause::PrepareFailed(step)))
+        let node_cause = self
+            .sandbox
+            .as_ref()
+            .zip(oom_kind)
+            .map(|(sandbox, oom_kind)| sandbox.cause_of(oom_kind));
+        let node_cause = node_cause
+            .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !finished.has_timed_out);
+        let step = failed_step(finished.program.step, finished.has_timed_out, cause, oom_kind);
+        self.preparation_failed(node_cause.unwrap_or(ExitCause::PrepareFailed(step)))
     }
 
     fn continue_preparing(&mut self, next: usize) -> Result<(), ShimError> {
         self.prepare_from(next)?;
-        if self.preparation.is_some() { self.start_preparing() } else { Ok(()) }
+        if self.preparation.is_some() { self.start_step_program() } else { Ok(()) }
     }
 
     fn preparation_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
-        (self.preparation, self.waits_for_lease) = (None, false);
+        self.preparation = None;
+        self.waits_for_lease = false;
         let cause = self.cause_unless_shut_down(cause);
         self.on_prepare_failed(cause)
     }
 }
 
-/// What has failed. What follows from the job itself is its setup: no other try changes it.
+/// The step to report as failed. Failures that the job itself causes count as its setup, which a
+/// retry would not fix.
 fn failed_step(
     step: PrepareStep,
-    is_late: bool,
+    has_timed_out: bool,
     cause: ExitCause,
-    lack: Option<Lack>,
+    oom_kind: Option<Lack>,
 ) -> PrepareStep {
-    let is_mistake = !is_late && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
-    let lacks_workdir = !is_late && cause == ExitCause::Exited(EXIT_NO_WORKDIR.into());
+    let is_job_error = !has_timed_out && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
+    let lacks_workdir = !has_timed_out && cause == ExitCause::Exited(EXIT_NO_WORKDIR.into());
     match step {
-        PrepareStep::Mount | PrepareStep::Code if is_mistake => PrepareStep::Setup,
-        PrepareStep::Image if is_mistake => PrepareStep::ImageRefused,
+        PrepareStep::Mount | PrepareStep::Code if is_job_error => PrepareStep::Setup,
+        PrepareStep::Image if is_job_error => PrepareStep::ImageRefused,
         PrepareStep::Image if lacks_workdir => PrepareStep::Workdir,
-        // Packages are installed in the time and the memory that the job gives them.
-        PrepareStep::Code if is_late || lack == Some(Lack::Limit) => PrepareStep::Setup,
+        // The job sets the time and memory limits for installing its packages.
+        PrepareStep::Code if has_timed_out || oom_kind == Some(Lack::Limit) => PrepareStep::Setup,
         step => step,
     }
 }
 
-/// Says which step has taken its time.
-fn log_long(at: usize, since_ms: u64) {
+/// Logs the duration of a slow step.
+fn log_if_slow(step_index: usize, since_ms: u64) {
     let took_ms = sys::boot_ms().saturating_sub(since_ms);
-    if took_ms >= LONG_MS {
-        log(format_args!("preparing: {} took {took_ms} ms", STEPS[at].name()));
+    if took_ms >= SLOW_STEP_MS {
+        log(format_args!("preparing: {} took {took_ms} ms", STEPS[step_index].name()));
     }
 }
 
@@ -315,20 +331,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packages_that_the_job_gives_too_little_are_not_tried_again() {
-        let (killed, mistake) = (ExitCause::Signaled(9), ExitCause::Exited(EXIT_JOB_ERROR.into()));
-        let (limit, machine) = (Some(Lack::Limit), Some(Lack::Machine));
-        let (code, mount, setup) = (PrepareStep::Code, PrepareStep::Mount, PrepareStep::Setup);
-        for (step, is_late, cause, lack, failed) in [
+    fn package_installs_that_exceed_the_jobs_limits_are_not_retried() {
+        let killed = ExitCause::Signaled(9);
+        let job_error = ExitCause::Exited(EXIT_JOB_ERROR.into());
+        let limit = Some(Lack::Limit);
+        let machine = Some(Lack::Machine);
+        let code = PrepareStep::Code;
+        let mount = PrepareStep::Mount;
+        let setup = PrepareStep::Setup;
+        for (step, has_timed_out, cause, oom_kind, failed) in [
             (code, false, killed, limit, setup),
             (code, true, killed, None, setup),
-            (code, false, mistake, None, setup),
+            (code, false, job_error, None, setup),
             (code, false, killed, machine, code),
             (code, false, killed, None, code),
-            (mount, false, mistake, None, setup),
+            (mount, false, job_error, None, setup),
             (mount, true, killed, None, mount),
         ] {
-            assert_eq!(failed_step(step, is_late, cause, lack), failed, "{step:?} {cause:?}");
+            assert_eq!(
+                failed_step(step, has_timed_out, cause, oom_kind),
+                failed,
+                "{step:?} {cause:?}"
+            );
         }
     }
 }

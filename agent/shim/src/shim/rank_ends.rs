@@ -1,8 +1,8 @@
-//! How ranks fail that somebody else has started.
+//! Detects failures of ranks that a launcher, rather than the shim, has started.
 //!
-//! A program such as `mpirun` ends with one code for all of them, once it has ended the others. So
-//! a rank that fails writes its own code into a pipe with a name: the shim of its node knows at
-//! once which it is, and ends the gang.
+//! A launcher such as `mpirun` exits with one code for all ranks, and only after it has killed the
+//! others. So a failing rank writes its own exit code to a named pipe. The shim of its node then
+//! knows immediately which rank failed, and fails the task.
 
 use super::pipes::make_pipe;
 use super::run::Shim;
@@ -14,31 +14,31 @@ use std::os::fd::AsFd;
 use yard_agent_base::shim_dir::log;
 use yard_common::ExitCause;
 
-/// The pipes of a task's ranks, by their number on this node.
+/// The exit code pipes of a task's ranks, each with its local rank.
 #[derive(Debug, Default)]
-pub(super) struct RankEnds(Vec<(u32, File)>);
+pub(super) struct RankExitPipes(Vec<(u32, File)>);
 
-impl RankEnds {
-    /// Those of a task.
-    pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankEnds {
+impl RankExitPipes {
+    /// Creates the pipes that the task's plan names.
+    pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankExitPipes {
         let pipes = plan.end_pipes.iter().filter_map(|(rank, name)| {
             let pipe = make_pipe(name, sandbox);
-            // Without it, the launcher's own code is all that is known.
-            let failed = |error| {
+            // Without the pipe, only the launcher's exit code is known.
+            let log_error = |error| {
                 log(format_args!("cannot create the exit status pipe {}: {error}", name.display()))
             };
-            Some((*rank, pipe.map_err(failed).ok()?))
+            Some((*rank, pipe.map_err(log_error).ok()?))
         });
-        RankEnds(pipes.collect())
+        RankExitPipes(pipes.collect())
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         fds.extend(self.0.iter().map(|(_, pipe)| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)));
     }
 
-    /// A rank that has failed, and its exit code.
-    fn take(&mut self) -> Option<(u32, i32)> {
+    /// Reads the local rank and exit code of a failed rank, if there is one.
+    fn take_failure(&mut self) -> Option<(u32, i32)> {
         self.0.iter_mut().find_map(|(rank, pipe)| {
             let mut text = [0; 64];
             let len = pipe.read(&mut text).ok()?;
@@ -49,9 +49,9 @@ impl RankEnds {
 }
 
 impl Shim {
-    /// Ends the task if a rank of another program has failed.
-    pub(super) fn look_at_rank_ends(&mut self) {
-        let failed = self.running.as_mut().and_then(|running| running.rank_ends.take());
+    /// Fails the task if a rank has written a failure to its pipe.
+    pub(super) fn check_rank_exits(&mut self) {
+        let failed = self.running.as_mut().and_then(|running| running.rank_ends.take_failure());
         if let Some((rank, code)) = failed {
             self.rank_failed(ExitCause::Exited(code), Some(rank));
         }
@@ -66,17 +66,18 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn a_rank_tells_its_code_and_nothing_else() {
-        let (mut ends, mut writers) = (RankEnds::default(), Vec::new());
+    fn only_a_valid_exit_code_counts_as_a_failure() {
+        let mut pipes = RankExitPipes::default();
+        let mut writers = Vec::new();
         for rank in 0..3 {
             let (read, write) = pipe2(OFlag::O_NONBLOCK).unwrap();
-            ends.0.push((rank, read.into()));
+            pipes.0.push((rank, read.into()));
             writers.push(File::from(write));
         }
-        assert_eq!(ends.take(), None);
+        assert_eq!(pipes.take_failure(), None);
         writers[0].write_all(b"what is this\n").unwrap();
         writers[2].write_all(b"7\n").unwrap();
-        assert_eq!(ends.take(), Some((2, 7)));
-        assert_eq!(ends.take(), None);
+        assert_eq!(pipes.take_failure(), Some((2, 7)));
+        assert_eq!(pipes.take_failure(), None);
     }
 }

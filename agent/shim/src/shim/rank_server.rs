@@ -1,8 +1,8 @@
-//! What ranks of MPI want of the shim that has started them, by whatever protocol they speak.
+//! The server through which the MPI ranks of a node find each other, by PMI or PMIx.
 //!
-//! What they say is answered within the wait for events, as output is written down there: a start
-//! of many ranks is thousands of short messages, and none of them is a reason to look at all
-//! children. The rest is [`Due`].
+//! Requests are answered inside the poll loop, like log copying: starting many ranks takes
+//! thousands of short messages, and none of them warrants a full pass of the main loop. Anything
+//! more becomes a [`ShimAction`].
 
 use super::ShimError;
 use super::gang::FRAME_BYTES_MAX as SHARED_MAX;
@@ -18,47 +18,47 @@ use yard_agent_base::task_files::open_output;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// How long others may go on without a rank that left in the middle of MPI.
-const LEFT_MS: u64 = 2_000;
+/// How long the other ranks may keep running after one has exited without `MPI_Finalize`.
+const UNFINALIZED_GRACE_MS: u64 = 2_000;
 
-/// Who answers the ranks of one node.
+/// The server for the MPI ranks of one node.
 #[derive(Debug)]
 pub(super) enum RankServer {
-    /// The shim itself.
+    /// PMI, which the shim serves itself.
     Pmi(PmiRanks),
-    /// A process beside them, for the shim.
+    /// PMIx, which a separate process serves.
     Pmix(PmixServer),
 }
 
-/// What only the shim can do.
+/// An action that the server needs the shim to perform.
 #[derive(Debug)]
-pub(super) enum Due {
-    /// Give this node's part of a round to all nodes.
+pub(super) enum ShimAction {
+    /// Contribute this node's part to the gang round with this number.
     Share(u32, Vec<u8>),
-    /// Say in the errors of a rank what is wrong with it.
-    Tell(u32, String),
-    /// A rank gives up with this exit code, and all others shall.
+    /// Write a message to the stderr of this local rank.
+    Warn(u32, String),
+    /// This local rank has aborted with this exit code, so the task fails.
     Abort(u32, i32),
-    /// A rank has ended in the middle of MPI, and others may wait for it for ever.
+    /// This local rank has exited without `MPI_Finalize`. The others may wait for it forever.
     Left(u32),
-    /// Ask a node of the gang, by a number.
+    /// Send a request to a node of the gang: node rank, request number and body.
     Ask(u32, u64, Vec<u8>),
-    /// Answer one.
+    /// Reply to a node's request: node rank, request number and body.
     Answer(u32, u64, Vec<u8>),
-    /// Something has changed for the task as a whole.
-    Look,
+    /// Run the main loop, because the server's state has changed.
+    Wake,
 }
 
 impl RankServer {
-    /// Takes the place of that of the task before. Returns the plan with all that ranks have to
-    /// know of it.
-    pub(super) fn of(
+    /// Replaces the previous task's server with the one for `plan`. Returns the plan with the
+    /// environment variables by which the ranks find the server.
+    pub(super) fn install(
         mut plan: TaskPlan,
-        last: &mut Option<RankServer>,
+        current: &mut Option<RankServer>,
         sandbox: &Sandbox,
     ) -> Result<TaskPlan, PrepareError> {
-        *last = match (plan.protocol, last.take()) {
-            (Some(Protocol::Pmi), _) => Some(RankServer::Pmi(PmiRanks::of(sandbox))),
+        *current = match (plan.protocol, current.take()) {
+            (Some(Protocol::Pmi), _) => Some(RankServer::Pmi(PmiRanks::for_task(sandbox))),
             (Some(Protocol::Pmix), Some(RankServer::Pmix(mut server))) => {
                 plan.add_variables(&server.take_variables())?;
                 Some(RankServer::Pmix(server))
@@ -68,7 +68,7 @@ impl RankServer {
         Ok(plan)
     }
 
-    /// The one that gives each rank a socket of its own.
+    /// The PMI server, if this is one.
     pub(super) fn pmi(&mut self) -> Option<&mut PmiRanks> {
         match self {
             RankServer::Pmi(pmi) => Some(pmi),
@@ -76,7 +76,7 @@ impl RankServer {
         }
     }
 
-    /// The one that is a process.
+    /// The PMIx server, if this is one.
     pub(super) fn pmix(&mut self) -> Option<&mut PmixServer> {
         match self {
             RankServer::Pmi(_) => None,
@@ -84,15 +84,15 @@ impl RankServer {
         }
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         match self {
-            RankServer::Pmi(pmi) => pmi.add_to(fds),
-            RankServer::Pmix(pmix) => pmix.add_to(fds),
+            RankServer::Pmi(pmi) => pmi.add_poll_fds(fds),
+            RankServer::Pmix(pmix) => pmix.add_poll_fds(fds),
         }
     }
 
-    /// When it is to be looked at by itself.
+    /// When the server's next timeout expires.
     pub(super) fn due_ms(&self) -> Option<u64> {
         match self {
             RankServer::Pmi(pmi) => pmi.due_ms(),
@@ -100,28 +100,28 @@ impl RankServer {
         }
     }
 
-    /// Whether this is its process.
-    pub(super) fn is(&self, pid: i32) -> bool {
-        matches!(self, RankServer::Pmix(pmix) if pmix.is(pid))
+    /// Whether the server is a process with this id.
+    pub(super) fn has_pid(&self, pid: i32) -> bool {
+        matches!(self, RankServer::Pmix(pmix) if pmix.has_pid(pid))
     }
 
-    /// Whether ranks of other nodes go on.
-    pub(super) fn others_go_on(&self) -> bool {
+    /// Whether ranks on other nodes may still be running.
+    pub(super) fn has_running_remote_ranks(&self) -> bool {
         match self {
-            RankServer::Pmi(pmi) => pmi.others_go_on(),
-            RankServer::Pmix(pmix) => pmix.others_go_on(),
+            RankServer::Pmi(pmi) => pmi.has_running_remote_ranks(),
+            RankServer::Pmix(pmix) => pmix.has_running_remote_ranks(),
         }
     }
 
-    /// Whether every rank of this node has begun to look for the others.
-    pub(super) fn have_come(&self) -> bool {
+    /// Whether every rank of this node has connected to the server.
+    pub(super) fn all_ranks_connected(&self) -> bool {
         match self {
-            RankServer::Pmi(pmi) => pmi.have_come(),
-            RankServer::Pmix(pmix) => pmix.have_come(),
+            RankServer::Pmi(pmi) => pmi.all_ranks_connected(),
+            RankServer::Pmix(pmix) => pmix.all_ranks_connected(),
         }
     }
 
-    /// A rank has ended.
+    /// Handles the exit of a rank.
     pub(super) fn ended(&mut self, rank: u32) {
         match self {
             RankServer::Pmi(pmi) => pmi.ended(rank),
@@ -129,73 +129,73 @@ impl RankServer {
         }
     }
 
-    /// No rank of this node needs it any more. Returns whether a process of it is still there.
+    /// Shuts the server down. Returns whether its process still exists.
     pub(super) fn dismiss(&mut self) -> bool {
         self.pmix().is_some_and(PmixServer::dismiss)
     }
 
-    /// Answers what ranks have said. Returns whether there is more to do for them than that.
+    /// Answers the ranks' requests. Returns whether actions are pending.
     fn serve(&mut self) -> bool {
         match self {
             RankServer::Pmi(pmi) => {
                 pmi.serve();
-                !pmi.due.is_empty()
+                !pmi.pending.is_empty()
             }
             RankServer::Pmix(pmix) => {
                 pmix.serve();
-                !pmix.due.is_empty()
+                !pmix.pending.is_empty()
             }
         }
     }
 
-    fn take_due(&mut self) -> Option<Due> {
+    fn take_action(&mut self) -> Option<ShimAction> {
         match self {
-            RankServer::Pmi(pmi) => pmi.due.pop_front(),
-            RankServer::Pmix(pmix) => pmix.due.pop_front(),
+            RankServer::Pmi(pmi) => pmi.pending.pop_front(),
+            RankServer::Pmix(pmix) => pmix.pending.pop_front(),
         }
     }
 }
 
 impl Shim {
-    /// Answers ranks. Returns whether there is more to do for them than that.
+    /// Answers the ranks' requests. Returns whether actions are pending.
     pub(super) fn answer_ranks(&mut self) -> bool {
         self.rank_server.as_mut().is_some_and(RankServer::serve)
     }
 
-    /// Does what ranks have asked for beside answers.
+    /// Answers the ranks' requests, and performs the pending actions.
     pub(super) fn serve_ranks(&mut self) -> Result<(), ShimError> {
         self.answer_ranks();
         if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::pmi) {
-            pmi.look_at_barrier();
+            pmi.release_expired_barrier();
         }
-        while let Some(due) = self.rank_server.as_mut().and_then(RankServer::take_due) {
-            match due {
-                Due::Abort(rank, code) => {
-                    // One that ends everything has not succeeded, whatever it says.
+        while let Some(action) = self.rank_server.as_mut().and_then(RankServer::take_action) {
+            match action {
+                ShimAction::Abort(rank, code) => {
+                    // An abort is a failure, even with exit code 0.
                     let code = Some(code & 0xff).filter(|code| *code != 0);
                     self.rank_failed(ExitCause::Exited(code.unwrap_or(1)), Some(rank));
                 }
-                Due::Tell(rank, why) => self.tell_rank(rank, &why),
-                Due::Left(rank) => self.rank_left(rank),
-                Due::Share(round, part) => {
+                ShimAction::Warn(rank, message) => self.write_to_rank_stderr(rank, &message),
+                ShimAction::Left(rank) => self.on_unfinalized_exit(rank),
+                ShimAction::Share(round, part) => {
                     self.gang.iter_mut().for_each(|gang| gang.share(round, part.clone()));
-                    // All others may have been there before.
-                    self.hear_gang()?;
+                    // This part may have completed the round.
+                    self.handle_gang_events()?;
                 }
-                Due::Ask(node, number, body) => {
+                ShimAction::Ask(node, number, body) => {
                     self.gang.iter_mut().for_each(|gang| gang.ask(node, number, body.clone()));
                 }
-                Due::Answer(node, number, body) => {
+                ShimAction::Answer(node, number, body) => {
                     self.gang.iter_mut().for_each(|gang| gang.answer(node, number, body.clone()));
                 }
-                Due::Look => {}
+                ShimAction::Wake => {}
             }
         }
         Ok(())
     }
 
-    /// All nodes have given what their ranks say to the others.
-    pub(super) fn on_ranks_shared(&mut self, parts: &[Vec<u8>]) {
+    /// Passes a completed exchange, with the part of every node, to the server.
+    pub(super) fn on_exchange_complete(&mut self, parts: &[Vec<u8>]) {
         match &mut self.rank_server {
             Some(RankServer::Pmi(pmi)) => pmi.shared(parts),
             Some(RankServer::Pmix(pmix)) => pmix.shared(parts),
@@ -203,44 +203,45 @@ impl Shim {
         }
     }
 
-    /// What ranks of all nodes say to each other is too much. They would wait for it for ever.
-    pub(super) fn on_shared_too_much(&mut self, bytes: usize) {
-        let why = format!(
+    /// Fails the task, because its ranks would wait forever for an exchange that exceeds the limit.
+    pub(super) fn on_exchange_too_large(&mut self, bytes: usize) {
+        let message = format!(
             "the ranks tried to exchange {bytes} bytes in one MPI barrier; the limit is \
              {SHARED_MAX}"
         );
-        self.tell_rank(0, &why);
+        self.write_to_rank_stderr(0, &message);
         self.rank_failed(ExitCause::Exited(1), None);
     }
 
-    /// A rank has ended without `MPI_Finalize`. The others have a moment to end well all the same:
-    /// some programs never call it.
-    fn rank_left(&mut self, rank: u32) {
-        // Whoever is asked to stop may do so at once, and the others have the time of the job.
+    /// Handles a rank that exited without `MPI_Finalize`. The others get a short time to succeed
+    /// anyway, since some programs never call it.
+    fn on_unfinalized_exit(&mut self, rank: u32) {
+        // During a stop, a rank may exit immediately, and the others have the job's grace period.
         if self.journal.is_stopping() {
             return;
         }
-        let running = self.running.as_mut().filter(|running| running.blame.is_none());
+        let running = self.running.as_mut().filter(|running| running.failure.is_none());
         if let Some(running) = running {
-            running.left = running.left.or(Some(rank));
-            running.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + LEFT_MS);
+            running.unfinalized_rank = running.unfinalized_rank.or(Some(rank));
+            running.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + UNFINALIZED_GRACE_MS);
         }
     }
 
-    /// Whether ranks whose time is over are killed: one of them has failed, or has left, and the
-    /// others wait for it. Asked when that time is over.
-    pub(super) fn gives_up(&mut self) -> bool {
-        let others_go_on = self.rank_server.as_ref().is_some_and(RankServer::others_go_on);
+    /// Called when `kill_at_ms` has passed. Returns whether to kill the remaining ranks: a rank has
+    /// failed, or has exited without `MPI_Finalize` while others still run.
+    pub(super) fn should_kill_ranks(&mut self) -> bool {
+        let has_running_remote_ranks =
+            self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);
         let Some(running) = &mut self.running else { return true };
-        if let (None, Some(rank)) = (running.blame, running.left.take()) {
-            if running.is_over() && !others_go_on || self.journal.is_stopping() {
-                // All have ended well after all, or are being stopped since.
+        if let (None, Some(rank)) = (running.failure, running.unfinalized_rank.take()) {
+            if running.is_over() && !has_running_remote_ranks || self.journal.is_stopping() {
+                // All ranks have succeeded after all, or a stop has begun since.
                 running.kill_at_ms = None;
                 return false;
             }
-            // Its own code may be that of a success, which this is not.
-            running.blame = Some((ExitCause::Exited(1), Some(rank)));
-            self.tell_rank(
+            // The rank may have exited with 0, but the task has failed.
+            running.failure = Some((ExitCause::Exited(1), Some(rank)));
+            self.write_to_rank_stderr(
                 rank,
                 "the rank exited without MPI_Finalize while other ranks were waiting for it",
             );
@@ -248,19 +249,19 @@ impl Shim {
         true
     }
 
-    /// Says in the errors of a rank what is wrong with it.
-    pub(super) fn tell_rank(&self, rank: u32, why: &str) {
+    /// Appends a message to the stderr of a local rank.
+    pub(super) fn write_to_rank_stderr(&self, rank: u32, message: &str) {
         let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else { return };
         let mut processes = running.plan.processes.iter();
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };
-        let errors = open_output(&process.streams[1], sandbox.owner());
-        let told = errors.and_then(|mut file| writeln!(file, "yard: {why}"));
-        if let Err(error) = told {
+        let stderr = open_output(&process.streams[1], sandbox.owner());
+        let written = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
+        if let Err(error) = written {
             log(format_args!(
                 "cannot write to the log of local rank {rank}: {error}; the message was: \
-                 {why}"
+                 {message}"
             ));
         }
     }

@@ -1,7 +1,7 @@
-//! The record of a shim: an append-only file that the agent reads when the shim is gone.
+//! The record of a shim: an append-only file that the agent reads if the shim has died.
 //!
-//! Format 1: see `yard_agent_base::frames`; magic `yardshim`; the kind of a frame is the number of
-//! its [`Entry`]. Numbers are never used again, new ones are skipped by older readers.
+//! Format 1: see `yard_agent_base::frames`. The magic is `yardshim`, and a frame's kind is the
+//! number of its [`Entry`]. Numbers are never reused, and older readers skip new ones.
 //!
 //! Order: `Starting` before a fork, `Started` with the processes after it, `RankEnded` and `Ended`
 //! before anything is reaped.
@@ -24,10 +24,10 @@ const VERSION: u32 = 1;
 /// The highest kind that this release knows.
 const KIND_MAX: u16 = 14;
 
-/// One record.
+/// One entry of the record.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Entry {
-    /// The first: whose file this is.
+    /// The first entry, which identifies the assignment.
     #[n(1)]
     Made {
         /// The assignment.
@@ -36,67 +36,67 @@ pub enum Entry {
         /// Its job.
         #[n(1)]
         job: JobId,
-        /// The boot of the machine.
+        /// The node's boot id.
         #[n(2)]
         boot: BootId,
-        /// When, by the boot clock.
+        /// The creation time, by the boot clock.
         #[n(3)]
         at_ms: u64,
     },
-    /// Everything is ready for the first task.
+    /// Preparation succeeded.
     #[n(2)]
     Prepared,
-    /// Preparing failed.
+    /// Preparation failed.
     #[n(3)]
     Failed(#[n(0)] ExitCause),
-    /// The start was given for so many tasks.
+    /// The agent ordered the start of this many tasks.
     #[n(4)]
     StartGiven(#[n(0)] u32),
     /// The task at this position is about to start.
     #[n(5)]
     Starting(#[n(0)] u32),
-    /// It did not start after all: the lease was over before a process ran.
+    /// The task at this position did not start after all: no process ran under a valid lease.
     #[n(6)]
     Held(#[n(0)] u32),
-    /// Its processes run.
+    /// A task's processes have started.
     #[n(7)]
     Started {
-        /// Position.
+        /// The task's position in the chain.
         #[n(0)]
         position: u32,
         /// Its main processes.
         #[n(1)]
         processes: Vec<MainProcess>,
     },
-    /// A main process has ended.
+    /// A main process has exited.
     #[n(8)]
     RankEnded {
-        /// Position.
+        /// The task's position in the chain.
         #[n(0)]
         position: u32,
-        /// Its local rank; none: a launcher.
+        /// Its local rank; `None` for a launcher.
         #[n(1)]
         rank: Option<u32>,
-        /// What the kernel said.
+        /// Its exit status.
         #[n(2)]
         status: ExitCause,
-        /// When it was seen, by the boot clock.
+        /// When the exit was observed, by the boot clock.
         #[n(3)]
         at_ms: u64,
     },
-    /// The task is over on this node.
+    /// The task has finished on this node.
     #[n(9)]
     Ended {
-        /// Position.
+        /// The task's position in the chain.
         #[n(0)]
         position: u32,
-        /// Of the rank to blame, or success.
+        /// The cause of the first failure, or success.
         #[n(1)]
         status: ExitCause,
-        /// Whether it came after a stop or kill.
+        /// Whether a stop or kill had been ordered.
         #[n(2)]
         stopped: bool,
-        /// The local rank to blame.
+        /// The local rank that failed first.
         #[n(3)]
         rank: Option<u32>,
     },
@@ -106,10 +106,10 @@ pub enum Entry {
     /// The stop signal was sent.
     #[n(11)]
     Signalled,
-    /// Everything is being killed.
+    /// All processes are being killed.
     #[n(12)]
     Killing(#[n(0)] KillReason),
-    /// The deadline that was looked at had moved to this time of the boot clock.
+    /// The fencing deadline had advanced to this time of the boot clock.
     #[n(13)]
     Deadline(#[n(0)] u64),
     /// No process is left.
@@ -120,28 +120,29 @@ pub enum Entry {
 /// A main process: a rank's, or a launcher's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MainProcess {
-    /// Its local rank; none: a launcher.
+    /// Its local rank; `None` for a launcher.
     #[n(0)]
     pub rank: Option<u32>,
     /// Its process id.
     #[n(1)]
     pub pid: i32,
-    /// Its start in ticks since the boot, which tells it from a later process of the same id.
+    /// Its start time in ticks since boot, which distinguishes it from a later process with that
+    /// id.
     #[n(2)]
     pub started: u64,
 }
 
-/// Why everything is killed.
+/// Why all processes are killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum KillReason {
-    /// The agent said so.
+    /// The agent ordered it.
     #[n(0)]
     Ordered,
     /// The deadline of the lease passed.
     #[n(1)]
     Deadline,
-    /// It uses more of the disk than its job may.
+    /// The assignment exceeded its disk quota.
     #[n(2)]
     Disk,
 }
@@ -149,13 +150,13 @@ pub enum KillReason {
 /// Why a record cannot be read.
 #[derive(Debug, Error)]
 pub enum RecordError {
-    /// The system's answer.
+    /// The file cannot be read.
     #[error("cannot read the shim's record")]
     Io(#[from] io::Error),
-    /// It is damaged.
+    /// The file is corrupt.
     #[error("the shim's record is corrupt")]
     Frame(#[from] frames::FrameError),
-    /// It is longer than any shim writes.
+    /// The file is larger than any shim would write.
     #[error("the shim's record is too large: {0} bytes")]
     TooLong(u64),
 }
@@ -181,75 +182,75 @@ impl Entry {
     }
 }
 
-/// The file as its shim writes it. What a full disk has no room for waits: nothing that runs is
-/// given up for it. Meanwhile the shim itself knows, and tells its agent.
+/// Appends to the record. If the disk is full, entries wait in memory, and running tasks are not
+/// stopped. The shim still applies such entries, and reports them to the agent.
 #[derive(Debug)]
 pub(super) struct Writer {
     file: File,
     chain: Link,
-    /// Where the next frame goes.
-    at: u64,
-    /// Frames that wait for room.
-    late: Vec<u8>,
+    /// The file offset of the next frame.
+    offset: u64,
+    /// Frames that wait for free disk space.
+    pending: Vec<u8>,
 }
 
 impl Writer {
-    /// A new file; there is none yet.
+    /// Creates the file, which must not exist.
     pub(super) fn create(path: &Path) -> io::Result<Writer> {
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let file = options.open(path)?;
         let (header, chain) = frames::header(MAGIC, VERSION);
         file.write_all_at(&header, 0)?;
-        Ok(Writer { file, chain, at: header.len() as u64, late: Vec::new() })
+        Ok(Writer { file, chain, offset: header.len() as u64, pending: Vec::new() })
     }
 
-    /// Appends. From here on the record outlives this process, though not yet the machine; unless
-    /// it [is late](Writer::is_late).
+    /// Appends an entry. It then survives a crash of the shim, though not yet of the node, unless
+    /// it [waits for disk space](Writer::has_unwritten_entries).
     pub(super) fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
-        self.chain.push(entry.kind(), &body, &mut self.late);
-        self.catch_up()
+        self.chain.push(entry.kind(), &body, &mut self.pending);
+        self.write_pending()
     }
 
-    /// Whether some of it waits for room on the disk.
-    pub(super) fn is_late(&self) -> bool {
-        !self.late.is_empty()
+    /// Whether entries are waiting for free disk space.
+    pub(super) fn has_unwritten_entries(&self) -> bool {
+        !self.pending.is_empty()
     }
 
-    /// Writes what waits. Half of a frame is written over by the next try.
-    fn catch_up(&mut self) -> io::Result<()> {
-        match self.file.write_all_at(&self.late, self.at) {
+    /// Writes the pending frames. The next attempt overwrites a partial write.
+    fn write_pending(&mut self) -> io::Result<()> {
+        match self.file.write_all_at(&self.pending, self.offset) {
             Err(error) if is_full(&error) => Ok(()),
             Err(error) => Err(error),
             Ok(()) => {
-                self.at += self.late.len() as u64;
-                self.late.clear();
+                self.offset += self.pending.len() as u64;
+                self.pending.clear();
                 Ok(())
             }
         }
     }
 
-    /// Puts everything on disk. Returns whether there was room for it.
+    /// Flushes all entries to disk. Returns `false` if the disk is full.
     pub(super) fn sync(&mut self) -> io::Result<bool> {
-        self.catch_up()?;
-        if self.is_late() {
+        self.write_pending()?;
+        if self.has_unwritten_entries() {
             return Ok(false);
         }
         self.file.sync_data().map(|()| true)
     }
 }
 
-/// What a record adds up to.
+/// The state that the entries of a record add up to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// The boot in which it was made.
+    /// The boot during which the record was created.
     pub boot: Option<BootId>,
-    /// Whether preparing is done.
+    /// Whether preparation has succeeded.
     pub prepared: bool,
-    /// Why it failed.
+    /// Why preparation failed.
     pub failed: Option<ExitCause>,
-    /// Whether the start was given.
+    /// Whether the agent has ordered the start.
     pub start_given: bool,
     /// Tasks that have started or may still start.
     pub len: u32,
@@ -257,13 +258,13 @@ pub struct History {
     pub starting: u32,
     /// Tasks whose processes ran.
     pub started: u32,
-    /// How tasks ended, from the first on.
+    /// How each finished task ended, in chain order.
     pub endings: Vec<Ending>,
     /// Whether the stop signal was sent.
     pub signalled: bool,
-    /// Why everything is being killed.
+    /// Why all processes are being killed.
     pub killing: Option<KillReason>,
-    /// Whether nothing is left.
+    /// Whether no process is left.
     pub reaped: bool,
     /// Main processes of the last task that started.
     pub processes: Vec<MainProcess>,
@@ -272,13 +273,16 @@ pub struct History {
 }
 
 impl History {
-    /// Takes one entry in.
+    /// Applies one entry.
     pub(super) fn apply(&mut self, entry: &Entry) {
         match entry {
             Entry::Made { boot, .. } => self.boot = Some(*boot),
             Entry::Prepared => self.prepared = true,
             Entry::Failed(cause) => self.failed = Some(*cause),
-            Entry::StartGiven(len) => (self.start_given, self.len) = (true, *len),
+            Entry::StartGiven(len) => {
+                self.start_given = true;
+                self.len = *len;
+            }
             Entry::Starting(position) => self.starting = self.starting.max(position + 1),
             Entry::Held(position) => self.starting = *position,
             Entry::Started { position, processes } => {
@@ -287,8 +291,8 @@ impl History {
             }
             Entry::Ended { position, status, stopped, rank } => {
                 if *position as usize == self.endings.len() {
-                    let (status, stopped, rank) = (*status, *stopped, *rank);
-                    self.endings.push(Ending { status, stopped, rank });
+                    let ending = Ending { status: *status, stopped: *stopped, rank: *rank };
+                    self.endings.push(ending);
                 }
             }
             Entry::Cut(len) => self.len = self.len.min(*len),
@@ -299,10 +303,10 @@ impl History {
         }
     }
 
-    /// Reads a file. A torn tail is left out; what is behind damage too.
+    /// Reads a record file. A torn tail, and all entries after a corrupt frame, are ignored.
     ///
     /// # Errors
-    /// If it cannot be read at all.
+    /// If the file cannot be read, is too large, or has an invalid header.
     pub fn read(path: &Path) -> Result<History, RecordError> {
         let len = std::fs::metadata(path)?.len();
         if len > SHIM_RECORD_FILE_BYTES_MAX {
@@ -321,8 +325,9 @@ impl History {
         Ok(history)
     }
 
-    /// What an agent finds, of a shim of a chain of `chain_len` tasks. `ordered`: the length of
-    /// the start that the agent had given by its own record, `ended`: the ends that it knows.
+    /// The state in which an agent finds this shim, whose chain has `chain_len` tasks. From the
+    /// agent's own record, `ordered` is the number of tasks whose start it ordered, and `ended` the
+    /// number of exits that it knows.
     #[must_use]
     pub fn found(
         &self,
@@ -342,21 +347,25 @@ impl History {
             len: self.len,
             endings: self.endings.clone(),
             failed: self.failed,
-            // It has a file of its own: a record must not grow with the weeks that a job runs.
+            // These have files of their own, so that the record stays small even if a job runs for
+            // weeks.
             checkpoint: None,
             progress: None,
         };
         let rebooted = self.boot != Some(boot);
-        if let (true, Some(len)) = (rebooted, ordered) {
-            // The last records may not have reached the disk. What the agent had on disk is how
-            // far the shim may have gone ahead of them.
-            (found.start_given, found.len) = (true, len);
-            let known = ended.max(self.endings.len() as u32);
-            let ahead = known.saturating_add(SHIM_STARTS_AHEAD);
-            found.started = found.started.max(ahead).min(len);
+        if rebooted && let Some(len) = ordered {
+            // The last entries may not have reached the disk. The exits that the agent made durable
+            // limit how far the shim can have run ahead.
+            found.start_given = true;
+            found.len = len;
+            let known_exits = ended.max(self.endings.len() as u32);
+            let started_max = known_exits.saturating_add(SHIM_STARTS_AHEAD);
+            found.started = found.started.max(started_max).min(len);
         }
         if self.damaged && !alive {
-            (found.start_given, found.len, found.started) = (true, chain_len, chain_len);
+            found.start_given = true;
+            found.len = chain_len;
+            found.started = chain_len;
         }
         found
     }
@@ -373,7 +382,7 @@ mod tests {
         BootId::from_u128(number)
     }
 
-    fn life() -> Vec<Entry> {
+    fn sample_entries() -> Vec<Entry> {
         let ended = |position| Entry::Ended {
             position,
             status: ExitCause::Exited(position as i32),
@@ -401,10 +410,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_adds_up() {
+    fn written_entries_add_up_to_the_history() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
-        write(&path, &life());
+        write(&path, &sample_entries());
         let history = History::read(&path).unwrap();
         assert_eq!((history.starting, history.started, history.len), (2, 1, 40));
         assert_eq!(history.processes[0].pid, 77);
@@ -415,23 +424,23 @@ mod tests {
     }
 
     #[test]
-    fn after_a_reboot_what_ran_ahead_of_the_disk_counts_as_started() {
+    fn after_a_reboot_tasks_that_may_have_run_ahead_count_as_started() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
-        write(&path, &life()[..2]);
+        write(&path, &sample_entries()[..2]);
         let history = History::read(&path).unwrap();
         let found = history.found(ID, false, boot(2), 40, Some(40), 3);
         assert_eq!((found.start_given, found.len), (true, 40));
         assert_eq!(found.started, 3 + SHIM_STARTS_AHEAD);
-        let never = history.found(ID, false, boot(2), 40, None, 0);
-        assert_eq!((never.start_given, never.started), (false, 0));
+        let never_ordered = history.found(ID, false, boot(2), 40, None, 0);
+        assert_eq!((never_ordered.start_given, never_ordered.started), (false, 0));
     }
 
     #[test]
     fn damage_means_that_everything_may_have_started() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
-        write(&path, &life());
+        write(&path, &sample_entries());
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[frames::HEADER_LEN + 14] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
@@ -447,7 +456,7 @@ mod tests {
         let mut writer = Writer::create(&path).unwrap();
         let mut bytes = Vec::new();
         writer.chain.push(KIND_MAX + 1, b"\xff", &mut bytes);
-        writer.late.extend(bytes);
+        writer.pending.extend(bytes);
         writer.append(&Entry::Prepared).unwrap();
         let history = History::read(&path).unwrap();
         assert!(history.prepared && !history.damaged);

@@ -1,16 +1,17 @@
 //! Remote execution: programs that a job's launcher starts on the nodes of its gang.
 //!
-//! A process of the job asks its own shim through `job.sock`; the shim runs the program here, or
-//! asks the shim of the other node ([`super::gang`]). Whoever asked hears the exit code.
+//! A process of the job sends a request to its own shim through `job.sock`. The shim runs the
+//! program locally, or forwards the request to the other node's shim ([`super::gang`]). The
+//! requester receives the exit code.
 //!
-//! The shim is no process of the job, and its memory is the machine's. So it has a few requests in
-//! hand at a time, and leaves the others where they are.
+//! The shim's memory is not charged to the job. So the shim buffers only a few requests at a time,
+//! and leaves the others in their sockets.
 
 use super::ShimError;
 use super::run::Shim;
-use super::task::{start_one, step_name};
+use super::task::{start_with_log_files, step_name};
 use crate::launch::Part;
-use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_IN_HAND_MAX, HELPERS_MAX};
+use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_BUFFERED_MAX, HELPERS_MAX};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
@@ -20,147 +21,151 @@ use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::wire::{Wire, WireError, is_trusted};
 use yard_agent_sys::WaitStatus;
 
-/// The exit code of a program that did not run, as `ssh` has it.
-const NOT_RUN: i32 = 255;
-/// Bytes of what other nodes were asked and have not answered: each on the way holds them for a
-/// while, also when the process that asked is gone.
-const ASKED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Requests of other nodes that may wait until the task runs here. A launcher has one for each.
+/// The exit code for a program that did not run, the same as that of `ssh`.
+const EXIT_NOT_RUN: i32 = 255;
+/// Bytes of unanswered requests to other nodes. Every shim on the route buffers them for a while,
+/// even if the requester has exited.
+const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Requests of other nodes that may wait for the task to start here. A launcher sends one per node.
 const NODE_REQUESTS_MAX: usize = 64;
 
-/// What processes of the job, here and on other nodes, ask for.
+/// The remote commands that the job's processes, on this or other nodes, have requested.
 #[derive(Default)]
 pub(super) struct RemoteExec {
     /// Whether the job has asked for a program on another node.
     pub(super) has_used_other_nodes: bool,
-    jobs: Option<UnixListener>,
+    listener: Option<UnixListener>,
     clients: Vec<Client>,
-    last: u64,
-    /// Questions to other nodes that have no answer yet, and their bytes.
-    asked: BTreeMap<u64, usize>,
+    last_number: u64,
+    /// The sizes of unanswered requests to other nodes, by client number.
+    forwarded: BTreeMap<u64, usize>,
 }
 
-/// Somebody who asks for a program.
+/// One request for a program.
 struct Client {
     number: u64,
-    asker: Asker,
+    requester: Requester,
     state: ClientState,
 }
 
-enum Asker {
+enum Requester {
     /// A process of this node.
     Process(Wire),
-    /// Another node, by a question of this number.
+    /// Another node, with the number of its request.
     Node { node: u32, number: u64, reply: Option<RshReply> },
 }
 
-/// How far a request is.
+/// The state of a request.
 enum ClientState {
-    /// It has not said what it wants.
-    Asks,
-    /// It wants a program that cannot start yet: the task does not run here.
-    Waits(RshRequest),
-    /// It waits for a program of this node.
-    Runs(i32),
-    /// It waits for another node.
-    Elsewhere,
-    /// It has got its answer.
+    /// The request has not arrived completely.
+    Reading,
+    /// The request waits to be served, such as until the task runs on this node.
+    Queued(RshRequest),
+    /// The program runs on this node with this process id.
+    Running(i32),
+    /// The request was forwarded to another node.
+    Forwarded,
+    /// The request has been answered.
     Done,
 }
 
 impl RemoteExec {
-    /// What comes through this listener, and from other nodes.
-    pub(super) fn new(jobs: Option<UnixListener>) -> RemoteExec {
-        RemoteExec { jobs, ..RemoteExec::default() }
+    /// Serves the connections to this listener, and requests from other nodes.
+    pub(super) fn new(listener: Option<UnixListener>) -> RemoteExec {
+        RemoteExec { listener, ..RemoteExec::default() }
     }
 
-    /// Adds what to poll.
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        if let Some(jobs) = &self.jobs {
-            fds.push(PollFd::new(jobs.as_fd(), PollFlags::POLLIN));
+    /// Adds the descriptors to poll.
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+        if let Some(listener) = &self.listener {
+            fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        let is_full = self.in_hand() >= HELPERS_IN_HAND_MAX;
+        let is_full = self.buffered() >= HELPERS_BUFFERED_MAX;
         for client in self.clients.iter().filter(|client| !is_full || !client.is_new()) {
-            let Asker::Process(wire) = &client.asker else { continue };
-            let out = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | out));
+            let Requester::Process(wire) = &client.requester else { continue };
+            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
 
-    /// Nothing arrives any more.
+    /// Disconnects all clients.
     pub(super) fn close(&mut self) {
         self.clients.clear();
     }
 
-    /// A process has ended; if somebody waits for it, they hear how. Returns whether it was one
-    /// of theirs.
+    /// Handles a reaped process. Returns whether it is a remote command, whose requester then gets
+    /// the exit code.
     pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
         let code = match status {
             WaitStatus::Exited(code) => code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
-        let waiting =
-            |client: &&mut Client| matches!(client.state, ClientState::Runs(of) if of == pid);
-        let Some(client) = self.clients.iter_mut().find(waiting) else { return false };
+        let runs_pid =
+            |client: &&mut Client| matches!(client.state, ClientState::Running(id) if id == pid);
+        let Some(client) = self.clients.iter_mut().find(runs_pid) else { return false };
         client.answer(RshReply { code, problem: None });
         true
     }
 
-    fn add(&mut self, asker: Asker, state: ClientState) {
-        self.last += 1;
-        self.clients.push(Client { number: self.last, asker, state });
+    fn add(&mut self, requester: Requester, state: ClientState) {
+        self.last_number += 1;
+        self.clients.push(Client { number: self.last_number, requester, state });
     }
 
-    /// Requests that take memory of the shim.
-    fn in_hand(&self) -> usize {
-        self.clients.iter().filter(|client| client.is_in_hand()).count()
+    /// The number of requests that occupy the shim's memory.
+    fn buffered(&self) -> usize {
+        self.clients.iter().filter(|client| client.is_buffered()).count()
     }
 
-    /// Takes in what processes of this node have said.
-    fn hear(&mut self) {
-        let mut in_hand = self.in_hand();
+    /// Reads the requests of local processes, up to the limit on buffered requests.
+    fn receive(&mut self) {
+        let mut buffered = self.buffered();
         self.clients.retain_mut(|client| {
-            if client.is_new() && in_hand >= HELPERS_IN_HAND_MAX {
+            if client.is_new() && buffered >= HELPERS_BUFFERED_MAX {
                 return true;
             }
-            let was_in_hand = client.is_in_hand();
-            let stays = client.hear();
-            in_hand += usize::from(stays && !was_in_hand && client.is_in_hand());
-            stays
+            let was_buffered = client.is_buffered();
+            let is_open = client.receive();
+            buffered += usize::from(is_open && !was_buffered && client.is_buffered());
+            is_open
         });
     }
 
     fn accept(&mut self, owner: u32) {
-        let Some(jobs) = &self.jobs else { return };
+        let Some(listener) = &self.listener else { return };
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(|| Some(jobs.accept().ok()?.0)).take(HELPERS_MAX).collect();
+            std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(HELPERS_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_trusted(stream, Some(owner))) {
             if self.clients.len() < HELPERS_MAX
                 && let Ok(wire) = Wire::bounded(stream, HELPER_BYTES_MAX)
             {
-                self.add(Asker::Process(wire), ClientState::Asks);
+                self.add(Requester::Process(wire), ClientState::Reading);
             }
         }
     }
 
-    /// Processes that have something to report, and want no program.
+    /// Takes the connections that carry a `yard report`, rather than a command.
     fn take_reports(&mut self) -> Vec<(Wire, JobReport)> {
-        let reports = |client: &mut Client| match (&client.asker, &client.state) {
-            (Asker::Process(_), ClientState::Waits(request)) => request.report.is_some(),
+        let is_report = |client: &mut Client| match (&client.requester, &client.state) {
+            (Requester::Process(_), ClientState::Queued(request)) => request.report.is_some(),
             _ => false,
         };
-        let parts = |client: Client| match (client.asker, client.state) {
-            (Asker::Process(wire), ClientState::Waits(request)) => Some((wire, request.report?)),
+        let into_report = |client: Client| match (client.requester, client.state) {
+            (Requester::Process(wire), ClientState::Queued(request)) => {
+                Some((wire, request.report?))
+            }
             _ => None,
         };
-        self.clients.extract_if(.., reports).filter_map(parts).collect()
+        self.clients.extract_if(.., is_report).filter_map(into_report).collect()
     }
 
-    /// The answers to other nodes that are ready: to which, and to which question.
+    /// Takes the replies that are ready for other nodes: node rank, request number and reply.
     fn take_replies(&mut self) -> Vec<(u32, u64, RshReply)> {
         let mut replies = Vec::new();
         self.clients.retain_mut(|client| {
-            let Asker::Node { node, number, reply } = &mut client.asker else { return true };
+            let Requester::Node { node, number, reply } = &mut client.requester else {
+                return true;
+            };
             replies.extend(reply.take().map(|reply| (*node, *number, reply)));
             !matches!(client.state, ClientState::Done)
         });
@@ -169,32 +174,33 @@ impl RemoteExec {
 }
 
 impl Client {
-    /// Whether nothing of its request was read.
+    /// Whether no byte of the request has been read.
     fn is_new(&self) -> bool {
-        matches!(self.state, ClientState::Asks) && !self.has_begun()
+        matches!(self.state, ClientState::Reading) && !self.has_begun()
     }
 
-    fn is_in_hand(&self) -> bool {
-        matches!(self.state, ClientState::Waits(_)) || self.has_begun()
+    fn is_buffered(&self) -> bool {
+        matches!(self.state, ClientState::Queued(_)) || self.has_begun()
     }
 
+    /// Whether a part of a message has been read.
     fn has_begun(&self) -> bool {
-        matches!(&self.asker, Asker::Process(wire) if wire.has_begun())
+        matches!(&self.requester, Requester::Process(wire) if wire.has_begun())
     }
 
-    /// Takes in what a process says that asks, or has asked. Returns whether it stays.
-    fn hear(&mut self) -> bool {
-        let asks = matches!(self.state, ClientState::Asks);
-        let Asker::Process(wire) = &mut self.asker else { return true };
+    /// Reads from a local client. Returns whether to keep the connection.
+    fn receive(&mut self) -> bool {
+        let is_reading = matches!(self.state, ClientState::Reading);
+        let Requester::Process(wire) = &mut self.requester else { return true };
         match wire.flush().and_then(|()| wire.receive::<RshRequest>()) {
             Ok(requests) => {
                 let request = requests.into_iter().next();
-                // A connection is for one request.
-                let says_more = !asks && (request.is_some() || wire.has_begun());
-                if let Some(request) = request.filter(|_| asks) {
-                    self.state = ClientState::Waits(request);
+                // A connection carries only one request.
+                let has_extra_data = !is_reading && (request.is_some() || wire.has_begun());
+                if let Some(request) = request.filter(|_| is_reading) {
+                    self.state = ClientState::Queued(request);
                 }
-                !says_more
+                !has_extra_data
             }
             Err(WireError::TooLong(len)) => {
                 self.refuse(format!(
@@ -208,15 +214,15 @@ impl Client {
 
     fn answer(&mut self, answer: RshReply) {
         self.state = ClientState::Done;
-        match &mut self.asker {
-            // Whoever has gone does not need it.
-            Asker::Process(wire) => drop(wire.send(&answer)),
-            Asker::Node { reply, .. } => *reply = Some(answer),
+        match &mut self.requester {
+            // The client may have disconnected.
+            Requester::Process(wire) => drop(wire.send(&answer)),
+            Requester::Node { reply, .. } => *reply = Some(answer),
         }
     }
 
     fn refuse(&mut self, problem: String) {
-        self.answer(RshReply { code: NOT_RUN, problem: Some(problem) });
+        self.answer(RshReply { code: EXIT_NOT_RUN, problem: Some(problem) });
     }
 }
 
@@ -225,11 +231,11 @@ impl Shim {
     pub(super) fn serve_remote_exec(&mut self) -> Result<(), ShimError> {
         let Some(sandbox) = &self.sandbox else { return Ok(()) };
         self.remote_exec.accept(sandbox.owner().0);
-        self.remote_exec.hear();
+        self.remote_exec.receive();
         for (wire, report) in self.remote_exec.take_reports() {
             self.on_report(wire, &report);
         }
-        self.serve_waiting()?;
+        self.serve_queued()?;
         for (node, number, reply) in self.remote_exec.take_replies() {
             let reply = minicbor::to_vec(&reply).expect("writing to memory does not fail");
             self.gang.iter_mut().for_each(|gang| gang.answer(node, number, reply.clone()));
@@ -237,46 +243,47 @@ impl Shim {
         Ok(())
     }
 
-    /// Another node asks for a program here.
-    pub(super) fn on_asked(&mut self, node: u32, number: u64, body: &[u8]) {
-        let refused = match minicbor::decode(body) {
+    /// Handles another node's request to run a program on this node.
+    pub(super) fn on_remote_exec_request(&mut self, node: u32, number: u64, body: &[u8]) {
+        let problem = match minicbor::decode(body) {
             Ok(_) if self.remote_exec.clients.len() >= HELPERS_MAX => {
                 format!("too many remote commands on this node; the limit is {HELPERS_MAX}")
             }
-            // It is in the memory of the machine already.
-            Ok(_) if self.remote_exec.in_hand() >= NODE_REQUESTS_MAX => {
+            // These requests cannot be left in a socket: they are already in memory.
+            Ok(_) if self.remote_exec.buffered() >= NODE_REQUESTS_MAX => {
                 format!(
                     "too many remote commands are waiting for the task to start on this \
                      node; the limit is {NODE_REQUESTS_MAX}"
                 )
             }
             Ok(request) => {
-                let asker = Asker::Node { node, number, reply: None };
-                return self.remote_exec.add(asker, ClientState::Waits(request));
+                let requester = Requester::Node { node, number, reply: None };
+                return self.remote_exec.add(requester, ClientState::Queued(request));
             }
             Err(error) => format!("cannot decode the request: {error}"),
         };
-        let reply = Some(RshReply { code: NOT_RUN, problem: Some(refused) });
-        self.remote_exec.add(Asker::Node { node, number, reply }, ClientState::Done);
+        let reply = Some(RshReply { code: EXIT_NOT_RUN, problem: Some(problem) });
+        self.remote_exec.add(Requester::Node { node, number, reply }, ClientState::Done);
     }
 
-    /// Another node has run a program, or has not.
-    pub(super) fn on_answered(&mut self, asker: u64, body: Result<Vec<u8>, String>) {
-        let reply = body.and_then(|body| minicbor::decode(&body).map_err(|e| e.to_string()));
-        let lost = |problem| RshReply { code: NOT_RUN, problem: Some(problem) };
-        self.remote_exec.asked.remove(&asker);
+    /// Handles another node's reply to a forwarded request.
+    pub(super) fn on_remote_exec_reply(&mut self, number: u64, body: Result<Vec<u8>, String>) {
+        let reply =
+            body.and_then(|body| minicbor::decode(&body).map_err(|error| error.to_string()));
+        let failure_reply = |problem| RshReply { code: EXIT_NOT_RUN, problem: Some(problem) };
+        self.remote_exec.forwarded.remove(&number);
         if let Some(client) =
-            self.remote_exec.clients.iter_mut().find(|client| client.number == asker)
+            self.remote_exec.clients.iter_mut().find(|client| client.number == number)
         {
-            client.answer(reply.unwrap_or_else(lost));
+            client.answer(reply.unwrap_or_else(failure_reply));
         }
     }
 
-    /// Does what clients wait for, as far as it can be done now.
-    fn serve_waiting(&mut self) -> Result<(), ShimError> {
-        for at in 0..self.remote_exec.clients.len() {
-            let client = &mut self.remote_exec.clients[at];
-            let ClientState::Waits(request) = &client.state else { continue };
+    /// Runs or forwards the queued requests that can be served now.
+    fn serve_queued(&mut self) -> Result<(), ShimError> {
+        for index in 0..self.remote_exec.clients.len() {
+            let client = &mut self.remote_exec.clients[index];
+            let ClientState::Queued(request) = &client.state else { continue };
             let request = request.clone();
             if request.words.is_empty() || request.words.len() > HELPER_WORDS_MAX {
                 client.refuse(format!(
@@ -286,26 +293,26 @@ impl Shim {
                 ));
                 continue;
             }
-            let own = self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
+            let own_rank = self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
             let target = match (&request.host, &self.sandbox) {
                 (Some(host), Some(sandbox)) => sandbox.node_of(host),
-                _ => own,
+                _ => own_rank,
             };
             match target {
                 None => client.refuse("the host is not a node of this gang".to_string()),
-                Some(node) if Some(node) == own => self.run_helper(at, &request)?,
-                Some(node) => self.ask_node(at, node, request),
+                Some(node) if Some(node) == own_rank => self.run_helper(index, &request)?,
+                Some(node) => self.forward_request(index, node, request),
             }
         }
         Ok(())
     }
 
-    /// Asks another node of the gang.
-    fn ask_node(&mut self, at: usize, node: u32, request: RshRequest) {
-        let RemoteExec { clients, asked, .. } = &mut self.remote_exec;
-        let client = &mut clients[at];
-        if asked.values().sum::<usize>() >= ASKED_BYTES_MAX {
-            // Its turn comes when others have their answers.
+    /// Forwards a request to another node of the gang.
+    fn forward_request(&mut self, index: usize, node: u32, request: RshRequest) {
+        let RemoteExec { clients, forwarded, .. } = &mut self.remote_exec;
+        let client = &mut clients[index];
+        if forwarded.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
+            // The request stays queued until others have been answered.
             return;
         }
         let Some(gang) = &mut self.gang else {
@@ -314,25 +321,26 @@ impl Shim {
         };
         let request = RshRequest { host: None, ..request };
         let request = minicbor::to_vec(&request).expect("writing to memory does not fail");
-        asked.insert(client.number, request.len());
+        forwarded.insert(client.number, request.len());
         gang.ask(node, client.number, request);
-        client.state = ClientState::Elsewhere;
+        client.state = ClientState::Forwarded;
         self.remote_exec.has_used_other_nodes = true;
     }
 
-    /// Runs a program here, once the task runs here.
-    fn run_helper(&mut self, at: usize, request: &RshRequest) -> Result<(), ShimError> {
-        let client = &mut self.remote_exec.clients[at];
+    /// Runs a program on this node. The request stays queued until the task runs here.
+    fn run_helper(&mut self, index: usize, request: &RshRequest) -> Result<(), ShimError> {
+        let client = &mut self.remote_exec.clients[index];
         let stopping = self.journal.is_stopping();
-        let over = self.journal.ended() >= self.journal.history.len;
-        if stopping || self.journal.history.start_given && over {
+        let all_tasks_ended = self.journal.ended() >= self.journal.history.len;
+        if stopping || self.journal.history.start_given && all_tasks_ended {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
         }
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else {
             return Ok(());
         };
-        let strict_ms = self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |l| l.strict_ms);
+        let strict_ms =
+            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
         let process = match running.plan.helper(sandbox, &request.words) {
             Ok(process) => process,
             Err(error) => {
@@ -340,15 +348,15 @@ impl Shim {
                 return Ok(());
             }
         };
-        match start_one(sandbox, &process, strict_ms) {
+        match start_with_log_files(sandbox, &process, strict_ms) {
             Ok(pid) => {
-                running.has_helped |= running.plan.part == Part::Helpers;
-                client.state = ClientState::Runs(pid);
+                running.has_run_helper |= running.plan.part == Part::Helpers;
+                client.state = ClientState::Running(pid);
             }
             Err(error) => {
-                let (step, why) =
-                    (step_name(error.step), std::io::Error::from_raw_os_error(error.errno));
-                client.refuse(format!("the program did not start ({step}): {why}"));
+                let step = step_name(error.step);
+                let reason = std::io::Error::from_raw_os_error(error.errno);
+                client.refuse(format!("the program did not start ({step}): {reason}"));
             }
         }
         Ok(())
@@ -361,34 +369,34 @@ mod tests {
     use std::io::Write;
     use yard_agent_base::wire::frame;
 
-    fn asks(remote_exec: &mut RemoteExec, stream: UnixStream) {
+    fn add_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
         let wire = Wire::bounded(stream, HELPER_BYTES_MAX).unwrap();
-        remote_exec.add(Asker::Process(wire), ClientState::Asks);
+        remote_exec.add(Requester::Process(wire), ClientState::Reading);
     }
 
-    /// A process that sends the first half of its request, and the other half when it is told.
-    fn half_asked(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
+    /// A client that has sent the first half of its request. Returns its socket and the other half.
+    fn half_sent_request(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let words = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
         let request = frame(&RshRequest { host: None, words, report: None });
         let (first, rest) = request.split_at(request.len() / 2);
         ours.write_all(first).unwrap();
-        asks(remote_exec, theirs);
+        add_client(remote_exec, theirs);
         (ours, rest.to_vec())
     }
 
     #[test]
-    fn a_few_requests_are_in_hand_and_the_others_wait() {
+    fn only_a_few_requests_are_buffered_and_the_others_wait() {
         let mut remote_exec = RemoteExec::default();
-        let asking: Vec<_> =
-            (0..3 * HELPERS_IN_HAND_MAX).map(|_| half_asked(&mut remote_exec)).collect();
-        for (mut process, rest) in asking {
-            remote_exec.hear();
-            assert!(remote_exec.in_hand() <= HELPERS_IN_HAND_MAX);
+        let senders: Vec<_> =
+            (0..3 * HELPERS_BUFFERED_MAX).map(|_| half_sent_request(&mut remote_exec)).collect();
+        for (mut process, rest) in senders {
+            remote_exec.receive();
+            assert!(remote_exec.buffered() <= HELPERS_BUFFERED_MAX);
             process.write_all(&rest).unwrap();
-            remote_exec.hear();
-            let waits = |client: &&mut Client| matches!(client.state, ClientState::Waits(_));
-            let client = remote_exec.clients.iter_mut().find(waits).expect("each has its turn");
+            remote_exec.receive();
+            let is_queued = |client: &&mut Client| matches!(client.state, ClientState::Queued(_));
+            let client = remote_exec.clients.iter_mut().find(is_queued).expect("each has its turn");
             client.answer(RshReply { code: 0, problem: None });
         }
     }
@@ -397,9 +405,9 @@ mod tests {
     fn a_request_that_is_too_long_is_refused() {
         let mut remote_exec = RemoteExec::default();
         let (mut ours, theirs) = UnixStream::pair().unwrap();
-        asks(&mut remote_exec, theirs);
+        add_client(&mut remote_exec, theirs);
         ours.write_all(&(HELPER_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
-        remote_exec.hear();
+        remote_exec.receive();
         assert!(remote_exec.clients.is_empty());
         let mut wire = Wire::new(ours).unwrap();
         let reply = wire.receive::<RshReply>().unwrap().remove(0);

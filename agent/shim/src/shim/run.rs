@@ -1,4 +1,4 @@
-//! The state of a shim and its loop: wait, look at children, listen, do what is due.
+//! The state of a shim, and its main loop: wait, poll children, serve sockets, handle timers.
 
 use super::background_processes::BackgroundProcesses;
 use super::exec_sessions::ExecSessions;
@@ -36,65 +36,63 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::agent::Permit;
 
-/// How often a start that waits for the lease looks at it.
+/// How often the lease is checked while a start waits for it.
 const LEASE_POLL_MS: u64 = 100;
 
-/// A shim.
+/// The state of a shim.
 pub(super) struct Shim {
     /// Held for as long as the shim lives.
     _lock: OwnedFd,
     signals: SignalFd,
     listener: UnixListener,
-    /// What it has done, and who hears of it.
+    /// The record, and the connection to the agent.
     pub(super) journal: Journal,
     pub(super) lease: Option<LeaseFile>,
-    /// Where the job's processes run; none: the orders cannot be carried out.
+    /// The environment of the job's processes; `None` if the orders cannot be carried out.
     pub(super) sandbox: Option<Sandbox>,
-    /// The step of preparing whose program is next or runs; none: there is none.
+    /// The prepare step whose program is about to start or is running, if any.
     pub(super) preparation: Option<Preparation>,
     pub(super) remote_exec: RemoteExec,
-    /// The other nodes; none: this one speaks to nobody.
+    /// The connections to the other nodes; `None` if this shim needs none.
     pub(super) gang: Option<Gang>,
-    /// Present while it waits for them to be prepared.
+    /// Present while the shim waits for the other nodes to be prepared.
     pub(super) barrier: Option<Barrier>,
-    /// Through which ranks write.
+    /// The pipes that carry the ranks' stdout and stderr.
     pub(super) pipes: Pipes,
     pub(super) exec_sessions: ExecSessions,
-    /// What runs now.
+    /// The running task.
     pub(super) running: Option<Running>,
-    /// Who answers the ranks of the last task, if they find each other by the shim. It stays after
-    /// their end: those of other nodes may ask for them.
+    /// The PMI or PMIx server of the last task, if it needs one. The server outlives the local
+    /// ranks, because ranks on other nodes may still request their data.
     pub(super) rank_server: Option<RankServer>,
-    /// What the kernel had done to the group for lack of memory when the last task ended.
+    /// The cgroup's out-of-memory counters when the last task finished.
     pub(super) out_of_memory: Option<OutOfMemory>,
-    /// Ended and not reaped: position and process.
+    /// Main processes that have exited but are not reaped: task position and process id.
     pub(super) zombies: Vec<(u32, i32)>,
-    /// When output is looked at next, while no agent does.
-    pub(super) output_at_ms: Option<u64>,
+    /// When log sizes are checked next, while no agent is connected.
+    pub(super) log_check_at_ms: Option<u64>,
     pub(super) fence: Fence,
     pub(super) node_shutdown: NodeShutdown,
-    /// How long a task may run, as its agent has told.
+    /// How long a task may run, as set by the agent.
     pub(super) time_limit_ms: Option<u64>,
-    /// Once a stop has asked for a checkpoint: when its signal comes at the latest.
-    pub(super) signal_by_ms: Option<u64>,
-    /// What the job has reported of its checkpoints.
+    /// The latest time of the stop signal, once a stop has requested a checkpoint.
+    pub(super) stop_signal_by_ms: Option<u64>,
+    /// The job's checkpoint reports.
     pub(super) reports: Reports,
     pub(super) metrics: Metrics,
     pub(super) trial: Trial,
     pub(super) work: WorkSocket,
     /// What a trial or a batch worker may do next.
     pub(super) permit: Option<Permit>,
-    /// A start waits for the lease.
+    /// Whether a start is waiting for a valid lease.
     pub(super) waits_for_lease: bool,
-    /// Processes are being killed, and looked at again.
+    /// Whether processes are being killed, and polled until they are gone.
     pub(super) is_killing: bool,
-    /// How long that has gone on.
     pub(super) kill_timer: KillTimer,
-    pub(super) leaves: bool,
-    /// Groups that it has entered.
-    pub(super) entered: Vec<PathBuf>,
-    /// It has left the agent's group.
-    is_settled: bool,
+    pub(super) should_exit: bool,
+    /// The cgroups that the shim entered on standby.
+    pub(super) entered_cgroups: Vec<PathBuf>,
+    has_left_agent_cgroup: bool,
 }
 
 impl Shim {
@@ -123,11 +121,11 @@ impl Shim {
             rank_server: None,
             out_of_memory: None,
             zombies: Vec::new(),
-            output_at_ms: None,
+            log_check_at_ms: None,
             fence: Fence::default(),
             node_shutdown: NodeShutdown::default(),
             time_limit_ms: None,
-            signal_by_ms: None,
+            stop_signal_by_ms: None,
             reports: Reports::default(),
             metrics: Metrics::default(),
             trial: Trial::default(),
@@ -136,13 +134,13 @@ impl Shim {
             waits_for_lease: false,
             is_killing: false,
             kill_timer: KillTimer::default(),
-            leaves: false,
-            entered: Vec::new(),
-            is_settled: false,
+            should_exit: false,
+            entered_cgroups: Vec::new(),
+            has_left_agent_cgroup: false,
         }
     }
 
-    /// The orders can be carried out.
+    /// Takes over an assignment whose orders are valid, and starts preparing it.
     pub(super) fn on_assigned(&mut self, assigned: Assigned) -> Result<(), ShimError> {
         let Assigned { sandbox, jobs, gang, exec_sessions, metrics, work } = assigned;
         self.work.listener = work;
@@ -154,44 +152,44 @@ impl Shim {
         self.prepare_from(0)
     }
 
-    /// Nothing will run.
+    /// Records and reports that preparation has failed. No task will run.
     pub(super) fn on_prepare_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         self.journal.write(&Entry::Failed(cause))?;
         self.journal.report(FromShim::Failed(cause));
         Ok(())
     }
 
-    /// The loop.
+    /// Runs the main loop until the agent orders the shim to exit.
     pub(super) fn run(mut self) -> Result<(), ShimError> {
-        while !self.leaves {
+        while !self.should_exit {
             self.wait()?;
             while let Ok(Some(signal)) = self.signals.read_signal() {
                 self.node_shutdown.on_signal(signal.ssi_signo);
             }
-            // What has ended before an order came is not blamed on the order.
-            self.look_at_children()?;
-            self.listen_to_agents()?;
+            // Children first, so that an earlier exit is not attributed to a new stop or kill.
+            self.poll_children()?;
+            self.serve_agents()?;
             self.serve_gang()?;
             self.serve_remote_exec()?;
             self.serve_ranks()?;
-            self.look_at_rank_ends();
+            self.check_rank_exits();
             self.watch_mpi();
             self.serve_exec_sessions();
-            self.look_at_deadline()?;
-            self.look_at_time_limit();
-            self.look_at_checkpoint();
+            self.enforce_fence()?;
+            self.enforce_time_limit();
+            self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
             self.watch_connections(false);
             self.serve_reports();
-            self.go_on()?;
+            self.advance()?;
             self.start_checkpoint_watcher();
             self.start_metric_reader();
             self.serve_metrics();
             self.serve_work();
-            self.look_at_output();
+            self.enforce_log_limits();
             self.make_durable()?;
-            self.journal.tell_events(self.running.is_some() || self.may_start());
-            self.settle();
+            self.journal.flush_events(self.running.is_some() || self.may_start());
+            self.leave_agent_cgroup();
         }
         self.remote_exec.close();
         self.finish_metrics();
@@ -199,111 +197,120 @@ impl Shim {
         Ok(())
     }
 
-    /// Leaves the agent's group, so that what stops the agent's unit does not stop the shim. The
-    /// kernel may take milliseconds to move a process: a shim that had no time to do so while it
-    /// stood by does it once the first start is behind it, or will not come.
-    fn settle(&mut self) {
-        let prepares = self.preparation.as_ref().is_some_and(Preparation::has_started);
-        let runs = self.running.is_some() || self.journal.history.started > 0;
-        let due = prepares || runs || self.waits_for_lease;
-        if let Some(sandbox) = self.sandbox.as_ref().filter(|_| due && !self.is_settled) {
-            // Those that cannot, live with it.
-            let _ = sandbox.orders.settings.cgroups().find(GROUP).enter_v2(&self.entered);
-            self.is_settled = true;
+    /// Leaves the agent's cgroup, so that stopping the agent's unit does not kill the shim. Moving
+    /// a process can take milliseconds. So a shim that had no time to move on standby does it after
+    /// its first process has started, or while it waits for the lease.
+    fn leave_agent_cgroup(&mut self) {
+        let is_preparing = self.preparation.as_ref().is_some_and(Preparation::has_started);
+        let has_started = self.running.is_some() || self.journal.history.started > 0;
+        let due = is_preparing || has_started || self.waits_for_lease;
+        if let Some(sandbox) = self.sandbox.as_ref().filter(|_| due && !self.has_left_agent_cgroup)
+        {
+            // The shim works even if it cannot move.
+            let _ = sandbox.orders.settings.cgroups().find(GROUP).enter_v2(&self.entered_cgroups);
+            self.has_left_agent_cgroup = true;
         }
     }
 
-    /// Whether all is in the record, as it must be before something new starts: nobody would know
-    /// of it if this shim died. What runs needs none, and goes on.
+    /// Fails if entries are waiting for disk space. No task may start then, since its start would
+    /// be unknown if the shim died. Running tasks are not affected.
     pub(super) fn check_record(&self) -> Result<(), PrepareError> {
         let full = || io::ErrorKind::StorageFull.into();
-        match self.journal.is_late() {
-            true => Err(PrepareError::Scratch { path: RECORD.into(), source: full() }),
-            false => Ok(()),
+        if self.journal.has_unwritten_entries() {
+            Err(PrepareError::Scratch { path: RECORD.into(), source: full() })
+        } else {
+            Ok(())
         }
     }
 
-    /// Whether it still watches over the deadline.
-    pub(super) fn is_guardian(&self) -> bool {
+    /// Whether the shim still enforces the fencing deadline.
+    pub(super) fn is_fence_armed(&self) -> bool {
         self.journal.history.killing.is_none() && !self.journal.history.reaped
     }
 
-    /// Sleeps until something happens or is due. What ranks write meanwhile is written down, what
-    /// they ask their server is answered, and neither needs a look at anything else.
+    /// Sleeps until an event arrives or a timer is due. Meanwhile, it copies the ranks' logs, reads
+    /// their metrics and answers their MPI requests, none of which needs a pass of the main loop.
     fn wait(&mut self) -> Result<(), ShimError> {
         let mut due_ms = self.due_ms();
-        while self.is_only_written_to(due_ms)? {
-            self.pump_output();
+        while self.poll_finds_only_rank_io(due_ms)? {
+            self.pump_logs();
             self.serve_metrics();
             if self.answer_ranks() {
                 break;
             }
-            // A rank that has come to a barrier meanwhile would wait there until something else
-            // happens. Never later than before: ranks that write all the time would put it off.
-            let of_ranks = self.rank_server.as_ref().and_then(RankServer::due_ms);
-            due_ms = due_ms.into_iter().chain(of_ranks).chain(self.metrics.due_ms()).min();
+            // A rank may have entered a barrier, whose timeout must wake the loop. The deadline
+            // only moves earlier, or ranks that write constantly would postpone it forever.
+            let server_due_ms = self.rank_server.as_ref().and_then(RankServer::due_ms);
+            due_ms = due_ms.into_iter().chain(server_due_ms).chain(self.metrics.due_ms()).min();
         }
-        self.pump_output();
+        self.pump_logs();
         Ok(())
     }
 
-    /// Waits, and says whether nothing but output has come before it was time.
-    fn is_only_written_to(&self, due_ms: Option<u64>) -> Result<bool, ShimError> {
-        let left_ms = due_ms.map(|due_ms| due_ms.saturating_sub(sys::boot_ms()).min(60_000));
-        let timeout = left_ms.map_or(PollTimeout::NONE, |left_ms| {
-            PollTimeout::try_from(left_ms).unwrap_or(PollTimeout::MAX)
+    /// Polls once. Returns whether only logs, metrics or MPI requests are ready, and no timer is
+    /// due.
+    fn poll_finds_only_rank_io(&self, due_ms: Option<u64>) -> Result<bool, ShimError> {
+        let remaining_ms = due_ms.map(|due_ms| due_ms.saturating_sub(sys::boot_ms()).min(60_000));
+        let timeout = remaining_ms.map_or(PollTimeout::NONE, |remaining_ms| {
+            PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
         if let Some(agent) = &self.journal.agent {
-            let out = if agent.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | out));
+            let writable = if agent.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | writable));
         }
-        self.work.add_to(&mut fds);
-        self.remote_exec.add_to(&mut fds);
-        self.gang.iter().for_each(|gang| gang.add_to(&mut fds));
-        self.exec_sessions.add_to(&mut fds);
+        self.work.add_poll_fds(&mut fds);
+        self.remote_exec.add_poll_fds(&mut fds);
+        self.gang.iter().for_each(|gang| gang.add_poll_fds(&mut fds));
+        self.exec_sessions.add_poll_fds(&mut fds);
         if let Some(running) = &self.running {
-            running.rank_ends.add_to(&mut fds);
+            running.rank_ends.add_poll_fds(&mut fds);
         }
-        let others = fds.len();
-        self.pipes.add_to(&mut fds);
-        self.metrics.add_to(&mut fds);
+        let control_fd_count = fds.len();
+        self.pipes.add_poll_fds(&mut fds);
+        self.metrics.add_poll_fds(&mut fds);
         if let Some(server) = &self.rank_server {
-            server.add_to(&mut fds);
+            server.add_poll_fds(&mut fds);
         }
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
             Err(errno) => return Err(ShimError::Poll(errno)),
         }
-        let has_come = |fd: &PollFd<'_>| fd.revents().is_none_or(|events| !events.is_empty());
-        Ok(left_ms != Some(0) && !fds[..others].iter().any(has_come) && fds.iter().any(has_come))
+        let is_ready = |fd: &PollFd<'_>| fd.revents().is_none_or(|events| !events.is_empty());
+        Ok(remaining_ms != Some(0)
+            && !fds[..control_fd_count].iter().any(is_ready)
+            && fds.iter().any(is_ready))
     }
 
-    /// When something is due by itself.
+    /// When the earliest timer is due.
     fn due_ms(&self) -> Option<u64> {
         let now_ms = sys::boot_ms();
-        let deadline = Some(self.fence.look_at_ms).filter(|at| *at > 0 && self.is_guardian());
+        let deadline =
+            Some(self.fence.check_at_ms).filter(|at_ms| *at_ms > 0 && self.is_fence_armed());
         // Before the first renewal there is no deadline to wait for.
-        let begun = self.journal.history.start_given || self.preparation.is_some();
-        let unknown = self.fence.look_at_ms == 0 && begun && self.is_guardian();
-        let lease = (self.waits_for_lease || unknown).then(|| now_ms + LEASE_POLL_MS);
+        let has_begun = self.journal.history.start_given || self.preparation.is_some();
+        let is_deadline_unknown = self.fence.check_at_ms == 0 && has_begun && self.is_fence_armed();
+        let lease = (self.waits_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
         let kill = self.is_killing.then(|| now_ms + self.kill_timer.pause_ms(now_ms));
         let background = self.running.as_ref().and_then(|running| running.background.as_ref());
-        // Under a stop, the agent ends them.
-        let in_peace = !self.is_killing && !self.journal.history.signalled;
-        let background = background.filter(|_| in_peace).map(BackgroundProcesses::due_ms);
-        let siblings = self.running.as_ref().and_then(|running| running.kill_at_ms);
+        // During a stop, the agent decides when background processes are killed.
+        let is_undisturbed = !self.is_killing && !self.journal.history.signalled;
+        let background = background.filter(|_| is_undisturbed).map(BackgroundProcesses::due_ms);
+        let ranks_kill = self.running.as_ref().and_then(|running| running.kill_at_ms);
         let prepare = self.preparation.as_ref().and_then(Preparation::due_ms);
-        let (events, output) = (self.journal.events.due_ms, self.output_at_ms);
-        let (exec_sessions, checkpoint) = (self.exec_sessions.due_ms(), self.checkpoint_due_ms());
-        let (limit, flush) = (self.time_limit_due_ms(), self.journal.flush_at_ms);
+        let events = self.journal.events.due_ms;
+        let log_check = self.log_check_at_ms;
+        let exec_sessions = self.exec_sessions.due_ms();
+        let checkpoint = self.checkpoint_due_ms();
+        let limit = self.time_limit_due_ms();
+        let flush = self.journal.flush_at_ms;
         let gang = self.gang.as_ref().and_then(Gang::due_ms);
         let barrier = self.barrier.as_ref().and_then(Barrier::due_ms);
         let rank_server = self.rank_server.as_ref().and_then(RankServer::due_ms);
-        let mpi_watch = self.running.as_ref().and_then(|running| running.mpi_watch.at_ms);
+        let mpi_watch = self.running.as_ref().and_then(|running| running.mpi_watch.start_at_ms);
         let stop = self.running.as_ref().and_then(|running| running.stop.due_ms());
         let connections = self.running.as_ref().and_then(|running| running.connections.as_ref());
         let due = [
@@ -318,10 +325,10 @@ impl Shim {
             lease,
             kill,
             prepare,
-            siblings,
+            ranks_kill,
             flush,
             events,
-            output,
+            log_check,
             exec_sessions,
             checkpoint,
             self.reports_due_ms(),
@@ -332,30 +339,30 @@ impl Shim {
         due.into_iter().flatten().min()
     }
 
-    /// Flushes the record when it is due, and reaps what is durable.
+    /// Flushes the record when that is due, and reaps the processes whose exits are durable.
     fn make_durable(&mut self) -> Result<(), ShimError> {
         self.journal.make_durable(!self.zombies.is_empty())?;
         self.reap_durable()
     }
 
-    /// Takes agents in that want to speak. A new one replaces the old: what the old one has said
-    /// is heard first, so that nothing of it arrives after the new one was told the state.
+    /// Accepts connections from agents. A new agent replaces the old one, whose pending commands
+    /// are executed first, so that none takes effect after the new agent has received the state.
     pub(super) fn accept_agents(&mut self) -> Result<(), ShimError> {
         while let Some(stream) = yard_agent_base::wire::accept(&self.listener) {
             if !yard_agent_base::wire::is_trusted(&stream, None) {
                 continue;
             }
-            self.hear_agent()?;
+            self.receive_agent_commands()?;
             let Ok(wire) = Wire::new(stream) else { continue };
-            // An agent of an earlier version would not tell when the limit changes.
+            // An agent of an earlier version would not report changes of the limit.
             self.time_limit_ms = None;
-            self.journal.greet(wire);
+            self.journal.attach_agent(wire);
             self.node_shutdown.on_agent_connected();
-            // But what hangs or takes its time, which it tells beside.
-            self.kill_timer.tell_again();
-            self.preparation.iter_mut().for_each(Preparation::tell_again);
-            self.barrier.iter_mut().for_each(Barrier::tell_again);
-            self.gang.iter_mut().for_each(Gang::begin_again);
+            // The state does not include stuck processes and slow steps, so report them again.
+            self.kill_timer.report_again();
+            self.preparation.iter_mut().for_each(Preparation::report_again);
+            self.barrier.iter_mut().for_each(Barrier::report_again);
+            self.gang.iter_mut().for_each(Gang::reset_unreachable);
         }
         Ok(())
     }

@@ -40,17 +40,17 @@ impl Shim {
 
 fn read<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
     let bytes = fs::read(path).ok()?;
-    let (sum, body) = bytes.split_first_chunk::<4>()?;
-    // It is not flushed: a loss of power may leave anything there.
-    let is_whole = u32::from_le_bytes(*sum) == crc32fast::hash(body);
-    minicbor::decode(body).ok().filter(|_| is_whole)
+    let (checksum, body) = bytes.split_first_chunk::<4>()?;
+    // The file is not flushed, so a power loss may leave it corrupt.
+    let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);
+    minicbor::decode(body).ok().filter(|_| is_intact)
 }
 
 pub(super) fn write(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
     let body = minicbor::to_vec(report).map_err(io::Error::other)?;
-    let new = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let mut file =
-        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
-    fs::rename(new, path)
+    fs::rename(temporary, path)
 }

@@ -1,5 +1,5 @@
-//! The start of a shim: alone in its session, and then with its record, its sockets and an empty
-//! sandbox.
+//! The startup of a shim: first its session and signals, then, with an assignment, its record, its
+//! sockets and an empty sandbox.
 
 use super::ShimError;
 use super::gang::Gang;
@@ -12,10 +12,10 @@ use crate::gang::LocalGang;
 use crate::launch::{Orders, Sandbox};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use std::errno_error::unix::fs::PermissionsExt;
+use std::errno_error::unix::net::UnixListener;
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use yard_agent_base::cgroup::CgroupError;
 use yard_agent_base::lease_file::LeaseFile;
@@ -31,95 +31,100 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DETAIL_BYTES_MAX;
 
-/// A shim with an assignment, and the way in which it hears of its children.
+/// A shim that has received an assignment, with the descriptor that signals its children's exits.
 pub(super) struct Startup {
     handover: Handover,
     signals: SignalFd,
 }
 
-fn step(step: &'static str) -> impl Fn(io::Error) -> ShimError {
+fn io_error(step: &'static str) -> impl Fn(io::Error) -> ShimError {
     move |source| ShimError::Setup { step, source }
 }
 
-fn os(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
+fn errno_error(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
     move |errno| ShimError::Setup { step, source: errno.into() }
 }
 
-/// Does everything that is the same for all assignments, and waits for one. None: the agent is
-/// gone.
+/// Does the setup that all assignments share, and waits for one. Returns `None` if the agent has
+/// exited.
 pub(super) fn stand_by(groups: Vec<PathBuf>) -> Result<Option<Startup>, ShimError> {
-    // It fails for the leader of a group only, which nobody makes us.
+    // This fails only for a process group leader, and the agent never starts a shim as one.
     let _ = nix::unistd::setsid();
-    let stream = sys::take_stdin().map_err(step("take over the agent connection"))?;
-    nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
-    let signals = signals().map_err(os("set up signals"))?;
-    // The last to be killed for memory. Those that may not say so live with it.
+    let stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
+    nix::sys::prctl::set_child_subreaper(true).map_err(errno_error("become a subreaper"))?;
+    let signals = signals().map_err(errno_error("set up signals"))?;
+    // The OOM killer should choose the shim last. An unprivileged shim cannot set this.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
     sys::leave_keyring();
-    // Directories are made for others to pass, whatever the agent's own habit is.
+    // Other users must be able to traverse new directories, whatever the agent's umask is.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    let stand_by = Standby::new(stream, groups);
-    let waited = stand_by.wait().map_err(step("wait for an assignment"))?;
-    Ok(waited.map(|handover| Startup { handover, signals }))
+    let standby = Standby::new(stream, groups);
+    let handover = standby.wait().map_err(io_error("wait for an assignment"))?;
+    Ok(handover.map(|handover| Startup { handover, signals }))
 }
 
-/// Everything between the assignment and the loop. What fails of it is told to the agent.
+/// Does the setup between the handover and the main loop. A full disk is reported to the agent.
 pub(super) fn setup(startup: Startup) -> Result<Shim, ShimError> {
-    let agent = startup.handover.stand_by.stream.try_clone();
-    set_up(startup).inspect_err(|error| {
-        if let (true, Ok(mut agent)) = (error.is_full(), agent) {
-            // Without a record there is no shim, but the agent may know why.
+    let agent = startup.handover.standby.stream.try_clone();
+    create_shim(startup).inspect_err(|error| {
+        if error.is_full()
+            && let Ok(mut agent) = agent
+        {
+            // The shim cannot run without a record, but it can still report the reason.
             let failed = FromShim::Failed(ExitCause::PrepareFailed(PrepareStep::Disk));
             let _ = agent.write_all(&wire::frame(&failed));
         }
     })
 }
 
-fn set_up(startup: Startup) -> Result<Shim, ShimError> {
+fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let Startup { handover, signals } = startup;
-    let Handover { directory, lock, log, stand_by } = handover;
+    let Handover { directory, lock, log, standby } = handover;
     let directory = directory.as_path();
-    nix::unistd::dup2_stderr(log).map_err(os("open the log"))?;
-    std::env::set_current_dir(directory).map_err(step("enter the shim directory"))?;
-    let home = File::open(directory).map_err(step("open the shim directory"))?;
+    nix::unistd::dup2_stderr(log).map_err(errno_error("open the log"))?;
+    std::env::set_current_dir(directory).map_err(io_error("enter the shim directory"))?;
+    let home = File::open(directory).map_err(io_error("open the shim directory"))?;
     let orders = read_orders(directory);
     let mut record = Writer::create(&directory.join(RECORD)).map_err(ShimError::Record)?;
     let mut history = History::default();
-    let listener = listen(&home, directory, SOCKET).map_err(step("listen on the shim socket"))?;
-    let made = orders.as_ref().map(|orders| Entry::Made {
+    let listener =
+        listen(&home, directory, SOCKET).map_err(io_error("listen on the shim socket"))?;
+    let first_entry = orders.as_ref().map(|orders| Entry::Made {
         id: orders.id,
         job: orders.assignment.job,
         boot: orders.settings.boot,
         at_ms: sys::boot_ms(),
     });
-    if let Ok(made) = &made {
-        record.append(made).map_err(ShimError::Record)?;
-        if record.is_late() {
+    if let Ok(first_entry) = &first_entry {
+        record.append(first_entry).map_err(ShimError::Record)?;
+        if record.has_unwritten_entries() {
             return Err(ShimError::Record(io::ErrorKind::StorageFull.into()));
         }
-        history.apply(made);
+        history.apply(first_entry);
     }
     let open = |orders: &Orders| {
         let path = Paths::new(&orders.settings.root).lease();
         LeaseFile::create(&path, orders.settings.boot)
     };
-    // Without it nothing could ever start, and nobody would hear why.
-    let lease = orders.as_ref().ok().map(open).transpose().map_err(step("open the lease file"))?;
-    let assigned = orders.and_then(|orders| assign(orders, directory, &home, stand_by.entered));
-    let agent = Wire::new(stand_by.stream).map_err(step("set up the agent connection"))?;
+    // Without the lease file, no task could ever start, and no error would be reported.
+    let lease =
+        orders.as_ref().ok().map(open).transpose().map_err(io_error("open the lease file"))?;
+    let assigned = orders.and_then(|orders| assign(orders, directory, &home, standby.entered));
+    let agent = Wire::new(standby.stream).map_err(io_error("set up the agent connection"))?;
     let journal = Journal::new(record, history, agent);
     let mut shim = Shim::new(lock, signals, listener, journal, lease);
-    shim.entered = stand_by.groups;
+    shim.entered_cgroups = standby.groups;
     match assigned {
         Ok(assigned) => shim.on_assigned(assigned)?,
-        Err(error) => shim.refuse(&error)?,
+        Err(error) => shim.fail_preparation(&error)?,
     }
     Ok(shim)
 }
 
-/// What a shim has when its orders can be carried out.
+/// The sandbox and sockets of a shim whose orders can be carried out.
 pub(super) struct Assigned {
     pub(super) sandbox: Sandbox,
+    /// The job socket, for remote commands and reports.
     pub(super) jobs: Option<UnixListener>,
     pub(super) gang: Option<Gang>,
     pub(super) exec_sessions: UnixListener,
@@ -146,15 +151,19 @@ fn assign(
         Paths::new(&orders.settings.root).attempt_logs(orders.assignment.job, task, attempt)
     });
     let entered = entered.map_err(PrepareError::from);
-    let made = entered.and_then(|()| assign_parts(orders, directory, home));
-    // For people: the step alone does not say which value was wrong.
-    if let (Err(error), Some(logs)) = (&made, logs) {
+    let assigned = entered.and_then(|()| create_assigned(orders, directory, home));
+    // The failed step alone does not show the user which value was wrong.
+    if let (Err(error), Some(logs)) = (&assigned, logs) {
         explain(&logs, &error.to_string());
     }
-    made
+    assigned
 }
 
-fn assign_parts(orders: Orders, directory: &Path, home: &File) -> Result<Assigned, PrepareError> {
+fn create_assigned(
+    orders: Orders,
+    directory: &Path,
+    home: &File,
+) -> Result<Assigned, PrepareError> {
     let sandbox = Sandbox::new(orders, directory)?;
     let orders = &sandbox.orders;
     let mut jobs = None;
@@ -179,19 +188,19 @@ fn assign_parts(orders: Orders, directory: &Path, home: &File) -> Result<Assigne
     Ok(Assigned { sandbox, jobs, gang, exec_sessions, metrics, work })
 }
 
-/// Where the other nodes of the gang find this shim: on one machine by themselves, else through
-/// the agents.
+/// Listens for the other nodes of the gang. They connect directly if all run on one host, and
+/// otherwise through the agents.
 fn join_gang(orders: &Orders, home: &File, directory: &Path) -> Result<Gang, PrepareError> {
     let Orders { id, assignment, settings, .. } = orders;
-    let local = settings.gang_dir.as_ref().map(|at| LocalGang::new(at.into(), id.allocation));
+    let local = settings.gang_dir.as_ref().map(|path| LocalGang::new(path.into(), id.allocation));
     let listener = match &local {
         Some(local) => local.listen(assignment.node_rank),
         None => listen(home, directory, GANG),
     };
     let failed = |source| PrepareError::Scratch { path: directory.join(GANG), source };
-    // At most 10,000.
-    let place = (assignment.node_rank, assignment.nodes.len() as u32);
-    Ok(Gang::new(place, Some(listener.map_err(failed)?), local))
+    // A gang has at most 10,000 nodes, so the cast is safe.
+    let position = (assignment.node_rank, assignment.nodes.len() as u32);
+    Ok(Gang::new(position, Some(listener.map_err(failed)?), local))
 }
 
 fn listen(home: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {
@@ -201,13 +210,13 @@ fn listen(home: &File, directory: &Path, name: &str) -> io::Result<UnixListener>
     Ok(listener)
 }
 
-/// Children are told of by a file descriptor; what stops services passes a shim by. SIGTERM is
-/// read from it too, see `node_shutdown`: Linux queues a blocked signal even if it is ignored.
+/// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. SIGTERM is read
+/// from it too, see `node_shutdown`: Linux queues a blocked signal even if it is ignored.
 fn signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
         sys::ignore(signal)?;
     }
-    let read = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
-    nix::sys::signal::sigprocmask(SigmaskHow::SIG_BLOCK, Some(&read), None)?;
-    SignalFd::with_flags(&read, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+    let mask = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
+    nix::sys::signal::sigprocmask(SigmaskHow::SIG_BLOCK, Some(&mask), None)?;
+    SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }

@@ -12,14 +12,15 @@ const DECISION_WAIT_MS: u64 = 10_000;
 pub(super) struct Trial {
     report: TrialReport,
     total_steps: Option<u64>,
-    /// The end of the wait for a decision.
+    /// When the wait for a decision times out.
     until_ms: u64,
 }
 
 impl Shim {
-    /// A report with this `total_steps` was recorded.
+    /// Updates the trial's result after a metrics report, which may have set `total_steps`.
     pub(super) fn observe_trial(&mut self, total_steps: Option<u64>) {
-        let Some(spec) = self.sandbox.as_ref().and_then(|it| it.launch.trial.as_ref()) else {
+        let Some(spec) = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.trial.as_ref())
+        else {
             return;
         };
         let trial = &mut self.trial;
@@ -41,11 +42,11 @@ impl Shim {
         }
     }
 
-    /// Until when reporting processes wait for the decision at a rung; none: they do not.
+    /// Until when reporting processes wait for the decision at a rung; `None` if they do not wait.
     pub(super) fn decision_due_ms(&self) -> Option<u64> {
         let Some(Permit::Rungs(passed)) = self.permit else { return None };
-        let is_stopping = self.journal.is_stopping() || self.signal_by_ms.is_some();
-        let is_open = self.trial.report.rungs.len() > passed.into() && !is_stopping;
-        Some(self.trial.until_ms).filter(|until_ms| is_open && sys::boot_ms() < *until_ms)
+        let is_stopping = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
+        let awaits_decision = self.trial.report.rungs.len() > passed.into() && !is_stopping;
+        Some(self.trial.until_ms).filter(|until_ms| awaits_decision && sys::boot_ms() < *until_ms)
     }
 }

@@ -22,16 +22,18 @@ pub(super) struct WorkSocket {
 }
 
 impl WorkSocket {
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        let all = self.listener.iter().map(AsFd::as_fd).chain(self.stream.iter().map(AsFd::as_fd));
-        fds.extend(all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+        let sockets =
+            self.listener.iter().map(AsFd::as_fd).chain(self.stream.iter().map(AsFd::as_fd));
+        fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// The worker's report. Only one counts per unit, so a job cannot flood the cluster's log.
+    /// Reads the worker's report. Only one counts per unit, so a job cannot flood the cluster's
+    /// log.
     fn receive(&mut self) -> Option<WorkReport> {
         if let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
-            (self.listener, self.stream) =
-                (None, stream.set_nonblocking(true).ok().map(|()| stream));
+            self.listener = None;
+            self.stream = stream.set_nonblocking(true).ok().map(|()| stream);
         }
         let mut buffer = [0; 64];
         let line = match self.stream.as_ref()?.read(&mut buffer) {
@@ -53,16 +55,18 @@ impl WorkSocket {
         let unit = match self
             .sent
             .checked_sub(grant.completed)
-            .and_then(|at| grant.units.get(at as usize))
+            .and_then(|index| grant.units.get(index as usize))
         {
             Some(Unit::List) => "list".into(),
             Some(Unit::Score(batch)) => batch.to_string(),
             Some(Unit::Merge) => "merge".into(),
-            // Only once all its work is committed, so that its exit cannot overtake a report.
+            // The worker exits only once all its work is committed, so its exit cannot overtake a
+            // report.
             None if grant.is_last && grant.units.is_empty() => "exit".into(),
             None => return,
         };
-        (self.sent, self.is_waiting) = (self.sent + 1, false);
+        self.sent += 1;
+        self.is_waiting = false;
         if stream.write_all(format!("{} {unit}\n", grant.list).as_bytes()).is_err()
             || unit == "exit"
         {

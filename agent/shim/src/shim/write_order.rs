@@ -1,71 +1,79 @@
-//! Records the order in which a shim writes to the streams of an attempt, for whoever reads them as
-//! one: a warning stands beside its epoch then.
+//! Records the order in which a shim writes to the log streams of an attempt, so that a merged view
+//! shows a warning next to its epoch. A *turn* is a run of consecutive writes to one stream.
 
 use std::path::PathBuf;
 use yard_agent_base::logs::{Kind, Turn, WriteOrder, Writer};
 
-/// By how much the times of turns may be ahead of the clock, in milliseconds.
-const AHEAD_MS: u64 = 1_000;
+/// How far the timestamps of turns may run ahead of the clock, in milliseconds.
+const CLOCK_LEAD_MS_MAX: u64 = 1_000;
 
-/// The order of what is written in one directory.
+/// Records the write order for one log directory.
 #[derive(Debug)]
 pub(super) struct OrderRecorder {
     directory: PathBuf,
-    noted: WriteOrder,
-    /// Turns that are over, and not noted yet.
-    over: Vec<Turn>,
-    /// The last one, which may go on.
-    open: Option<Turn>,
-    /// The time of the last one that is over.
+    recorded: WriteOrder,
+    /// Finished turns that have not been written yet.
+    finished: Vec<Turn>,
+    /// The latest turn, which may continue.
+    current: Option<Turn>,
+    /// The timestamp of the last finished turn.
     last_ms: u64,
-    /// Up to when turns have used up the time since boot.
+    /// The boot clock time up to which milliseconds have been assigned to turns.
     used_ms: u64,
 }
 
 impl OrderRecorder {
-    /// Goes on behind what is noted there.
+    /// Continues the order that is recorded in the directory.
     pub(super) fn new(directory: PathBuf) -> OrderRecorder {
-        let noted = WriteOrder::read(&directory);
-        let last_ms = noted.last_ms();
-        OrderRecorder { directory, noted, over: Vec::new(), open: None, last_ms, used_ms: 0 }
+        let recorded = WriteOrder::read(&directory);
+        let last_ms = recorded.last_ms();
+        OrderRecorder {
+            directory,
+            recorded,
+            finished: Vec::new(),
+            current: None,
+            last_ms,
+            used_ms: 0,
+        }
     }
 
-    /// A stream has so many bytes now.
-    pub(super) fn wrote(
+    /// Records a write after which the stream is `upto` bytes long.
+    pub(super) fn record_write(
         &mut self,
         stream: (Writer, Kind),
         upto: u64,
         (wall_ms, boot_ms): (u64, u64),
     ) {
-        if let Some(over) = self.open.take_if(|open| open.stream != stream) {
-            // Each turn has a millisecond of its own. Streams that take turns more often than that
-            // must not run ahead of the clock: some of their turns are told with the next.
+        if let Some(finished) = self.current.take_if(|current| current.stream != stream) {
+            // Each turn gets its own millisecond. Streams that alternate faster than that must not
+            // run ahead of the clock, so some of their turns are merged into later ones.
             let used_ms = self.used_ms.max(boot_ms) + 1;
-            if used_ms <= boot_ms + AHEAD_MS {
-                (self.used_ms, self.last_ms) = (used_ms, over.wall_ms);
-                self.over.push(over);
+            if used_ms <= boot_ms + CLOCK_LEAD_MS_MAX {
+                self.used_ms = used_ms;
+                self.last_ms = finished.wall_ms;
+                self.finished.push(finished);
             }
         }
-        // A clock that was put back changes nothing.
+        // Timestamps keep increasing even if the clock is set back.
         let wall_ms = wall_ms.max(self.last_ms + 1);
-        self.open = Some(Turn { stream, upto, wall_ms });
+        self.current = Some(Turn { stream, upto, wall_ms });
     }
 
-    /// Notes the turns that are over.
-    pub(super) fn note(&mut self) {
-        if !self.over.is_empty() {
-            // The order is a help; output does not depend on it.
-            let _ = self.noted.note(&self.directory, &self.over);
-            self.over.clear();
+    /// Writes the finished turns.
+    pub(super) fn flush(&mut self) {
+        if !self.finished.is_empty() {
+            // The order is optional: the logs are complete without it.
+            let _ = self.recorded.note(&self.directory, &self.finished);
+            self.finished.clear();
         }
     }
 
-    /// Notes the last turn, too: nothing more is written.
-    pub(super) fn end(mut self) {
-        // Where only one stream was written to, there is no order.
-        let is_alone = self.noted.is_empty() && self.over.is_empty();
-        self.over.extend(self.open.take().filter(|_| !is_alone));
-        self.note();
+    /// Writes all remaining turns, after the last write.
+    pub(super) fn finish(mut self) {
+        // A single stream needs no order.
+        let is_single_stream = self.recorded.is_empty() && self.finished.is_empty();
+        self.finished.extend(self.current.take().filter(|_| !is_single_stream));
+        self.flush();
     }
 }
 
@@ -84,39 +92,39 @@ mod tests {
     fn turns_follow_each_other_in_time() {
         let directory = tempfile::tempdir().unwrap();
         let order = || OrderRecorder::new(directory.path().into());
-        let noted = || WriteOrder::read(directory.path());
-        let mut alone = order();
-        alone.wrote(OUT, 4, (700, 10));
-        alone.end();
-        assert!(noted().is_empty(), "one stream has no order");
+        let recorded = || WriteOrder::read(directory.path());
+        let mut single_stream = order();
+        single_stream.record_write(OUT, 4, (700, 10));
+        single_stream.finish();
+        assert!(recorded().is_empty(), "one stream has no order");
         let mut first = order();
-        // The second piece belongs to the turn of the first, and the clock was put back.
+        // The second write extends the first turn, and the clock is set back before the last.
         for (stream, upto, wall_ms) in [(OUT, 4, 700), (OUT, 8, 705), (ERR, 3, 705), (OUT, 9, 600)]
         {
-            first.wrote(stream, upto, (wall_ms, 10));
+            first.record_write(stream, upto, (wall_ms, 10));
         }
-        first.note();
+        first.flush();
         let mut expected = vec![turn(OUT, 8, 705), turn(ERR, 3, 706)];
-        assert_eq!(noted(), WriteOrder::from(expected.clone()));
-        first.end();
+        assert_eq!(recorded(), WriteOrder::from(expected.clone()));
+        first.finish();
         let mut second = order();
-        second.wrote(ERR, 5, (601, 11));
-        second.end();
+        second.record_write(ERR, 5, (601, 11));
+        second.finish();
         expected.extend([turn(OUT, 9, 707), turn(ERR, 5, 708)]);
-        assert_eq!(noted(), WriteOrder::from(expected));
+        assert_eq!(recorded(), WriteOrder::from(expected));
     }
 
     #[test]
     fn streams_that_take_turns_all_the_time_do_not_run_ahead() {
         let directory = tempfile::tempdir().unwrap();
         let mut order = OrderRecorder::new(directory.path().into());
-        for nth in 0..50_000 {
-            let stream = if nth % 2 == 0 { OUT } else { ERR };
+        for index in 0..50_000 {
+            let stream = if index % 2 == 0 { OUT } else { ERR };
             // Ten in each millisecond.
-            order.wrote(stream, nth, (1_000_000 + nth / 10, 7 + nth / 10));
+            order.record_write(stream, index, (1_000_000 + index / 10, 7 + index / 10));
         }
-        order.end();
+        order.finish();
         let last_ms = WriteOrder::read(directory.path()).last_ms();
-        assert!((1_005_000..=1_005_000 + AHEAD_MS).contains(&last_ms), "{last_ms}");
+        assert!((1_005_000..=1_005_000 + CLOCK_LEAD_MS_MAX).contains(&last_ms), "{last_ms}");
     }
 }

@@ -1,37 +1,36 @@
-//! An ordered stream of frames between two neighbours of a gang, which outlives its connections.
+//! A reliable, ordered stream of frames between two neighbours of a gang, across reconnects.
 //!
-//! Each side counts the bytes that it has received, and begins every connection with that number.
-//! The other keeps what was not confirmed, and goes on from there: so nothing is lost and nothing
-//! comes twice, whatever breaks in between. Nothing here does I/O.
+//! Each side counts the bytes that it has received, and starts every connection with that count.
+//! The other side keeps unacknowledged frames, and resumes from that offset. So no byte is lost or
+//! duplicated, whenever a connection breaks. This module does no I/O.
 
 use minicbor::{Decode, Encode};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use thiserror::Error;
 
-/// Bytes of one piece: others get their turn between two of them.
-const PIECE_BYTES_MAX: usize = 64 * 1024;
-/// After so many bytes they are confirmed. More often would wake the other side for nothing.
-const CONFIRM_BYTES: u64 = 64 * 1024;
+/// The size of one chunk. Other channels are served between two chunks.
+const CHUNK_BYTES_MAX: usize = 64 * 1024;
+/// Received bytes are acknowledged in steps of this size, to avoid needless wakeups of the peer.
+const ACKNOWLEDGE_BYTES: u64 = 64 * 1024;
 
-/// What goes over a connection between two shims of a gang.
+/// A message on a connection between two shims of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
-    /// From the agent of this node, before anything else: the node at the other end, which has
-    /// proved who it is.
+    /// The first message, from this node's agent: the authenticated node rank of the peer.
     #[n(0)]
     Neighbour(#[n(0)] u32),
-    /// From the agent of this node, and nothing else: why the agent of the parent is not reached;
-    /// none: it is, and its shim is not there yet.
+    /// The only message, from this node's agent: why the parent's agent is unreachable. `None` if
+    /// it is reachable, but its shim has not started yet.
     #[n(1)]
     Unreached(#[n(0)] Option<String>),
-    /// The first that a shim says: so many bytes have come since the channel began.
+    /// A shim's first message: the number of bytes that it has received on the channel so far.
     #[n(2)]
     Resume(#[n(0)] u64),
-    /// Bytes from a position on.
+    /// A chunk of the stream.
     #[n(3)]
     Data {
-        /// Of the first byte.
+        /// The stream offset of the first byte.
         #[n(0)]
         at: u64,
         /// The bytes.
@@ -39,21 +38,21 @@ pub enum Message {
         #[cbor(with = "minicbor::bytes")]
         bytes: Vec<u8>,
     },
-    /// So many bytes have come.
+    /// Acknowledges the stream up to this offset.
     #[n(4)]
     Received(#[n(0)] u64),
 }
 
-/// Why a connection is given up. The next one begins with what both have.
+/// Why a connection is closed. The next connection resumes from the received offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum ChannelError {
-    /// It speaks of bytes that it was never sent, or that were confirmed.
+    /// The peer acknowledged bytes that were never sent, or went back before released ones.
     #[error("the peer's stream offset {found} is outside the range {first} to {end}")]
     Position { found: u64, first: u64, end: u64 },
     /// Bytes are missing.
     #[error("gap in the stream: expected offset {expected}, received {found}")]
     Gap { found: u64, expected: u64 },
-    /// It says what only an agent may say, and only first.
+    /// The peer sent a message that only the agent may send, as the first of a connection.
     #[error("unexpected message type")]
     Misplaced,
     /// A frame is too long.
@@ -64,67 +63,67 @@ pub(super) enum ChannelError {
 /// One end of a channel.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
-    /// What the other side has not confirmed, the oldest first. Several channels share a frame.
-    kept: VecDeque<Arc<[u8]>>,
-    /// The position of its first byte.
+    /// The frames that the peer has not acknowledged, oldest first. Channels may share a frame.
+    unacknowledged: VecDeque<Arc<[u8]>>,
+    /// The stream offset at which `unacknowledged` starts.
     first: u64,
-    /// The position behind its last byte.
+    /// The stream offset at which `unacknowledged` ends.
     end: u64,
-    /// What is sent next on this connection; none: the other side has not said what it has.
+    /// The next offset to send on this connection; `None` until the peer has sent `Resume`.
     next: Option<u64>,
-    /// Bytes that have come.
+    /// The number of bytes received.
     received: u64,
-    /// Those that the other side knows of.
-    confirmed: u64,
-    /// What has come of the next frame.
+    /// The number of received bytes that were acknowledged to the peer.
+    acknowledged: u64,
+    /// The received part of the next frame.
     input: Vec<u8>,
 }
 
-/// A frame as it goes over channels: its length, then its bytes.
+/// Encodes a frame for a channel: its length, then its body.
 pub(super) fn packed(body: &[u8]) -> Arc<[u8]> {
     let len = body.len() as u32;
     len.to_le_bytes().into_iter().chain(body.iter().copied()).collect()
 }
 
 impl Channel {
-    /// Sends a [`packed`] frame, now or when there is a connection.
+    /// Queues a [`packed`] frame, to be sent as soon as there is a connection.
     pub(super) fn push(&mut self, frame: Arc<[u8]>) {
         self.end += frame.len() as u64;
-        self.kept.push_back(frame);
+        self.unacknowledged.push_back(frame);
     }
 
-    /// There is a new connection. Returns the first message on it.
+    /// Starts a new connection, and returns its first message.
     pub(super) fn begin(&mut self) -> Message {
         self.next = None;
-        self.confirmed = self.received;
+        self.acknowledged = self.received;
         Message::Resume(self.received)
     }
 
-    /// What is to be said next; none: nothing now.
+    /// The next message to send, if any.
     pub(super) fn outgoing(&mut self) -> Option<Message> {
-        if self.received - self.confirmed >= CONFIRM_BYTES {
-            self.confirmed = self.received;
+        if self.received - self.acknowledged >= ACKNOWLEDGE_BYTES {
+            self.acknowledged = self.received;
             return Some(Message::Received(self.received));
         }
         let at = self.next.filter(|next| *next < self.end)?;
-        let mut begins = self.first;
-        for frame in &self.kept {
-            let ends = begins + frame.len() as u64;
-            if at < ends {
-                let from = (at - begins) as usize;
-                let upto = frame.len().min(from + PIECE_BYTES_MAX);
-                self.next = Some(begins + upto as u64);
-                return Some(Message::Data { at, bytes: frame[from..upto].to_vec() });
+        let mut frame_start = self.first;
+        for frame in &self.unacknowledged {
+            let frame_end = frame_start + frame.len() as u64;
+            if at < frame_end {
+                let chunk_start = (at - frame_start) as usize;
+                let chunk_end = frame.len().min(chunk_start + CHUNK_BYTES_MAX);
+                self.next = Some(frame_start + chunk_end as u64);
+                return Some(Message::Data { at, bytes: frame[chunk_start..chunk_end].to_vec() });
             }
-            begins = ends;
+            frame_start = frame_end;
         }
         None
     }
 
-    /// Takes a message of the other side in. Returns the frames that it completes.
+    /// Handles a message from the peer. Returns the frames that it completes.
     ///
     /// # Errors
-    /// If the two do not fit together: the connection is of no use.
+    /// If the message violates the protocol. The connection must then be closed.
     pub(super) fn on_message(
         &mut self,
         message: Message,
@@ -132,57 +131,59 @@ impl Channel {
     ) -> Result<Vec<Vec<u8>>, ChannelError> {
         match message {
             Message::Resume(received) => {
-                self.forget(received)?;
+                self.release_acknowledged(received)?;
                 self.next = Some(received);
             }
-            Message::Received(received) => self.forget(received)?,
+            Message::Received(received) => self.release_acknowledged(received)?,
             Message::Data { at, bytes } => {
                 if at > self.received {
                     return Err(ChannelError::Gap { found: at, expected: self.received });
                 }
-                // What came over the connection before may come again.
-                let known = (self.received - at) as usize;
-                if let Some(new) = bytes.get(known..) {
+                // Bytes from the previous connection may arrive again.
+                let duplicate_len = (self.received - at) as usize;
+                if let Some(new) = bytes.get(duplicate_len..) {
                     self.received += new.len() as u64;
                     self.input.extend_from_slice(new);
                 }
             }
             Message::Neighbour(_) | Message::Unreached(_) => return Err(ChannelError::Misplaced),
         }
-        self.frames(frame_bytes_max)
+        self.take_frames(frame_bytes_max)
     }
 
-    /// The other side has so much.
-    fn forget(&mut self, received: u64) -> Result<(), ChannelError> {
-        let (first, end) = (self.first, self.end);
+    /// Drops the frames that lie entirely within the `received` bytes of the peer.
+    fn release_acknowledged(&mut self, received: u64) -> Result<(), ChannelError> {
+        let first = self.first;
+        let end = self.end;
         if !(first..=end).contains(&received) {
             return Err(ChannelError::Position { found: received, first, end });
         }
-        while let Some(frame) = self.kept.front() {
-            let ends = self.first + frame.len() as u64;
-            if ends > received {
+        while let Some(frame) = self.unacknowledged.front() {
+            let frame_end = self.first + frame.len() as u64;
+            if frame_end > received {
                 break;
             }
-            self.first = ends;
-            self.kept.pop_front();
+            self.first = frame_end;
+            self.unacknowledged.pop_front();
         }
         Ok(())
     }
 
-    fn frames(&mut self, bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
-        let (mut frames, mut at) = (Vec::new(), 0);
-        while let Some(head) = self.input.get(at..at + 4) {
-            let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
+    fn take_frames(&mut self, bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
+        let mut frames = Vec::new();
+        let mut offset = 0;
+        while let Some(header) = self.input.get(offset..offset + 4) {
+            let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
             if len > bytes_max {
                 return Err(ChannelError::TooLong(len));
             }
-            let Some(body) = self.input.get(at + 4..at + 4 + len) else { break };
+            let Some(body) = self.input.get(offset + 4..offset + 4 + len) else { break };
             frames.push(body.to_vec());
-            at += 4 + len;
+            offset += 4 + len;
         }
-        self.input.drain(..at);
+        self.input.drain(..offset);
         if self.input.is_empty() {
-            // A shim has dozens of them, each of which once had a long frame.
+            // Free the buffer: a shim has dozens of channels, and each may have held a large frame.
             self.input = Vec::new();
         }
         Ok(frames)
@@ -195,60 +196,63 @@ mod tests {
 
     const MAX: usize = 1 << 20;
 
-    /// Hands over what one side has to say, up to so many messages.
-    fn carry(from: &mut Channel, to: &mut Channel, count: usize) -> Vec<Vec<u8>> {
-        let said: Vec<Message> = std::iter::from_fn(|| from.outgoing()).take(count).collect();
-        said.into_iter().flat_map(|message| to.on_message(message, MAX).unwrap()).collect()
+    /// Delivers up to `count` messages from one side to the other.
+    fn deliver(from: &mut Channel, to: &mut Channel, count: usize) -> Vec<Vec<u8>> {
+        let messages: Vec<Message> = std::iter::from_fn(|| from.outgoing()).take(count).collect();
+        messages.into_iter().flat_map(|message| to.on_message(message, MAX).unwrap()).collect()
     }
 
     fn connect(a: &mut Channel, b: &mut Channel) {
-        let (of_a, of_b) = (a.begin(), b.begin());
-        assert!(a.on_message(of_b, MAX).unwrap().is_empty());
-        assert!(b.on_message(of_a, MAX).unwrap().is_empty());
+        let resume_a = a.begin();
+        let resume_b = b.begin();
+        assert!(a.on_message(resume_b, MAX).unwrap().is_empty());
+        assert!(b.on_message(resume_a, MAX).unwrap().is_empty());
     }
 
     #[test]
-    fn a_frame_goes_on_where_the_connection_broke() {
-        let (mut a, mut b) = (Channel::default(), Channel::default());
+    fn a_frame_resumes_where_the_connection_broke() {
+        let mut a = Channel::default();
+        let mut b = Channel::default();
         let long: Vec<u8> = (0..300_000u32).map(|at| (at % 251) as u8).collect();
         a.push(packed(b"first"));
         a.push(packed(&long));
-        assert_eq!(a.outgoing(), None, "nobody is there");
+        assert_eq!(a.outgoing(), None, "there is no connection yet");
         connect(&mut a, &mut b);
-        assert_eq!(carry(&mut a, &mut b, 3), [b"first".to_vec()]);
-        // One more is on its way when the connection ends.
+        assert_eq!(deliver(&mut a, &mut b, 3), [b"first".to_vec()]);
+        // Another chunk is in flight when the connection breaks.
         let lost = a.outgoing().unwrap();
         connect(&mut a, &mut b);
-        assert!(a.first > 0, "what has arrived whole is kept no longer");
-        assert_eq!(carry(&mut a, &mut b, usize::MAX), [long]);
-        assert!(b.on_message(lost, MAX).unwrap().is_empty(), "it came again, and changes nothing");
+        assert!(a.first > 0, "fully received frames are released");
+        assert_eq!(deliver(&mut a, &mut b, usize::MAX), [long]);
+        assert!(b.on_message(lost, MAX).unwrap().is_empty(), "a duplicate is ignored");
     }
 
     #[test]
-    fn what_is_confirmed_is_kept_no_longer() {
-        let (mut a, mut b) = (Channel::default(), Channel::default());
+    fn acknowledged_frames_are_released() {
+        let mut a = Channel::default();
+        let mut b = Channel::default();
         connect(&mut a, &mut b);
         a.push(packed(b"small"));
-        carry(&mut a, &mut b, usize::MAX);
-        assert_eq!(b.outgoing(), None, "a small frame is not worth a word");
+        deliver(&mut a, &mut b, usize::MAX);
+        assert_eq!(b.outgoing(), None, "a small frame is not acknowledged");
         a.push(packed(&[7; 100_000]));
-        carry(&mut a, &mut b, usize::MAX);
-        assert!(carry(&mut b, &mut a, usize::MAX).is_empty());
-        assert!(a.kept.is_empty());
+        deliver(&mut a, &mut b, usize::MAX);
+        assert!(deliver(&mut b, &mut a, usize::MAX).is_empty());
+        assert!(a.unacknowledged.is_empty());
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_messages_are_rejected() {
         let mut channel = Channel::default();
         channel.push(packed(b"x"));
-        let refused =
+        let error_of =
             |channel: &mut Channel, message| channel.on_message(message, MAX).unwrap_err();
-        let ahead = refused(&mut channel, Message::Resume(6));
+        let ahead = error_of(&mut channel, Message::Resume(6));
         assert_eq!(ahead, ChannelError::Position { found: 6, first: 0, end: 5 });
-        let gap = refused(&mut channel, Message::Data { at: 1, bytes: vec![0] });
+        let gap = error_of(&mut channel, Message::Data { at: 1, bytes: vec![0] });
         assert_eq!(gap, ChannelError::Gap { found: 1, expected: 0 });
-        assert_eq!(refused(&mut channel, Message::Neighbour(1)), ChannelError::Misplaced);
+        assert_eq!(error_of(&mut channel, Message::Neighbour(1)), ChannelError::Misplaced);
         let long = Message::Data { at: 0, bytes: u32::MAX.to_le_bytes().to_vec() };
-        assert_eq!(refused(&mut channel, long), ChannelError::TooLong(u32::MAX as usize));
+        assert_eq!(error_of(&mut channel, long), ChannelError::TooLong(u32::MAX as usize));
     }
 }

@@ -1,15 +1,16 @@
-//! How the shims of a gang share bytes, and ask each other.
+//! Communication between the shims of a gang: all-gather rounds, and requests to single nodes.
 //!
 //! ```text
 //!   shim 0 === agent 0 <=== mTLS ===> agent 1 === shim 1
 //! ```
 //!
-//! The agent of a node connects it to its parent in the tree, and takes in its children; it carries
-//! bytes, and knows nothing of them (`yard_agent::peers`). So agents may come and go while a gang
-//! starts. Where all nodes are on one machine, shims connect by themselves (`crate::gang`).
+//! A node's agent connects its shim to the parent in the tree, and accepts the connections of its
+//! children. It relays the bytes without interpreting them (`yard_agent::peers`), so agents may
+//! restart while a gang starts. If all nodes run on one host, the shims connect directly
+//! (`crate::gang`).
 //!
-//! **Invariant:** who is at the other end of a connection is said by the agent of this node, which
-//! has seen the certificate, and never by the other end.
+//! **Invariant:** the identity of a peer comes from this node's agent, which has verified the
+//! certificate, and never from the peer.
 
 mod barrier;
 mod channel;
@@ -31,24 +32,24 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::{Wire, is_trusted};
 use yard_agent_sys as sys;
 
-/// Bytes of one message: one piece of a channel, and what is around it.
+/// The size of one message: a channel's chunk and its envelope.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// Connections that have not said whose they are. Only root and the agent can open any.
-const ARRIVING_MAX: usize = 64;
-/// The first and the longest wait before the parent is dialled again, on one machine.
-const DIAL_MS: (u64, u64) = (10, 1_000);
+/// Connections whose peer has not been identified yet. Only root and the agent can open them.
+const UNIDENTIFIED_MAX: usize = 64;
+/// The initial and the maximum backoff between dials of a parent on the same host.
+const DIAL_BACKOFF_MS: (u64, u64) = (10, 1_000);
 
-/// What has come from the other nodes.
+/// An event caused by the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GangEvent {
-    /// All nodes have handed in their part of a round: here they are, in the order of nodes.
+    /// All nodes have contributed their part of a round. The parts are in the order of node ranks.
     Shared {
         /// The number of the round.
         round: u32,
         /// What each node contributed.
         parts: Vec<Vec<u8>>,
     },
-    /// A node asks something. It waits for [`Gang::answer`] with its number.
+    /// A request from a node, which waits for [`Gang::answer`] with the same number.
     Asked {
         /// The node that asks.
         node: u32,
@@ -57,184 +58,185 @@ pub enum GangEvent {
         /// The request.
         body: Vec<u8>,
     },
-    /// The answer to [`Gang::ask`] of this number, or why there is none.
+    /// The reply to the [`Gang::ask`] with this number.
     Answered {
         /// Identifies the request.
         number: u64,
         /// The reply, or why there is none.
         body: Result<Vec<u8>, String>,
     },
-    /// The parts of a round have so many bytes together, which is too much: nobody gets them.
+    /// The parts of a round total this many bytes, which exceeds the limit. No node receives them.
     TooLong(usize),
 }
 
-/// The gang as one of its shims sees it.
+/// One shim's view of its gang.
 #[derive(Debug)]
 pub struct Gang {
-    own: u32,
+    own_rank: u32,
     protocol: Protocol,
-    /// Where connections arrive; none: there is nobody else.
+    /// Accepts the connections of neighbours, if there are any.
     listener: Option<UnixListener>,
     /// Connections to neighbours.
     wires: BTreeMap<u32, Wire>,
-    /// Connections that have not said whose they are.
-    arriving: Vec<Wire>,
-    /// Present where all nodes are on this machine: this one dials its parent by itself.
+    /// Connections whose peer has not been identified yet.
+    unidentified: Vec<Wire>,
+    /// Present if all nodes run on this host. The shim then dials its parent directly.
     local: Option<LocalGang>,
     dial_at_ms: u64,
-    dial_wait_ms: u64,
-    /// Why the agent of the parent is not reached, and since when, by the boot clock.
-    unreached: Option<(u64, String)>,
+    dial_backoff_ms: u64,
+    /// Since when the parent's agent has been unreachable, by the boot clock, and why.
+    unreachable: Option<(u64, String)>,
 }
 
 impl Gang {
-    /// Node `own` of `len`, whose connections arrive at a listener.
+    /// Creates the view of node `own_rank` in a gang of `len` nodes.
     pub fn new(
-        (own, len): (u32, u32),
+        (own_rank, len): (u32, u32),
         listener: Option<UnixListener>,
         local: Option<LocalGang>,
     ) -> Gang {
         Gang {
-            own,
-            protocol: Protocol::new(own, len),
+            own_rank,
+            protocol: Protocol::new(own_rank, len),
             listener,
             wires: BTreeMap::new(),
-            arriving: Vec::new(),
+            unidentified: Vec::new(),
             local,
             dial_at_ms: 0,
-            dial_wait_ms: DIAL_MS.0,
-            unreached: None,
+            dial_backoff_ms: DIAL_BACKOFF_MS.0,
+            unreachable: None,
         }
     }
 
-    /// Hands in this node's part of a round, counted from 0. Said again for the same round, it
-    /// changes nothing.
+    /// Contributes this node's part of a round. Rounds count from 0. A repeated call for the same
+    /// round has no effect.
     pub fn share(&mut self, round: u32, part: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.share(round, part));
-        self.say();
+        self.send_queued();
     }
 
-    /// Asks another node, once; the answer comes with this number, which is of this question alone.
+    /// Sends a request to another node, once. `number` must be unique, and identifies the reply.
     pub fn ask(&mut self, node: u32, number: u64, body: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.ask(node, number, body));
-        self.say();
+        self.send_queued();
     }
 
-    /// Answers what a node has asked.
+    /// Replies to a node's request.
     pub fn answer(&mut self, node: u32, number: u64, body: Vec<u8>) {
         self.protocol.with_tree(|tree| tree.answer(node, number, body));
-        self.say();
+        self.send_queued();
     }
 
-    /// What has come since this was asked last.
+    /// Takes the events since the last call.
     pub fn take(&mut self) -> Vec<GangEvent> {
         self.protocol.take()
     }
 
-    /// There is a new agent, which tries anew.
-    pub(crate) fn begin_again(&mut self) {
-        self.unreached = None;
+    /// Forgets that the parent was unreachable, because a new agent tries again.
+    pub(crate) fn reset_unreachable(&mut self) {
+        self.unreachable = None;
     }
 
-    /// Why the agent of the parent has not been reached for so many milliseconds; none: it has.
-    pub(crate) fn unreached_for(&self, ms: u64) -> Option<&str> {
-        let (since_ms, why) = self.unreached.as_ref()?;
-        (since_ms + ms <= sys::boot_ms()).then_some(why)
+    /// Why the parent's agent is unreachable, if it has been for at least `ms` milliseconds.
+    pub(crate) fn unreachable_for(&self, ms: u64) -> Option<&str> {
+        let (since_ms, reason) = self.unreachable.as_ref()?;
+        (since_ms + ms <= sys::boot_ms()).then_some(reason)
     }
 
-    /// Adds what to poll.
-    pub(crate) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+    /// Adds the descriptors to poll.
+    pub(crate) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        for wire in self.wires.values().chain(&self.arriving) {
-            let out = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | out));
+        for wire in self.wires.values().chain(&self.unidentified) {
+            let writable = if wire.is_waiting() { PollFlags::POLLOUT } else { PollFlags::empty() };
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
         }
     }
 
-    /// When it is to be looked at by itself.
+    /// When the parent must be dialled again.
     pub fn due_ms(&self) -> Option<u64> {
-        self.must_dial().map(|_| self.dial_at_ms)
+        self.parent_to_dial().map(|_| self.dial_at_ms)
     }
 
-    /// Takes in what has come, and says what can be said.
+    /// Connects to neighbours, handles their messages, and sends the queued ones.
     pub fn poll_peers(&mut self) {
         self.dial();
         self.accept();
-        self.hear_arriving();
+        self.identify_connections();
         let nodes: Vec<u32> = self.wires.keys().copied().collect();
         for node in nodes {
             let Some(wire) = self.wires.get_mut(&node) else { continue };
             match wire.flush().and_then(|()| wire.receive::<Message>()) {
-                Ok(messages) => self.hear_neighbour(node, messages),
+                Ok(messages) => self.handle_neighbour_messages(node, messages),
                 Err(_) => drop(self.wires.remove(&node)),
             }
         }
-        self.say();
+        self.send_queued();
     }
 
-    /// Nothing arrives any more.
+    /// Closes all connections, and removes the local socket.
     pub(crate) fn close(&mut self) {
         if let Some(local) = &self.local {
-            local.close(self.own);
+            local.close(self.own_rank);
         }
         self.wires.clear();
-        self.arriving.clear();
+        self.unidentified.clear();
     }
 
-    fn must_dial(&self) -> Option<(&LocalGang, u32)> {
-        let parent = parent(self.own).filter(|parent| !self.wires.contains_key(parent));
+    fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
+        let parent = parent(self.own_rank).filter(|parent| !self.wires.contains_key(parent));
         self.local.as_ref().zip(parent)
     }
 
-    /// Dials the parent, if it is on this machine.
+    /// Dials the parent, if it runs on this host.
     fn dial(&mut self) {
         let now_ms = sys::boot_ms();
-        let due = self.must_dial().filter(|_| now_ms >= self.dial_at_ms);
+        let due = self.parent_to_dial().filter(|_| now_ms >= self.dial_at_ms);
         let Some((local, parent)) = due else { return };
         let dialled = local.dial(parent).and_then(|stream| {
             let mut wire = Wire::bounded(stream, MESSAGE_BYTES_MAX)?;
-            wire.send(&Message::Neighbour(self.own)).map_err(std::io::Error::other)?;
+            wire.send(&Message::Neighbour(self.own_rank)).map_err(std::io::Error::other)?;
             Ok(wire)
         });
         match dialled {
             Ok(wire) => {
-                self.dial_wait_ms = DIAL_MS.0;
+                self.dial_backoff_ms = DIAL_BACKOFF_MS.0;
                 self.connect(parent, wire);
             }
-            // Its shim is not there yet, or has gone.
-            Err(_) => self.dial_wait_ms = (2 * self.dial_wait_ms).min(DIAL_MS.1),
+            // The parent's shim has not started yet, or has exited.
+            Err(_) => self.dial_backoff_ms = (2 * self.dial_backoff_ms).min(DIAL_BACKOFF_MS.1),
         }
-        self.dial_at_ms = now_ms + self.dial_wait_ms;
+        self.dial_at_ms = now_ms + self.dial_backoff_ms;
     }
 
     fn accept(&mut self) {
         let Some(listener) = &self.listener else { return };
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(ARRIVING_MAX).collect();
+            std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(UNIDENTIFIED_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_trusted(stream, None)) {
-            if self.arriving.len() >= ARRIVING_MAX {
-                self.arriving.remove(0);
+            if self.unidentified.len() >= UNIDENTIFIED_MAX {
+                self.unidentified.remove(0);
             }
-            self.arriving.extend(Wire::bounded(stream, MESSAGE_BYTES_MAX));
+            self.unidentified.extend(Wire::bounded(stream, MESSAGE_BYTES_MAX));
         }
     }
 
-    /// Hears whose the new connections are.
-    fn hear_arriving(&mut self) {
-        for mut wire in std::mem::take(&mut self.arriving) {
+    /// Reads the first message of each new connection, which identifies its peer.
+    fn identify_connections(&mut self) {
+        for mut wire in std::mem::take(&mut self.unidentified) {
             let Ok(messages) = wire.receive::<Message>() else { continue };
             let mut messages = messages.into_iter();
             match messages.next() {
-                None => self.arriving.push(wire),
+                None => self.unidentified.push(wire),
                 Some(Message::Neighbour(node)) => {
                     self.connect(node, wire);
-                    self.hear_neighbour(node, messages.collect());
+                    self.handle_neighbour_messages(node, messages.collect());
                 }
-                Some(Message::Unreached(why)) => {
-                    let since_ms = self.unreached.take().map_or(sys::boot_ms(), |before| before.0);
-                    self.unreached = why.map(|why| (since_ms, why));
+                Some(Message::Unreached(reason)) => {
+                    let since_ms =
+                        self.unreachable.take().map_or(sys::boot_ms(), |previous| previous.0);
+                    self.unreachable = reason.map(|reason| (since_ms, reason));
                 }
                 Some(_) => {
                     log(format_args!("gang: an incoming connection did not identify its node"))
@@ -243,25 +245,25 @@ impl Gang {
         }
     }
 
-    /// Goes on with a neighbour over a new connection.
+    /// Resumes the channel to a neighbour on a new connection.
     fn connect(&mut self, node: u32, mut wire: Wire) {
         let Some(first) = self.protocol.begin(node) else {
             log(format_args!(
                 "gang: rejected a connection from node rank {node}: not a neighbor of node \
                  rank {}",
-                self.own
+                self.own_rank
             ));
             return;
         };
-        if parent(self.own) == Some(node) {
-            self.unreached = None;
+        if parent(self.own_rank) == Some(node) {
+            self.unreachable = None;
         }
         if wire.send(&first).is_ok() {
             self.wires.insert(node, wire);
         }
     }
 
-    fn hear_neighbour(&mut self, node: u32, messages: Vec<Message>) {
+    fn handle_neighbour_messages(&mut self, node: u32, messages: Vec<Message>) {
         for message in messages {
             if let Err(error) = self.protocol.on_message(node, message) {
                 log(format_args!("gang: closing the connection to node rank {node}: {error}"));
@@ -271,8 +273,8 @@ impl Gang {
         }
     }
 
-    /// Says what there is to say, as far as the neighbours take it.
-    fn say(&mut self) {
+    /// Sends queued messages until the sockets' buffers are full.
+    fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
         self.wires.retain(|node, wire| {
             while !wire.is_waiting() {
@@ -296,19 +298,19 @@ mod tests {
 
     fn shims(directory: &std::path::Path, len: u32) -> Vec<Gang> {
         let local = LocalGang::new(directory.into(), AllocationId(7));
-        let shim = |own| {
-            let listener = local.listen(own).unwrap();
-            Gang::new((own, len), Some(listener), Some(local.clone()))
+        let shim = |own_rank| {
+            let listener = local.listen(own_rank).unwrap();
+            Gang::new((own_rank, len), Some(listener), Some(local.clone()))
         };
         (0..len).map(shim).collect()
     }
 
-    /// Lets all go on until each has had an event.
+    /// Polls all shims until each has had an event.
     fn events(gang: &mut [Gang]) -> Vec<GangEvent> {
         let mut events = vec![None; gang.len()];
-        let end = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(30);
         while events.iter().any(Option::is_none) {
-            assert!(Instant::now() < end, "only {events:?}");
+            assert!(Instant::now() < deadline, "only {events:?}");
             for (shim, event) in gang.iter_mut().zip(&mut events) {
                 shim.poll_peers();
                 *event = event.take().or_else(|| shim.take().pop());
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn shims_of_one_machine_find_each_other_and_go_on_after_a_break() {
+    fn shims_on_one_host_connect_and_resume_after_a_disconnect() {
         let directory = tempfile::tempdir().unwrap();
         let mut gang = shims(directory.path(), 3);
         let parts: Vec<Vec<u8>> = (0..3u8).map(|node| vec![node; 200_000]).collect();
@@ -328,34 +330,34 @@ mod tests {
             }
             let shared = GangEvent::Shared { round, parts: parts.clone() };
             assert_eq!(events(&mut gang), vec![shared; 3]);
-            // Both ends notice.
+            // Break the connections. Both ends must recover.
             gang[0].wires.clear();
         }
     }
 
     #[test]
-    fn a_shim_says_why_it_does_not_reach_its_parent() {
+    fn a_shim_reports_why_its_parent_is_unreachable() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut gang = Gang::new((1, 2), None, None);
         let mut agent = Wire::new(theirs).unwrap();
         agent.send(&Message::Unreached(Some("connection refused".into()))).unwrap();
-        gang.arriving.push(Wire::new(ours).unwrap());
+        gang.unidentified.push(Wire::new(ours).unwrap());
         gang.poll_peers();
-        assert_eq!(gang.unreached_for(0), Some("connection refused"));
-        assert_eq!(gang.unreached_for(60_000), None, "its agent may be back in a moment");
-        assert!(gang.arriving.is_empty());
+        assert_eq!(gang.unreachable_for(0), Some("connection refused"));
+        assert_eq!(gang.unreachable_for(60_000), None, "its agent may be back in a moment");
+        assert!(gang.unidentified.is_empty());
     }
 
     #[test]
-    fn an_offer_that_knows_more_can_be_read() {
+    fn offers_of_this_and_the_previous_version_are_decoded() {
         let kind = Some(MpiKind::Openmpi);
         let ports = vec![20_000, 20_001];
         let offer = Offer { ports, mpi: kind, pmix: Some(7), all_reduce: true };
         let bytes = minicbor::to_vec(&offer).unwrap();
         assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), offer);
-        // As the version before tells it.
+        // The encoding of the previous version.
         let bytes = minicbor::to_vec((&offer.ports, offer.mpi)).unwrap();
-        let then = Offer { pmix: None, all_reduce: false, ..offer };
-        assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), then);
+        let older_offer = Offer { pmix: None, all_reduce: false, ..offer };
+        assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), older_offer);
     }
 }

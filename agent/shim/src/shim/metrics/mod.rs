@@ -8,7 +8,7 @@ mod socket;
 use super::checkpoint_watcher::Watcher;
 use super::pipes::Pipes;
 use super::run::Shim;
-use super::task::start_one;
+use super::task::start_with_log_files;
 use crate::launch::Sandbox;
 use crate::limits::METRIC_CLIENTS_MAX;
 use nix::poll::PollFd;
@@ -32,10 +32,11 @@ const BATCH_MS: u64 = 500;
 const REWRITE_MS: u64 = 10_000;
 /// How long the reader has for its last scan.
 const READER_FINISH_MS: u64 = 30_000;
+/// How long a task's exit waits for the upload of its last metrics.
 const UPLOAD_WAIT_MS: u64 = 5_000;
 const UPLOAD_POLL_MS: u64 = 2;
-/// Turns of the socket after the job's processes have exited. They empty all its buffers.
-const LAST_TURNS: usize = 4_096;
+/// How often the socket is polled after the job's processes have exited: enough to drain it.
+const FINAL_POLLS_MAX: usize = 4_096;
 
 /// The metrics of an assignment.
 #[derive(Default)]
@@ -45,9 +46,9 @@ pub(super) struct Metrics {
     pub(super) reader: Watcher,
     task: Option<TaskMetrics>,
     /// A file whose upload timed out. While it exists, later tasks do not wait.
-    stuck: Option<PathBuf>,
+    stuck_upload: Option<PathBuf>,
     /// Until when clients wait for the decision on a trial.
-    held_ms: Option<u64>,
+    decision_due_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
@@ -69,11 +70,11 @@ impl Metrics {
         Metrics { socket: Some(Socket::new(listener)), ..Metrics::default() }
     }
 
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        self.socket.iter().for_each(|socket| socket.add_to(fds));
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+        self.socket.iter().for_each(|socket| socket.add_poll_fds(fds));
     }
 
-    /// The ranks have exited. Returns whether the task's end has to wait for the reader.
+    /// The ranks have exited. Returns whether the task has to wait for the reader.
     pub(super) fn finish_reader(&mut self, logs: &mut Pipes) -> bool {
         if matches!(self.reader, Watcher::Running(_)) {
             logs.drain();
@@ -86,7 +87,7 @@ impl Metrics {
             .iter()
             .filter_map(|task| task.due_ms)
             .chain(self.reader.due_ms())
-            .chain(self.held_ms)
+            .chain(self.decision_due_ms)
             .min()
     }
 
@@ -99,10 +100,13 @@ impl Metrics {
 impl TaskMetrics {
     fn new(sandbox: &Sandbox, position: u32) -> Option<TaskMetrics> {
         let (task, attempt) = sandbox.orders.chain.tasks().nth(position as usize)?;
-        let (job, rank) = (sandbox.orders.assignment.job, sandbox.orders.assignment.first_rank());
-        let resume = sandbox.launch.checkpoint.as_ref().and_then(|it| it.resume.as_ref());
+        let job = sandbox.orders.assignment.job;
+        let rank = sandbox.orders.assignment.first_rank();
+        let resume =
+            sandbox.launch.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume.as_ref());
         let environment = sandbox.virtual_env.as_ref().filter(|_| task == 0 && rank == 0);
-        let packages = environment.map(|it| it.packages.clone()).unwrap_or_default();
+        let packages =
+            environment.map(|virtual_env| virtual_env.packages.clone()).unwrap_or_default();
         Some(TaskMetrics {
             position,
             recorder: Recorder::new(rank, resume.map_or(0, |(_, step)| *step), packages),
@@ -116,14 +120,14 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // A log that is kept in parts has one writer, and one with secrets must be masked.
+        // A segmented log allows only one writer, and a log with secrets must be masked.
         let may_write = !sandbox.orders.settings.lacks_holes && sandbox.masker.is_none();
         if self.recorder.warn(text) && may_write {
             let SpoolFile { task, attempt, rank, .. } = self.name;
             let path = sandbox.log_directory(task, attempt).join(format!("{rank}.err"));
             let line = format!("yard: metrics: {text}\n");
             let _ = open_output(&path, sandbox.owner())
-                .and_then(|mut it| it.write_all(line.as_bytes()));
+                .and_then(|mut file| file.write_all(line.as_bytes()));
         }
     }
 
@@ -143,17 +147,21 @@ impl TaskMetrics {
         }
         self.unsent.merge(self.recorder.take_batch());
         self.unsent.downsample(SERIES_POINTS_MAX);
-        (self.name.number, self.written_ms) = (self.name.number + 1, sys::boot_ms());
+        self.name.number += 1;
+        self.written_ms = sys::boot_ms();
         let path =
             Paths::new(&sandbox.orders.settings.root).metric_spool().join(self.name.to_string());
-        let (new, old) = (path.with_extension("new"), self.spooled.take());
-        match fs::write(&new, self.unsent.to_bytes()).and_then(|()| fs::rename(&new, &path)) {
+        let temporary = path.with_extension("new");
+        let previous = self.spooled.take();
+        match fs::write(&temporary, self.unsent.to_bytes())
+            .and_then(|()| fs::rename(&temporary, &path))
+        {
             Ok(()) => {
-                let _ = old.map(fs::remove_file);
+                let _ = previous.map(fs::remove_file);
                 self.spooled = Some(path);
             }
             Err(error) => {
-                let _ = fs::remove_file(new);
+                let _ = fs::remove_file(temporary);
                 log(format_args!("cannot write {}: {error}", path.display()));
                 self.warn(sandbox, &format!("cannot store metrics on the node: {error}"));
             }
@@ -164,7 +172,8 @@ impl TaskMetrics {
 impl Shim {
     /// The metrics of the current task, which are created on first use.
     fn task_metrics(&mut self) -> Option<(&mut TaskMetrics, &Sandbox)> {
-        let (sandbox, position) = (self.sandbox.as_ref()?, self.journal.ended());
+        let sandbox = self.sandbox.as_ref()?;
+        let position = self.journal.ended();
         // The earlier task reported while it was prepared, and then failed to start.
         if let Some(mut earlier) = self.metrics.task.take_if(|task| task.position != position) {
             earlier.flush(sandbox);
@@ -175,16 +184,17 @@ impl Shim {
         Some((self.metrics.task.as_mut()?, sandbox))
     }
 
-    fn warn_of_metrics(&mut self, text: &str) {
+    fn warn_about_metrics(&mut self, text: &str) {
         if let Some((task, sandbox)) = self.task_metrics() {
             task.warn(sandbox, text);
         }
     }
 
-    /// Reads reports, and writes a batch if one is due. Returns whether more reports may wait.
+    /// Reads reports, and writes a batch if one is due. Returns whether more reports may be
+    /// pending.
     pub(super) fn serve_metrics(&mut self) -> bool {
         let Some(mut socket) = self.metrics.socket.take() else { return false };
-        let node = self.sandbox.as_ref().and_then(|it| it.orders.assignment.node());
+        let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.orders.assignment.node());
         let is_busy = socket.serve(node.is_some_and(|node| node.ranks > 1), |report| {
             let Some((task, sandbox)) = self.task_metrics() else {
                 return vec!["the task has finished".into()];
@@ -195,16 +205,17 @@ impl Shim {
             self.observe_trial(total_steps);
             problems
         });
-        self.metrics.held_ms = self.decision_due_ms();
-        socket.finished.truncate(self.metrics.held_ms.map_or(0, |_| METRIC_CLIENTS_MAX));
+        self.metrics.decision_due_ms = self.decision_due_ms();
+        socket.finished.truncate(self.metrics.decision_due_ms.map_or(0, |_| METRIC_CLIENTS_MAX));
         self.metrics.socket = Some(socket);
         let task = self.metrics.task.as_mut().filter(|task| task.recorder.has_changes());
         if let Some((task, sandbox)) = task.zip(self.sandbox.as_ref()) {
             let now_ms = sys::boot_ms();
             if now_ms >= *task.due_ms.get_or_insert(now_ms + BATCH_MS) {
-                match task.is_spooled() && now_ms < task.written_ms + REWRITE_MS {
-                    true => task.due_ms = Some(now_ms + BATCH_MS / 4),
-                    false => task.flush(sandbox),
+                if task.is_spooled() && now_ms < task.written_ms + REWRITE_MS {
+                    task.due_ms = Some(now_ms + BATCH_MS / 4);
+                } else {
+                    task.flush(sandbox);
                 }
             }
         }
@@ -216,8 +227,8 @@ impl Shim {
         let is_due = self.running.is_some() && self.metrics.reader == Watcher::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_due) else { return };
         let start = |reader| {
-            start_one(sandbox, &reader, u64::MAX)
-                .map_err(|it| io::Error::from_raw_os_error(it.errno))
+            start_with_log_files(sandbox, &reader, u64::MAX)
+                .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
         let reader = sandbox.metric_reader("follow").map_err(io::Error::other);
         let started = reader.and_then(|reader| reader.map(start).transpose());
@@ -226,29 +237,29 @@ impl Shim {
         self.task_metrics();
         match started {
             Ok(pid) => self.metrics.reader = pid.map_or(Watcher::Ended, Watcher::Running),
-            Err(error) => self.warn_of_metrics(&format!("cannot start the reader: {error}")),
+            Err(error) => self.warn_about_metrics(&format!("cannot start the reader: {error}")),
         }
     }
 
-    /// A process was reaped. Returns whether it is the reader.
+    /// Handles a reaped process. Returns whether it is the reader.
     pub(super) fn metric_reader_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
-        let is_reader = self.metrics.reader.is(pid);
+        let is_reader = self.metrics.reader.has_pid(pid);
         if is_reader {
             self.metrics.reader = Watcher::Ended;
         }
         if is_reader && status != WaitStatus::Exited(0) {
-            self.warn_of_metrics(
+            self.warn_about_metrics(
                 "the reader of logs and files stopped early, so the last values may be missing",
             );
         }
         is_reader
     }
 
-    /// The task's processes have exited. Returns whether its end has to wait for an upload.
+    /// The task's processes have exited. Returns whether the task has to wait for an upload.
     pub(super) fn finish_metrics(&mut self) -> bool {
-        let mut turns = 0..LAST_TURNS;
-        while turns.next().is_some() && self.serve_metrics() {}
-        self.metrics.socket.iter_mut().for_each(|socket| socket.unranked = None);
+        let mut polls = 0..FINAL_POLLS_MAX;
+        while polls.next().is_some() && self.serve_metrics() {}
+        self.metrics.socket.iter_mut().for_each(|socket| socket.unranked_metric = None);
         let (Some(task), Some(sandbox)) = (&mut self.metrics.task, &self.sandbox) else {
             return false;
         };
@@ -258,14 +269,14 @@ impl Shim {
         let now_ms = sys::boot_ms();
         let may_wait = self.journal.agent.is_some()
             && self.journal.history.killing.is_none()
-            && !self.metrics.stuck.as_ref().is_some_and(|path| path.exists());
+            && !self.metrics.stuck_upload.as_ref().is_some_and(|path| path.exists());
         if task.is_spooled() && may_wait && now_ms < task.written_ms + UPLOAD_WAIT_MS {
             task.due_ms = Some(now_ms + UPLOAD_POLL_MS);
             return true;
         }
         let spooled = self.metrics.task.take().and_then(|task| task.spooled);
         if may_wait {
-            self.metrics.stuck = spooled;
+            self.metrics.stuck_upload = spooled;
         }
         false
     }

@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_metrics::report::{Lines, Report};
 
-/// Bytes that are read before the shim attends to its deadlines again.
+/// Bytes that are read per turn, before the shim checks its deadlines again.
 const TURN_BYTES: usize = 32 * 1024;
 const MIXED_RANKS: &str = "several processes report one metric without a rank, so its series mixes \
                            their values; add \"_rank\" to each line, or report from one rank";
@@ -18,8 +18,8 @@ const MIXED_RANKS: &str = "several processes report one metric without a rank, s
 pub(super) struct Socket {
     listener: UnixListener,
     clients: VecDeque<Client>,
-    /// The newest [`Client::unranked`] of the current task.
-    pub(super) unranked: Option<String>,
+    /// The newest [`Client::unranked_metric`] of the current task.
+    pub(super) unranked_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
     pub(super) finished: Vec<UnixStream>,
 }
@@ -28,45 +28,54 @@ struct Client {
     stream: UnixStream,
     lines: Lines,
     /// The first metric that it reported without a rank.
-    unranked: Option<String>,
+    unranked_metric: Option<String>,
 }
 
 impl Socket {
     pub(super) fn new(listener: UnixListener) -> Socket {
-        Socket { listener, clients: VecDeque::new(), unranked: None, finished: Vec::new() }
+        Socket { listener, clients: VecDeque::new(), unranked_metric: None, finished: Vec::new() }
     }
 
-    pub(super) fn add_to<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        let all = self.clients.iter().map(|it| it.stream.as_fd()).chain([self.listener.as_fd()]);
-        fds.extend(all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+    pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
+        let sockets =
+            self.clients.iter().map(|client| client.stream.as_fd()).chain([self.listener.as_fd()]);
+        fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// Passes new reports to `record`, which returns their errors. Returns whether more may wait.
+    /// Passes new reports to `record`, which returns their errors. Returns whether more may be
+    /// pending.
     pub(super) fn serve(
         &mut self,
         has_several_ranks: bool,
         mut record: impl FnMut(Report) -> Vec<String>,
     ) -> bool {
-        let mut take = |mut stream: &UnixStream, report| {
+        let mut record_and_reply = |mut stream: &UnixStream, report| {
             for problem in record(report) {
                 // A client need not read its errors: they are also in the job's logs.
                 let _ = stream.write(format!("error: {problem}\n").as_bytes());
             }
         };
         let accepted = yard_agent_base::wire::accept(&self.listener);
-        let (mut is_busy, mut total) = (accepted.is_some(), 0);
-        if let Some(stream) = accepted.filter(|it| it.set_nonblocking(true).is_ok()) {
+        let mut is_busy = accepted.is_some();
+        let mut bytes_read = 0;
+        if let Some(stream) = accepted.filter(|stream| stream.set_nonblocking(true).is_ok()) {
             if self.clients.len() < METRIC_CLIENTS_MAX {
-                self.clients.push_back(Client { stream, lines: Lines::default(), unranked: None });
+                self.clients.push_back(Client {
+                    stream,
+                    lines: Lines::default(),
+                    unranked_metric: None,
+                });
             } else {
                 let problem = format!(
                     "the metrics socket already has {METRIC_CLIENTS_MAX} connections; reuse one"
                 );
-                take(&stream, Report::problem(problem));
+                record_and_reply(&stream, Report::problem(problem));
             }
         }
         for _ in 0..self.clients.len() {
-            let Some(mut client) = self.clients.pop_front_if(|_| total < TURN_BYTES) else { break };
+            let Some(mut client) = self.clients.pop_front_if(|_| bytes_read < TURN_BYTES) else {
+                break;
+            };
             let mut buffer = [0; TURN_BYTES / 4];
             let (bytes, is_open) = match client.stream.read(&mut buffer) {
                 Ok(len @ 1..) => (&buffer[..len], true),
@@ -75,23 +84,28 @@ impl Socket {
             };
             for line in client.lines.push(bytes) {
                 let mut report = Report::parse(&line);
-                let is_first = report.rank.is_none() && client.unranked.is_none();
+                let is_first = report.rank.is_none() && client.unranked_metric.is_none();
                 if let Some((name, _)) = report.values.first().filter(|_| is_first) {
-                    client.unranked = Some(name.clone());
-                    let is_repeated = self.unranked.replace(name.clone()) == client.unranked;
+                    client.unranked_metric = Some(name.clone());
+                    let is_repeated =
+                        self.unranked_metric.replace(name.clone()) == client.unranked_metric;
                     if (is_repeated && has_several_ranks)
-                        || self.clients.iter().any(|other| other.unranked == client.unranked)
+                        || self
+                            .clients
+                            .iter()
+                            .any(|other| other.unranked_metric == client.unranked_metric)
                     {
                         report.problems.push(MIXED_RANKS.into());
                     }
                 }
-                take(&client.stream, report);
+                record_and_reply(&client.stream, report);
             }
-            total += bytes.len();
+            bytes_read += bytes.len();
             is_busy |= !bytes.is_empty();
-            match is_open {
-                true => self.clients.push_back(client),
-                false => self.finished.push(client.stream),
+            if is_open {
+                self.clients.push_back(client);
+            } else {
+                self.finished.push(client.stream);
             }
         }
         is_busy

@@ -29,20 +29,20 @@ const KILLED_WITHIN_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(in crate::shim) struct CheckpointSignal {
     pending: Option<Pending>,
-    /// When a process got the signal last.
+    /// When a process last got the signal.
     sent_ms: Option<u64>,
     /// Whether a warning says that no process handles it.
     has_warned: bool,
 }
 
-/// A request that has not reached every process that should get it.
+/// A request whose signal has not reached all its targets.
 #[derive(Debug)]
 struct Pending {
     since_ms: u64,
     due_ms: u64,
-    /// The processes that got it, by main process. A rank that is complete has no entry.
+    /// The processes that got the signal, by main process. A completed rank has no entry.
     ranks: BTreeMap<i32, BTreeSet<Target>>,
-    /// When the first process got it.
+    /// When the first process got the signal.
     first_sent_ms: Option<u64>,
 }
 
@@ -66,14 +66,15 @@ impl CheckpointSignal {
         self.pending.as_ref().map(|pending| pending.due_ms)
     }
 
-    /// Signals the processes that are ready for it. Returns a message for the user, if any.
+    /// Signals the processes that are ready for the signal. Returns a message for the user, if any.
     pub(in crate::shim) fn deliver(&mut self, signal: i32, program: &Program) -> Option<String> {
         let now_ms = sys::boot_ms();
         let pending = self.pending.as_mut().filter(|pending| now_ms >= pending.due_ms)?;
         if pending.send(signal, program, now_ms) {
             self.sent_ms = Some(now_ms);
         }
-        let (age_ms, first_sent_ms) = (now_ms - pending.since_ms, pending.first_sent_ms);
+        let age_ms = now_ms - pending.since_ms;
+        let first_sent_ms = pending.first_sent_ms;
         pending.due_ms = now_ms + (age_ms / 8).clamp(RETRY_MS.0, RETRY_MS.1);
         let Some(first_sent_ms) = first_sent_ms else {
             return (age_ms >= WARN_AFTER_MS).then(|| self.warn(signal)).flatten();
@@ -86,9 +87,10 @@ impl CheckpointSignal {
             .then(|| format!("{cleared} after {} s", age_ms / 1_000))
     }
 
-    /// What the user should know when the task has exited with this status.
+    /// A warning for the user, if any, once the task has exited with this status.
     pub(in crate::shim) fn at_exit(&mut self, signal: i32, status: ExitCause) -> Option<String> {
-        let is_recent = self.sent_ms.is_some_and(|ms| sys::boot_ms() < ms + KILLED_WITHIN_MS);
+        let is_recent =
+            self.sent_ms.is_some_and(|sent_ms| sys::boot_ms() < sent_ms + KILLED_WITHIN_MS);
         let by_signal = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
         if is_recent && by_signal.contains(&status) {
             return Some(format!(
@@ -103,7 +105,8 @@ impl CheckpointSignal {
     }
 
     fn warn(&mut self, signal: i32) -> Option<String> {
-        let (raised, name) = (Finding::UNHANDLED_SIGNAL.raised, signal_name(signal));
+        let raised = Finding::UNHANDLED_SIGNAL.raised;
+        let name = signal_name(signal);
         (!std::mem::replace(&mut self.has_warned, true)).then(|| {
             format!(
                 "{raised} ({name}), so a checkpoint request is pending until the program installs \
@@ -121,16 +124,16 @@ impl Pending {
         let mains: Vec<i32> = self.ranks.keys().copied().collect();
         let mut has_sent = false;
         for tree in tree::read(&mains, signal, program) {
-            let found = targets::checkpoint(&tree, is_user_signal);
+            let selected = targets::checkpoint(&tree, is_user_signal);
             let Some(sent) = self.ranks.get_mut(&tree.pid) else { continue };
-            let is_old = |target: &&Target| target.started * TICK_MS + AGE_MS_MIN <= now_ms;
-            for target in found.targets.iter().filter(is_old) {
+            let is_old_enough = |target: &&Target| target.started * TICK_MS + AGE_MS_MIN <= now_ms;
+            for target in selected.targets.iter().filter(is_old_enough) {
                 if sent.insert(*target) {
                     process::send(target.pid, signal);
                     has_sent = true;
                 }
             }
-            if found.is_complete && found.targets.iter().all(|target| sent.contains(target)) {
+            if selected.is_complete && selected.targets.iter().all(|target| sent.contains(target)) {
                 self.ranks.remove(&tree.pid);
             }
         }

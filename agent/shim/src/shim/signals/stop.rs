@@ -24,7 +24,7 @@ pub(in crate::shim) struct GracefulStop {
     launchers: Vec<Supervised>,
     /// When the last awaited process was found to have exited.
     exited_ms: Option<u64>,
-    /// When the processes are checked next; none: nothing is waited for.
+    /// When the processes are checked next; `None` if none is awaited.
     due_ms: Option<u64>,
 }
 
@@ -49,7 +49,7 @@ enum Action {
     Wait,
     Pause,
     Resume,
-    /// It has not exited after its workers: it waits for other nodes, or restarts the workers.
+    /// The launcher has outlived its workers: it waits for other nodes, or restarts the workers.
     Release,
 }
 
@@ -57,17 +57,20 @@ impl LauncherTimer {
     fn next(&mut self, running: usize, workers: usize, now_ms: u64) -> Action {
         if running == 0 {
             let idle_ms = *self.idle_ms.get_or_insert(now_ms);
-            return match std::mem::take(&mut self.is_paused) {
-                true => Action::Resume,
-                false if now_ms >= idle_ms + FLUSH_MS => Action::Release,
-                false => Action::Wait,
+            return if std::mem::take(&mut self.is_paused) {
+                Action::Resume
+            } else if now_ms >= idle_ms + FLUSH_MS {
+                Action::Release
+            } else {
+                Action::Wait
             };
         }
         self.countdown_ms = self.countdown_ms.or((running < workers).then_some(now_ms));
         let is_due = self.countdown_ms.is_some_and(|since_ms| now_ms >= since_ms + PAUSE_AFTER_MS);
-        match is_due && !std::mem::replace(&mut self.is_paused, true) {
-            true => Action::Pause,
-            false => Action::Wait,
+        if is_due && !std::mem::replace(&mut self.is_paused, true) {
+            Action::Pause
+        } else {
+            Action::Wait
         }
     }
 }
@@ -81,29 +84,36 @@ impl Target {
 impl GracefulStop {
     /// Sends the stop signal to the task with these main processes.
     pub(in crate::shim) fn begin(&mut self, sandbox: &Sandbox, part: Part, mains: &[i32]) {
-        let (own, stop) = (std::process::id() as i32, sandbox.launch.stop);
+        let shim_pid = std::process::id() as i32;
+        let stop = sandbox.launch.stop;
         let read = |roots: &[i32]| tree::read(roots, stop.signal, &sandbox.launch.program);
         let (plan, pids) = match part {
             _ if stop.to_all => {
-                let plan = targets::defer_launchers(&read(&process::children(own)));
-                let mut pids = process::descendants(own);
-                pids.retain(|pid| plan.launchers.iter().all(|one| one.process.pid != *pid));
+                let plan = targets::defer_launchers(&read(&process::children(shim_pid)));
+                let mut pids = process::descendants(shim_pid);
+                pids.retain(|pid| {
+                    plan.launchers.iter().all(|launcher| launcher.process.pid != *pid)
+                });
                 (plan, pids)
             }
             Part::Ranks => {
                 let trees = read(mains);
                 let plan = targets::stop_ranks(&trees);
                 let unread = mains.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
-                let pids =
-                    unread.chain(plan.signalled.iter().map(|one| &one.pid)).copied().collect();
+                let pids = unread
+                    .chain(plan.signalled.iter().map(|target| &target.pid))
+                    .copied()
+                    .collect();
                 (plan, pids)
             }
             // `mpirun` and its daemons forward the signal.
             Part::Launcher => (StopPlan::default(), mains.to_vec()),
-            Part::Helpers => (StopPlan::default(), process::children(own)),
+            Part::Helpers => (StopPlan::default(), process::children(shim_pid)),
         };
         pids.into_iter().for_each(|pid| process::send(pid, stop.signal));
-        if plan.launchers.is_empty() && plan.signalled.iter().all(|one| mains.contains(&one.pid)) {
+        if plan.launchers.is_empty()
+            && plan.signalled.iter().all(|target| mains.contains(&target.pid))
+        {
             return;
         }
         let now_ms = sys::boot_ms();
@@ -116,7 +126,8 @@ impl GracefulStop {
                 self.launchers.push(Supervised { launcher, timer });
             }
         }
-        (self.exited_ms, self.due_ms) = (None, Some(now_ms + POLL_MS));
+        self.exited_ms = None;
+        self.due_ms = Some(now_ms + POLL_MS);
     }
 
     /// When [`GracefulStop::poll`] has work to do.
@@ -135,7 +146,7 @@ impl GracefulStop {
         if self.due_ms.is_none_or(|due_ms| now_ms < due_ms) {
             return;
         }
-        self.launchers.retain(|one| one.launcher.process.is_running());
+        self.launchers.retain(|supervised| supervised.launcher.process.is_running());
         self.launchers.retain_mut(|Supervised { launcher, timer }| {
             let running = launcher.workers.iter().filter(|worker| worker.is_running()).count();
             let action = timer.next(running, launcher.workers.len(), now_ms);

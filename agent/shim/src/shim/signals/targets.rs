@@ -24,7 +24,7 @@ pub(super) struct StopPlan {
     pub(super) signalled: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
     /// Commands of a shell that would just exit. They are spared if another process saves its
-    /// state: that one may write to them, as in `train | tee log`.
+    /// state, since that process may write to them, as in `train | tee log`.
     bystanders: Vec<Target>,
     /// Whether any process handles the signal.
     is_handled: bool,
@@ -136,9 +136,10 @@ impl StopPlan {
             self.signalled.push(tree.target());
         }
         for child in &tree.children {
-            match tree.kind == Kind::Shell && !child.is_background {
-                true => self.add(child, Role::BelowTrap),
-                false => self.add_all_launchers(child, false),
+            if tree.kind == Kind::Shell && !child.is_background {
+                self.add(child, Role::BelowTrap);
+            } else {
+                self.add_all_launchers(child, false);
             }
         }
     }
@@ -205,9 +206,9 @@ mod tests {
             (tree(1, Shell, Handles, [program(2, Handles)]), vec![1, 2], true),
             (tree(1, Shell, Handles, [background(program(2, Handles))]), vec![1], true),
         ] {
-            let found = checkpoint(&rank, true);
+            let selected = checkpoint(&rank, true);
             assert_eq!(
-                (pids(&found.targets), found.is_complete),
+                (pids(&selected.targets), selected.is_complete),
                 (targets, is_complete),
                 "{rank:?}"
             );
@@ -224,9 +225,10 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_signal_reaches_the_program_and_spares_what_the_program_needs() {
+    fn a_stop_signal_reaches_the_program_and_spares_its_pipeline() {
         let launcher = tree(2, Launcher, Handles, [program(3, Handles), program(4, Exits)]);
-        let (saves, tee) = (program(5, Handles), program(6, Exits));
+        let saves = program(5, Handles);
+        let tee = program(6, Exits);
         for (rank, signalled, launchers) in [
             (tree(1, Program, Handles, [saves.clone()]), vec![1], vec![]),
             (tree(1, Program, Exits, [saves.clone(), program(7, Ignores)]), vec![1, 5], vec![]),
@@ -240,9 +242,10 @@ mod tests {
             (tree(1, Shell, Handles, [background(launcher)]), vec![1], vec![(2, false)]),
         ] {
             let plan = stop_ranks(std::slice::from_ref(&rank));
-            let found = plan.launchers.iter().map(|one| (one.process.pid, one.is_deferred));
+            let planned =
+                plan.launchers.iter().map(|launcher| (launcher.process.pid, launcher.is_deferred));
             assert_eq!(
-                (pids(&plan.signalled), found.collect()),
+                (pids(&plan.signalled), planned.collect()),
                 (signalled, launchers),
                 "{rank:?}"
             );

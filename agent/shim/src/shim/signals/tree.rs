@@ -35,7 +35,7 @@ const WRAPPERS: [&str; 8] =
 const MPI: [&str; 7] =
     ["mpirun", "mpiexec", "orterun", "orted", "prterun", "prted", "hydra_pmi_proxy"];
 
-/// What a process runs, as far as signals are concerned.
+/// The kind of program that a process runs, as far as signals are concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A shell. Without a trap it exits on a signal and does not forward it.
@@ -48,7 +48,7 @@ pub(super) enum Kind {
     Program,
 }
 
-/// What a process does with the signal in question.
+/// How a process reacts to the signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disposition {
     /// It exits.
@@ -80,16 +80,17 @@ struct Masks {
     blocked: u64,
 }
 
-/// Reads the trees below these children of the shim. One that has exited is left out.
+/// Reads the trees below these children of the shim. Children that have exited are skipped.
 pub(super) fn read(roots: &[i32], signal: i32, program: &Program) -> Vec<Tree> {
     let mut stats = process::all();
     stats.retain(|_, stat| !stat.zombie);
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     stats.iter().for_each(|(pid, stat)| children.entry(stat.parent).or_default().push(*pid));
     // The id of a child that was reaped may belong to a foreign process by now.
-    let own = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
-    let roots: Vec<i32> = roots.iter().copied().filter(|pid| own.contains(pid)).collect();
-    let (mut pids, mut next) = (roots.clone(), 0);
+    let shim_children = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
+    let roots: Vec<i32> = roots.iter().copied().filter(|pid| shim_children.contains(pid)).collect();
+    let mut pids = roots.clone();
+    let mut next = 0;
     while next < pids.len() && pids.len() < PROCESSES_MAX {
         pids.extend(children.get(&pids[next]).into_iter().flatten());
         next += 1;
@@ -119,10 +120,7 @@ impl Reader {
     fn tree(&self, pid: i32, script_traps: bool, depth: usize) -> Option<Tree> {
         let (stat, line) = self.stats.get(&pid).zip(self.lines.get(&pid))?;
         let masks = Masks::of(pid)?;
-        let kind = match line.is_empty() {
-            true => kind_of(&[process::name(pid)?]),
-            false => kind_of(line),
-        };
+        let kind = if line.is_empty() { kind_of(&[process::name(pid)?]) } else { kind_of(line) };
         // A fork has the command line of its parent, but only a subshell does the same work.
         let kind = if stat.is_fork && kind != Kind::Shell { Kind::Program } else { kind };
         let script_traps = script_traps && (depth == 0 || stat.is_fork)
@@ -133,10 +131,12 @@ impl Reader {
                 masks.handles(self.signal) || waits_for_signals(pid)
             }
         };
-        let disposition = match handles {
-            true => Disposition::Handles,
-            false if has(masks.ignored, self.signal) => Disposition::Ignores,
-            false => Disposition::Exits,
+        let disposition = if handles {
+            Disposition::Handles
+        } else if mask_has(masks.ignored, self.signal) {
+            Disposition::Ignores
+        } else {
+            Disposition::Exits
         };
         let children = self.children.get(&pid).filter(|_| depth < DEPTH_MAX).into_iter().flatten();
         let children = children.filter_map(|child| self.tree(*child, script_traps, depth + 1));
@@ -165,24 +165,25 @@ impl Masks {
     /// A program that blocks a signal collects it with `sigwait` or `signalfd`. But C libraries
     /// block all signals for a moment whenever they start a thread or a process.
     fn handles(self, signal: i32) -> bool {
-        has(self.caught, signal) || has(self.blocked, signal) && !has(self.blocked, libc::SIGSYS)
+        mask_has(self.caught, signal)
+            || mask_has(self.blocked, signal) && !mask_has(self.blocked, libc::SIGSYS)
     }
 
     /// Shells catch INT without a trap, and bash catches every fatal signal once it has an EXIT
     /// trap. They exit on these signals all the same, so only the script shows a real trap.
     fn shell_traps(self, signal: i32, script_traps: bool) -> bool {
-        let is_ambiguous = signal == libc::SIGINT || has(self.caught, libc::SIGSYS);
-        has(self.caught, signal) && (script_traps || !is_ambiguous)
+        let is_ambiguous = signal == libc::SIGINT || mask_has(self.caught, libc::SIGSYS);
+        mask_has(self.caught, signal) && (script_traps || !is_ambiguous)
     }
 
     /// POSIX shells start background commands with INT and QUIT ignored. Bash always ignores QUIT,
     /// and programs often install a handler for INT.
     fn is_background(self, kind: Kind) -> bool {
-        has(self.ignored, if kind == Kind::Shell { libc::SIGINT } else { libc::SIGQUIT })
+        mask_has(self.ignored, if kind == Kind::Shell { libc::SIGINT } else { libc::SIGQUIT })
     }
 }
 
-fn has(mask: u64, signal: i32) -> bool {
+fn mask_has(mask: u64, signal: i32) -> bool {
     mask >> (signal - 1).clamp(0, 63) & 1 == 1
 }
 
@@ -196,8 +197,8 @@ fn kind_of(line: &[String]) -> Kind {
     let base_name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_string();
     let Some((first, arguments)) = line.split_first() else { return Kind::Program };
     let name = match Interpreter::of(first) {
-        Some(by) if by.is_shell() => return Kind::Shell,
-        Some(by) if by.is_python() => base_name(python_program(arguments)),
+        Some(interpreter) if interpreter.is_shell() => return Kind::Shell,
+        Some(interpreter) if interpreter.is_python() => base_name(python_program(arguments)),
         Some(_) | None => base_name(first),
     };
     if LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
@@ -234,7 +235,8 @@ fn job_texts(program: &Program) -> impl Iterator<Item = &str> {
 
 /// Whether a shell script has a `trap` command that names the signal.
 fn has_trap(script: &str, signal: i32) -> bool {
-    let (name, number) = (signal_name(signal), signal.to_string());
+    let name = signal_name(signal);
+    let number = signal.to_string();
     let is_signal = |word: &String| word.trim_start_matches("SIG") == name || *word == number;
     let commands = simple_commands(script);
     commands.iter().any(|words| {
@@ -245,8 +247,11 @@ fn has_trap(script: &str, signal: i32) -> bool {
 
 /// The words of each command, in upper case. A quoted text stays within one word.
 fn simple_commands(script: &str) -> Vec<Vec<String>> {
-    let (mut commands, mut words, mut word) = (Vec::new(), Vec::new(), String::new());
-    let (mut quote, mut letters) = (None, script.chars().chain(['\n']));
+    let mut commands = Vec::new();
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
+    let mut letters = script.chars().chain(['\n']);
     while let Some(letter) = letters.next() {
         match (quote, letter) {
             (None | Some('"'), '\\') => word.extend(letters.next().filter(|next| *next != '\n')),
