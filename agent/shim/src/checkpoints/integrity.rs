@@ -21,7 +21,7 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
 }
 
-/// Whether a file is complete. Files of unknown formats are.
+/// Whether a file is complete. A file of an unknown format counts as complete.
 pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
     let check = match path.extension().and_then(|extension| extension.to_str()) {
         Some("pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip") => is_complete_archive,
@@ -72,7 +72,9 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
     if len > JSON_BYTES_MAX {
         return Ok(true);
     }
-    let (mut depth, mut in_string, mut is_escaped) = (0_i64, false, false);
+    let mut depth = 0_i64;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for byte in BufReader::new(file.take(len)).bytes() {
         match byte? {
             0 => return Ok(false),
@@ -90,7 +92,7 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
 /// The start of the pickle in a file that `torch.save` wrote. It is searched, never executed.
 pub(super) struct Pickle {
     bytes: Vec<u8>,
-    /// Whether these bytes are all of it.
+    /// Whether `bytes` holds the whole pickle.
     is_whole: bool,
 }
 
@@ -112,8 +114,8 @@ impl Pickle {
     /// The first integer that is stored under this key. The opcodes are those of `pickletools`.
     pub(super) fn integer(&self, key: &str) -> Option<u64> {
         let string = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        positions(&self.bytes, &string).find_map(|at| {
-            let value = match &self.bytes[at + string.len()..] {
+        positions(&self.bytes, &string).find_map(|offset| {
+            let value = match &self.bytes[offset + string.len()..] {
                 // BINPUT and LONG_BINPUT store the key in the memo.
                 [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
                 rest => rest,
@@ -128,6 +130,10 @@ impl Pickle {
     }
 }
 
-fn positions<'a>(bytes: &'a [u8], part: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
-    bytes.windows(part.len()).enumerate().filter(move |(_, one)| *one == part).map(|(at, _)| at)
+fn positions<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
+    bytes
+        .windows(needle.len())
+        .enumerate()
+        .filter(move |(_, window)| *window == needle)
+        .map(|(offset, _)| offset)
 }

@@ -18,7 +18,7 @@ const INDEX_BYTES_MAX: u64 = 64 << 20;
 /// A file or directory that is named like a checkpoint. A file that changes is a new candidate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
-    /// None: the step is stored inside.
+    /// The step in its name; `None` if the step is stored inside the checkpoint.
     pub(super) step: Option<u64>,
     modified: Option<SystemTime>,
     pub(super) path: PathBuf,
@@ -34,15 +34,17 @@ pub(super) struct Complete {
 /// The newest checkpoints of a directory.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// The best one first.
+    /// The complete checkpoints, best first.
     pub(super) complete: Vec<Complete>,
-    /// Those that a program might choose instead of the best one, each with its defect.
+    /// Incomplete checkpoints that a program might load instead of the best one, with their
+    /// defects.
     pub(super) incomplete: Vec<(PathBuf, String)>,
 }
 
 impl Complete {
     /// The best checkpoint has the greatest key. A run that resumes from a `last*.ckpt` keeps
-    /// writing to that file; one that resumes from its twin may start a new one.
+    /// writing to that file; one that resumes from another file of the same step may start a new
+    /// one.
     pub(super) fn key(&self) -> (u64, bool, bool) {
         (self.step, name(&self.path) == LAST, name(&self.path).starts_with("last"))
     }
@@ -52,7 +54,7 @@ pub(super) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// Examines checkpoints from the newest on, until two are complete.
+/// Examines checkpoints, newest first, until two are complete.
 pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
     let mut scan = Scan::default();
     for candidate in candidates(format, directory)? {
@@ -66,19 +68,19 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
             Err(defect) => scan.incomplete.push((candidate.path, defect)),
         }
     }
-    scan.complete.sort_by_key(|one| Reverse(one.key()));
+    scan.complete.sort_by_key(|checkpoint| Reverse(checkpoint.key()));
     Ok(scan)
 }
 
-/// Lists what is named like a checkpoint, the newest first.
+/// Lists the entries that are named like a checkpoint, newest first.
 pub(super) fn candidates(
     format: &CheckpointFormat,
     directory: &Path,
 ) -> io::Result<Vec<Candidate>> {
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     let mut add = |path: PathBuf, step: Option<u64>| {
         let modified = step.is_none().then(|| path.metadata().ok()?.modified().ok()).flatten();
-        found.push(Candidate { step, modified, path });
+        candidates.push(Candidate { step, modified, path });
     };
     walk(directory, |path| {
         let step = match format {
@@ -97,17 +99,18 @@ pub(super) fn candidates(
         step.into_iter().for_each(|step| add(path.into(), Some(step)));
         false
     })?;
-    found.sort_by(|a, b| b.cmp(a));
-    Ok(found)
+    candidates.sort_by(|a, b| b.cmp(a));
+    Ok(candidates)
 }
 
 /// Visits the entries of a directory breadth first, and enters the subdirectories for which
-/// `visit` returns true. Only the top level is never cut short.
+/// `visit` returns true. The limit on entries does not apply to the top level.
 fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
-    let (mut queue, mut count) = (VecDeque::from([(directory.to_path_buf(), 0)]), 0);
+    let mut queue = VecDeque::from([(directory.to_path_buf(), 0)]);
+    let mut count = 0;
     while let Some((directory, depth)) = queue.pop_front() {
         let entries = match fs::read_dir(directory) {
-            Err(error) if depth > 0 && is_out_of_reach(&error) => continue,
+            Err(error) if depth > 0 && is_inaccessible(&error) => continue,
             entries => entries?,
         };
         for entry in entries {
@@ -126,7 +129,7 @@ fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()
 }
 
 /// A subdirectory was removed meanwhile, or is private like `lost+found`.
-fn is_out_of_reach(error: &io::Error) -> bool {
+fn is_inaccessible(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
 }
 
@@ -143,16 +146,16 @@ pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// None: the candidate is intact, but holds only weights.
+/// Checks that a candidate is complete. Returns `None` if it is intact but holds only weights.
 ///
 /// # Errors
-/// Why it is incomplete.
+/// The defect that makes it incomplete.
 pub(super) fn examine(
     format: &CheckpointFormat,
     candidate: &Candidate,
 ) -> Result<Option<Complete>, String> {
     let path = &candidate.path;
-    if path.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) {
+    if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0) {
         return Err(format!("{} is truncated", name(path)));
     }
     match format {

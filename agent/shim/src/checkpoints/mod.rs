@@ -1,10 +1,10 @@
 //! The checkpoint directory of a task (docs/adr/0054): the program `yard checkpoint-files`.
 //!
 //! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
-//! - `restore` finds the checkpoints that a restored cluster does not know.
+//! - `restore` finds the checkpoints that a restored cluster has no record of.
 //! - `watch` runs next to the ranks of the first node, and reports new checkpoints.
 //! - `sharing` checks that all nodes see the same directory.
-//! - `layout` knows the formats of checkpoints, and `integrity` those of single files.
+//! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
 //! that the job controls, or that may hang. It deletes only its own marker files.
@@ -58,10 +58,10 @@ pub(crate) struct Order {
     /// Whether all nodes write a marker file.
     #[n(8)]
     pub(crate) checks_sharing: bool,
-    /// The last published checkpoint. For `watch`, the one that `resume` chose.
+    /// The last published checkpoint. For `watch`, the checkpoint that `resume` chose.
     #[n(9)]
     pub(crate) last: Option<Location>,
-    /// The checkpoint before it.
+    /// The checkpoint before `last`.
     #[n(10)]
     pub(crate) previous: Option<Location>,
     /// The node that reported the last checkpoint.
@@ -112,20 +112,20 @@ fn exists((uri, _): &Location) -> bool {
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Runs the program with the arguments after its name. The order is its standard input.
+/// Runs the program with the arguments after its name. Reads its `Order` from standard input.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let failure = match (arguments.next().as_deref(), take_order::<Order>()) {
         (Some("watch"), Ok((order, _))) => return watch::run(&order),
-        (Some("resume"), Ok((order, mut answer))) => {
-            let answered = resume::prepare(&order).and_then(|resume| {
+        (Some("resume"), Ok((order, mut result_file))) => {
+            let stored = resume::prepare(&order).and_then(|resume| {
                 let line =
                     serde_json::to_string(&resume).expect("strings and numbers serialize to JSON");
-                answer
+                result_file
                     .add(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())
             });
-            let Err(failure) = answered else { return ExitCode::SUCCESS };
+            let Err(failure) = stored else { return ExitCode::SUCCESS };
             failure
         }
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),

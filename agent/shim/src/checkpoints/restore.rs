@@ -10,13 +10,13 @@ use yard_agent_base::helper::record::{self, Record};
 pub(super) fn newer_checkpoint(order: &Order) -> Option<Resume> {
     let directory = record::directory(order.directory(), &order.attempt.to_string());
     let known = order.last.clone().filter(exists);
-    let is_better = |found: &Record| known.as_ref().is_none_or(|(_, step)| found.last.1 >= *step);
-    let found = recorded(order, directory).filter(is_better);
-    let found = match found {
+    let is_better = |record: &Record| known.as_ref().is_none_or(|(_, step)| record.last.1 >= *step);
+    let newer = recorded(order, directory).filter(is_better);
+    let newer = match newer {
         None if known.is_none() => successor(order, directory),
-        found => found,
+        newer => newer,
     };
-    let Record { last, previous } = agree(order, directory, found?);
+    let Record { last, previous } = agree(order, directory, newer?);
     let note = format!(
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
         order.attempt, last.0, last.1
@@ -27,15 +27,15 @@ pub(super) fn newer_checkpoint(order: &Order) -> Option<Resume> {
 /// The entries of a directory whose names are a number between a prefix and a suffix.
 fn numbered(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut all: Vec<(u64, PathBuf)> = entries
+    let mut matches: Vec<(u64, PathBuf)> = entries
         .filter_map(|entry| {
             let name = entry.file_name();
             let number = name.to_str()?.strip_prefix(prefix)?.strip_suffix(suffix)?;
             Some((number.parse().ok()?, entry.path()))
         })
         .collect();
-    all.sort_unstable();
-    all
+    matches.sort_unstable();
+    matches
 }
 
 /// The directories of a task's attempts in published mode, in ascending order.
@@ -43,7 +43,7 @@ pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> 
     numbered(task_directory, "attempt-", "")
 }
 
-/// The newest checkpoints that still exist, of the last attempt that has one.
+/// The newest recorded checkpoints that still exist, from the last attempt that has any.
 fn recorded(order: &Order, directory: &Path) -> Option<Record> {
     let records = numbered(directory, &record::prefix(&order.shown_task), "");
     records.iter().rev().find_map(|(_, path)| {
@@ -61,12 +61,13 @@ fn successor(order: &Order, directory: &Path) -> Option<Record> {
     let path = Path::new(&**uri);
     let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
     let prefix = prefix.trim_end_matches('0');
-    let places = match order.published {
-        true => attempt_directories(directory).into_iter().map(|(_, path)| path).collect(),
-        false => vec![path.parent()?.to_path_buf()],
+    let directories = if order.published {
+        attempt_directories(directory).into_iter().map(|(_, path)| path).collect()
+    } else {
+        vec![path.parent()?.to_path_buf()]
     };
-    let all = places.iter().flat_map(|place| numbered(place, prefix, suffix));
-    let mut later: Vec<(u64, PathBuf)> = all.filter(|(found, _)| found > step).collect();
+    let entries = directories.iter().flat_map(|parent| numbered(parent, prefix, suffix));
+    let mut later: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
     later.sort_unstable();
     if later.len() > 1 {
         later.pop();
@@ -77,17 +78,18 @@ fn successor(order: &Order, directory: &Path) -> Option<Record> {
     Some(Record { last: newest.next()?, previous: newest.next() })
 }
 
-/// The choice of the first node of a gang that made one. Ranks from before the restore may still
-/// be reporting, so each node could find another checkpoint.
-fn agree(order: &Order, directory: &Path, own: Record) -> Record {
+/// Returns the choice of whichever node of the gang recorded one first. Ranks from before the
+/// restore may still be reporting, so each node could find a different checkpoint.
+fn agree(order: &Order, directory: &Path, local_choice: Record) -> Record {
     if order.nodes.len() < 2 {
-        return own;
+        return local_choice;
     }
     let path = directory.join(format!(".yard-resume-{}-{}", order.shown_task, order.allocation));
     let writer = format!("{}-{}", order.allocation, order.node_rank);
-    // A link replaces nothing. Buckets have no links, so their nodes keep their own choices.
-    let _ = own.write(&path, &writer, |from, to| fs::hard_link(from, to));
-    Record::read(&path).unwrap_or(own)
+    // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so
+    // their nodes keep their own choices.
+    let _ = local_choice.write(&path, &writer, |from, to| fs::hard_link(from, to));
+    Record::read(&path).unwrap_or(local_choice)
 }
 
 #[cfg(test)]
@@ -144,7 +146,7 @@ mod tests {
 
         fn steps(&self) -> [Option<u64>; 2] {
             let Resume { from, previous, .. } = prepare(&self.order).unwrap();
-            [from, previous].map(|one| one.map(|(_, step)| step))
+            [from, previous].map(|location| location.map(|(_, step)| step))
         }
     }
 
@@ -161,7 +163,8 @@ mod tests {
         assert_eq!(task.steps(), [Some(30), None]);
         task.order.shown_task = "7.4".into();
         assert_eq!(task.steps(), [Some(10), None], "the records of another task");
-        (task.order.shown_task, task.order.restored) = ("7.3".into(), false);
+        task.order.shown_task = "7.3".into();
+        task.order.restored = false;
         assert_eq!(task.steps(), [Some(10), None], "without a restore, the cluster decides");
     }
 

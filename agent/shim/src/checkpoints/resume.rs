@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use yard_agent_volumes::mounts::Failure;
 use yard_common::spec::policy::CheckpointFormat;
 
-/// Where checkpoints are moved that must not be loaded. No framework searches it.
+/// The subdirectory for checkpoints that must not be loaded. No framework searches it.
 const SET_ASIDE: &str = ".set-aside";
 /// How long a FUSE client may show a file that another node has moved.
 const STALE_LISTING: Duration = Duration::from_secs(15);
@@ -35,12 +35,12 @@ pub(super) fn prepare(order: &Order) -> Result<Resume, Failure> {
     Ok(resume)
 }
 
-/// An array may have been written for one directory that all of its tasks share.
+/// Warns if the root holds other files: the job may expect all its tasks to share one directory.
 fn shared_files_note(order: &Order) -> Option<String> {
     let entries = fs::read_dir(&order.root).ok().filter(|_| order.node_rank == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let other =
-        names.find(|name| !["task-", "search-", "."].iter().any(|it| name.starts_with(it)))?;
+    let other = names
+        .find(|name| !["task-", "search-", "."].iter().any(|prefix| name.starts_with(prefix)))?;
     Some(format!(
         "this task has its own directory, {}, and does not use {}/{other}; to share one directory \
          between all tasks, set checkpoint.per_task: false",
@@ -48,7 +48,7 @@ fn shared_files_note(order: &Order) -> Option<String> {
     ))
 }
 
-/// The job reports its checkpoints itself.
+/// Chooses the checkpoint for a job that reports its checkpoints itself.
 fn from_reports(order: &Order) -> Result<Resume, Failure> {
     if let Some(resume) = order.restored.then(|| restore::newer_checkpoint(order)).flatten() {
         return Ok(resume);
@@ -70,9 +70,10 @@ fn describe(order: &Order, (path, step): &Location) -> String {
 }
 
 fn cannot_resume(order: &Order, problem: &str) -> Failure {
-    let fix = match order.reported_by.as_deref() == Some(order.node()) {
-        true => "Restore it from a backup, or submit the job again to start from the beginning",
-        false => "Put checkpoint.dir on storage that all nodes share, and submit the job again",
+    let fix = if order.reported_by.as_deref() == Some(order.node()) {
+        "Restore it from a backup, or submit the job again to start from the beginning"
+    } else {
+        "Put checkpoint.dir on storage that all nodes share, and submit the job again"
     };
     Failure { why: format!("cannot resume: {problem}. {fix}"), is_of_job: true }
 }
@@ -93,7 +94,8 @@ fn unreported_note(order: &Order) -> Option<String> {
     }
     let mut earlier = restore::attempt_directories(order.directory().parent()?);
     earlier.retain(|(attempt, _)| *attempt < u64::from(order.attempt));
-    let has_files = |path: &Path| fs::read_dir(path).is_ok_and(|mut all| all.next().is_some());
+    let has_files =
+        |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     let (attempt, path) = earlier.into_iter().rfind(|(_, path)| has_files(path))?;
     if order.restored {
         return Some(format!(
@@ -113,7 +115,8 @@ fn unreported_note(order: &Order) -> Option<String> {
     ))
 }
 
-/// The directory decides: a node may die between a save and its report.
+/// Chooses the checkpoint by scanning the directory. Reports are not enough: a node may die between
+/// a save and its report.
 fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Failure> {
     let scan = layout::scan(format, order.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", order.directory))?;
@@ -121,7 +124,8 @@ fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Fa
         let defect = scan.incomplete.iter().find(|(path, _)| path == Path::new(&*last.0));
         let state =
             defect.map_or("does not exist".into(), |(_, why)| format!("is corrupt ({why})"));
-        let (last, node) = (describe(order, last), order.node());
+        let last = describe(order, last);
+        let node = order.node();
         let problem = format!("{last} {state} on node {node}, and no other one is complete");
         return Err(cannot_resume(order, &problem));
     }
@@ -135,10 +139,15 @@ fn from_directory(order: &Order, format: &CheckpointFormat) -> Result<Resume, Fa
     let location = |path: &Path, step| (path.to_string_lossy().into(), step);
     let best = scan.complete.first();
     let from = best.map(|best| location(stale_last.as_deref().unwrap_or(&best.path), best.step));
-    let is_older = |one: &&Complete| {
-        best.is_some_and(|best| one.step < best.step) && stale_last.as_ref() != Some(&one.path)
+    let is_older = |checkpoint: &&Complete| {
+        best.is_some_and(|best| checkpoint.step < best.step)
+            && stale_last.as_ref() != Some(&checkpoint.path)
     };
-    let previous = scan.complete.iter().find(is_older).map(|one| location(&one.path, one.step));
+    let previous = scan
+        .complete
+        .iter()
+        .find(is_older)
+        .map(|checkpoint| location(&checkpoint.path, checkpoint.step));
     if order.node_rank == 0 {
         notes.splice(0..0, start_note(order, format, from.as_ref()));
     }
@@ -173,11 +182,14 @@ fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
     let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
     let last = best.path.with_file_name(LAST);
     let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last);
-    let is_older = scan.complete.iter().any(|one| one.path == last && one.step < best.step);
+    let is_older = scan
+        .complete
+        .iter()
+        .any(|checkpoint| checkpoint.path == last && checkpoint.step < best.step);
     ((is_incomplete || is_older) && best.path.is_file()).then_some(last)
 }
 
-/// Moves incomplete checkpoints away, and restores `last.ckpt`. Returns what was done.
+/// Sets incomplete checkpoints aside, and restores `last.ckpt`. Returns notes for the user.
 fn repair(order: &Order, scan: &Scan, stale_last: Option<&Path>) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
     if let Some((last, best)) = stale_last.zip(scan.complete.first()) {
@@ -198,13 +210,14 @@ fn repair(order: &Order, scan: &Scan, stale_last: Option<&Path>) -> Result<Vec<S
     }
     for (path, defect) in scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last) {
         let moved = set_aside(order, path)?;
-        let (name, moved) = (name(path), moved.display());
+        let name = name(path);
+        let moved = moved.display();
         notes.push(format!("{name} is incomplete ({defect}), and was moved to {moved}"));
     }
     Ok(notes)
 }
 
-/// Returns the new path, which replaces nothing.
+/// Moves a checkpoint to an unused name in [`SET_ASIDE`], and returns the new path.
 fn set_aside(order: &Order, path: &Path) -> Result<PathBuf, String> {
     let directory = order.directory().join(SET_ASIDE);
     let name = |number: u32| directory.join(format!("{}.{number}", name(path)));
@@ -217,8 +230,8 @@ fn set_aside(order: &Order, path: &Path) -> Result<PathBuf, String> {
 
 /// Waits until this node's cached listing shows that the first node has moved the checkpoints.
 fn await_repair(scan: &Scan) {
-    let end = Instant::now() + STALE_LISTING;
-    while Instant::now() < end && scan.incomplete.iter().any(|(path, _)| path.exists()) {
+    let deadline = Instant::now() + STALE_LISTING;
+    while Instant::now() < deadline && scan.incomplete.iter().any(|(path, _)| path.exists()) {
         std::thread::sleep(Duration::from_millis(250));
     }
 }

@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 
 /// How long a network file system may take to show a file that another node has closed.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
-/// Nodes that a message names.
+/// The most nodes that a message names.
 const NAMED_MAX: usize = 4;
 
-/// What the markers show.
+/// A problem that the markers reveal.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Problem {
-    /// These nodes have another directory under the same name.
+    /// These nodes see a different directory at the same path.
     NotShared(String),
-    /// These nodes chose another checkpoint than the first one.
+    /// These nodes chose a different checkpoint than the first node.
     OtherStep(String),
 }
 
 /// FUSE clients serve remote storage, and cache listings for longer than a check could wait.
 pub(super) fn is_on_fuse(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| found.filesystem_type() == FUSE_SUPER_MAGIC)
+    statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
 
 fn marker(order: &Order, attempt: u32, node_rank: usize) -> String {
@@ -41,10 +41,10 @@ fn content(from: &Option<Location>) -> String {
 /// to go into a directory above it. A node that cannot write there counts as not sharing it.
 pub(super) fn write_marker(order: &Order, from: &Option<Location>) {
     let ancestors = Path::new(&order.root).ancestors();
-    let place = ancestors.filter(|_| order.checks_sharing).find(|path| path.is_dir());
-    let Some(place) = place.filter(|place| !is_on_fuse(place)) else { return };
-    let path = |attempt| place.join(marker(order, attempt, order.node_rank));
-    // The attempt before may have ended before its check.
+    let directory = ancestors.filter(|_| order.checks_sharing).find(|path| path.is_dir());
+    let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
+    let path = |attempt| directory.join(marker(order, attempt, order.node_rank));
+    // The previous attempt may have stopped before its marker was checked and removed.
     let _ = fs::remove_file(path(order.attempt.saturating_sub(1)));
     let _ = fs::File::create_new(path(order.attempt))
         .and_then(|mut file| file.write_all(content(from).as_bytes()));
@@ -58,30 +58,34 @@ fn take_marker(order: &Order, node_rank: usize) -> Option<String> {
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    Path::new(&order.root).ancestors().find_map(|place| take(place.join(&name)).ok())
+    Path::new(&order.root).ancestors().find_map(|directory| take(directory.join(&name)).ok())
 }
 
-/// Checks the markers of all nodes, on the first one.
+/// Checks the markers of all nodes. Runs on the first node.
 pub(super) fn check(order: &Order) -> Option<Problem> {
     // Without a marker of its own, this node cannot expect any.
-    let own = order.checks_sharing.then(|| take_marker(order, 0)).flatten()?;
-    let (mut missing, mut differing): (Vec<usize>, _) = ((1..order.nodes.len()).collect(), vec![]);
-    let end = Instant::now() + VISIBLE_WITHIN;
+    let own_marker = order.checks_sharing.then(|| take_marker(order, 0)).flatten()?;
+    let mut missing: Vec<usize> = (1..order.nodes.len()).collect();
+    let mut differing = vec![];
+    let deadline = Instant::now() + VISIBLE_WITHIN;
     loop {
         missing.retain(|node_rank| {
-            let found = take_marker(order, *node_rank);
-            differing.extend(found.as_ref().filter(|text| **text != own).map(|_| *node_rank));
-            found.is_none()
+            let marker_text = take_marker(order, *node_rank);
+            differing.extend(
+                marker_text.as_ref().filter(|text| **text != own_marker).map(|_| *node_rank),
+            );
+            marker_text.is_none()
         });
-        if missing.is_empty() || Instant::now() >= end {
+        if missing.is_empty() || Instant::now() >= deadline {
             break;
         }
         std::thread::sleep(VISIBLE_WITHIN / 10);
     }
     let names = |ranks: &[usize]| {
-        let named: Vec<&str> = ranks.iter().take(NAMED_MAX).map(|at| &*order.nodes[*at]).collect();
-        let more = if ranks.len() > NAMED_MAX { " and others" } else { "" };
-        format!("{}{more}", named.join(", "))
+        let named: Vec<&str> =
+            ranks.iter().take(NAMED_MAX).map(|node_rank| &*order.nodes[*node_rank]).collect();
+        let suffix = if ranks.len() > NAMED_MAX { " and others" } else { "" };
+        format!("{}{suffix}", named.join(", "))
     };
     match (missing.is_empty(), differing.is_empty()) {
         (false, _) => Some(Problem::NotShared(names(&missing))),

@@ -32,8 +32,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 pub(super) fn run(order: &Order) -> ExitCode {
     // Stop and checkpoint signals are meant for the ranks.
     let _ = SigSet::all().thread_block();
-    let (shim, format) = (getppid(), order.format());
-    let (root, node) = (&order.root, order.node());
+    let shim = getppid();
+    let format = order.format();
+    let root = &order.root;
+    let node = order.node();
     match sharing::check(order) {
         Some(Problem::NotShared(others)) => {
             warn(&format!(
@@ -41,7 +43,8 @@ pub(super) fn run(order: &Order) -> ExitCode {
                  The job cannot resume after a node fails. Put checkpoint.dir on storage that all \
                  nodes share"
             ));
-            // Jobs without a format ran on such directories before there was a check.
+            // Only warn if the job has no format: such jobs ran on unshared directories before this
+            // check existed.
             if format.is_some() {
                 return EXIT_JOB_ERROR.into();
             }
@@ -58,32 +61,34 @@ pub(super) fn run(order: &Order) -> ExitCode {
     if let Some((path, step)) = &order.last {
         watcher.report(&Complete { path: PathBuf::from(&**path), step: *step });
     }
-    let mut is_last = false;
+    let mut is_final_scan = false;
     while getppid() == shim {
         let start = Instant::now();
         let newest = watcher.scan();
         let pause = (start.elapsed() * PAUSE_PER_SCAN).min(PAUSE_MAX);
         newest.iter().for_each(|newest| watcher.report(newest));
-        if is_last {
+        if is_final_scan {
             break;
         }
         let pause = pause.max(Duration::from_millis(CHECKPOINT_PAUSE_MS));
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
-        is_last = poll(&mut [PollFd::new(finish.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1);
+        is_final_scan =
+            poll(&mut [PollFd::new(finish.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1);
     }
-    if is_last && watcher.step.is_none() {
-        let (directory, format) = (&order.directory, &watcher.format);
+    if is_final_scan && watcher.step.is_none() {
+        let directory = &order.directory;
+        let format = &watcher.format;
         note(&format!("{directory} has no complete checkpoint in {format} format"));
     }
     ExitCode::SUCCESS
 }
 
-/// Standard output is the log of the prepare steps, from which `yard why` quotes.
+/// Writes to standard output: the log of the prepare steps, from which `yard why` quotes.
 fn note(text: &str) {
     let _ = writeln!(std::io::stdout(), "{CHECKPOINT_NOTE_PREFIX}{text}");
 }
 
-/// Standard error is that of the first rank.
+/// Also writes to standard error, which is shared with the first rank.
 fn warn(text: &str) {
     note(text);
     let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{text}\n");
@@ -104,16 +109,17 @@ impl Watcher<'_> {
     fn scan(&mut self) -> Option<Complete> {
         let is_new = |step: u64| self.step.is_none_or(|last| step > last);
         let candidates = layout::candidates(&self.format, self.order.directory()).ok()?;
-        let (mut settled, mut found) = (BTreeSet::new(), Vec::new());
-        for candidate in candidates.into_iter().filter(|one| one.step.is_none_or(is_new)) {
+        let mut settled = BTreeSet::new();
+        let mut newer = Vec::new();
+        for candidate in candidates.into_iter().filter(|entry| entry.step.is_none_or(is_new)) {
             if !self.settled.contains(&candidate) {
                 let Ok(complete) = layout::examine(&self.format, &candidate) else { continue };
-                found.extend(complete.filter(|one| is_new(one.step)));
+                newer.extend(complete.filter(|checkpoint| is_new(checkpoint.step)));
             }
             settled.insert(candidate);
         }
         self.settled = settled;
-        found.into_iter().max_by_key(Complete::key)
+        newer.into_iter().max_by_key(Complete::key)
     }
 
     fn report(&mut self, checkpoint: &Complete) {
