@@ -1,16 +1,16 @@
-//! An all-reduce of all nodes before the first task, with the PyTorch of the job's own `python3`.
+//! The preflight all-reduce across all nodes. It uses the PyTorch of the job's own `python3`.
 
 use super::sandbox::Sandbox;
 use super::task::{Process, process};
 use yard_agent_base::prepare_error::PrepareError;
 
-/// What runs on each node.
+/// The Python program that runs on each node.
 const PROGRAM: &str = include_str!("../prepare/all_reduce.py");
 /// Exits with 0 if PyTorch is installed, without the seconds that its import takes. A directory
 /// that is merely called `torch` has no loadable origin.
 const PROBE: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
                      sys.exit(0 if s and s.has_location else 1)";
-/// Nodes that a message names.
+/// The most nodes that a message names.
 const NAMED_MAX: usize = 8;
 
 impl Sandbox {
@@ -18,7 +18,7 @@ impl Sandbox {
         self.launch.preflight && self.orders.assignment.nodes.len() > 1
     }
 
-    /// The process that asks `python3` whether it has PyTorch; none: there is no preflight.
+    /// The process that checks whether `python3` has PyTorch; `None` without a preflight.
     pub(crate) fn torch_probe(&self) -> Result<Option<Process>, PrepareError> {
         self.has_preflight().then(|| self.python(&["-c", PROBE])).transpose()
     }
@@ -26,34 +26,38 @@ impl Sandbox {
     /// Why there is no all-reduce, for the log of the first node.
     pub(crate) fn why_no_all_reduce(&self) -> Option<String> {
         let assignment = &self.orders.assignment;
-        let lacking = assignment.nodes.iter().zip(&self.offers).filter(|(_, it)| !it.all_reduce);
+        let lacking =
+            assignment.nodes.iter().zip(&self.offers).filter(|(_, offer)| !offer.all_reduce);
         let names: Vec<&str> = lacking.map(|(node, _)| node.name.as_str()).collect();
-        let more = if names.len() > NAMED_MAX { " and others" } else { "" };
+        let suffix = if names.len() > NAMED_MAX { " and others" } else { "" };
         (self.has_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
             format!(
                 "the preflight skipped the all-reduce: the job's PATH has no python3 with PyTorch \
-                 on {}{more}",
+                 on {}{suffix}",
                 names[..names.len().min(NAMED_MAX)].join(", ")
             )
         })
     }
 
-    /// The process of this node; none: not all nodes can take part.
+    /// This node's all-reduce process; `None` unless all nodes can take part.
     pub(crate) fn all_reduce(&self) -> Result<Option<Process>, PrepareError> {
         let nodes = &self.orders.assignment.nodes;
-        let all_can = self.offers.len() > 1 && self.offers.iter().all(|offer| offer.all_reduce);
+        let all_have_torch =
+            self.offers.len() > 1 && self.offers.iter().all(|offer| offer.all_reduce);
         // The network check has finished with this port.
         let port = self.offers.first().and_then(|offer| offer.ports.first());
-        let (Some(port), Some(first), true) = (port, nodes.first(), all_can) else {
+        let (Some(port), Some(first), true) = (port, nodes.first(), all_have_torch) else {
             return Ok(None);
         };
-        let (rank, count) = (self.orders.assignment.node_rank.to_string(), nodes.len().to_string());
+        let rank = self.orders.assignment.node_rank.to_string();
+        let count = nodes.len().to_string();
         self.python(&["-c", PROGRAM, &rank, &count, &first.address, &port.to_string()]).map(Some)
     }
 
     fn python(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
-        let words: Vec<String> = ["python3"].iter().chain(arguments).map(|w| (*w).into()).collect();
+        let argv: Vec<String> =
+            ["python3"].iter().chain(arguments).map(|argument| (*argument).into()).collect();
         let task = self.before_first_task()?;
-        process(None, &words, &self.environment(&task, None), task.files.streams("prepare"))
+        process(None, &argv, &self.environment(&task, None), task.files.streams("prepare"))
     }
 }

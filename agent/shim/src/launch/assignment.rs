@@ -1,4 +1,4 @@
-//! Details of an assignment, which the coordinator sends beside the desired set.
+//! Details of an assignment, which the coordinator sends along with the desired set.
 
 use crate::gang_tree::parent;
 use minicbor::{Decode, Encode};
@@ -9,34 +9,34 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::{Amounts, ExitCause};
 use yard_core::launch::{LaunchSpec, Starts};
 
-/// Everything about one assignment that the desired set does not say.
+/// The details of one assignment that the desired set does not contain.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Assignment {
     /// The job.
     #[n(0)]
     pub job: JobId,
-    /// Its name.
+    /// The job's name.
     #[n(1)]
     pub job_name: String,
-    /// Its workspace.
+    /// The job's workspace.
     #[n(2)]
     pub workspace: String,
-    /// Its experiment.
+    /// The job's experiment.
     #[n(3)]
     pub experiment: Option<String>,
-    /// Its owner's name.
+    /// The name of the job's owner.
     #[n(4)]
     pub owner: String,
-    /// Its owner's unix account; none: the agent's own, if the agent is not root.
+    /// The owner's Unix account; `None` for the agent's own account, if the agent is not root.
     #[n(5)]
     pub login: Option<String>,
-    /// The job file in its canonical form, for agents of the version before.
+    /// The job file in canonical form, for agents that predate launch specs.
     #[n(6)]
     pub spec: String,
-    /// Tasks of the job.
+    /// The number of tasks in the job.
     #[n(7)]
     pub task_count: u32,
-    /// The group that runs here.
+    /// The job's node group that this node belongs to.
     #[n(8)]
     pub group: u8,
     /// The group's name.
@@ -51,41 +51,41 @@ pub struct Assignment {
     /// GPUs that are granted here, in the order of the node's inventory.
     #[n(12)]
     pub gpus: Vec<GrantedGpu>,
-    /// What is granted here.
+    /// The resources that are granted on this node.
     #[n(13)]
     pub amounts: Amounts,
-    /// Parameters of tasks of the chain.
+    /// The parameters of the chain's tasks.
     #[n(14)]
     pub params: Vec<TaskParams>,
-    /// Always empty: agents of the version before want it to be there.
+    /// Always empty. Older agents require the field.
     #[n(15)]
     pub inherited: Vec<(String, String)>,
     /// Always empty: see [`LaunchSpec::code`].
     #[n(16)]
     pub code_dir: Option<String>,
-    /// The directory of submission.
+    /// The directory from which the job was submitted.
     #[n(17)]
     pub submit_dir: Option<String>,
     /// How the task's last attempt ended.
     #[n(18)]
     pub last_cause: Option<ExitCause>,
-    /// Tasks of the chain whose index, as people see it, is not their position within the job.
+    /// Tasks of the chain whose user-visible index differs from their position within the job.
     #[n(19)]
     #[cbor(default)]
     pub shown: Vec<ShownTasks>,
-    /// How long an attempt may run, by the job or its queue; none: as long as it likes.
+    /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
-    /// Ten-thousandths that it may use of each of its GPUs.
+    /// The share of each granted GPU, in ten-thousandths.
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The feature level of the cluster that sent it. Until it rises, an earlier agent may come
-    /// back, and must be able to read how it ended.
+    /// The cluster's feature level. Until it rises, the agent may be rolled back, and the older
+    /// agent must be able to read the exit cause.
     #[n(22)]
     #[cbor(default)]
     pub level: FeatureLevel,
-    /// What to carry out; none: the coordinator is of the version before, see [`Assignment::spec`].
+    /// The launch spec; `None` from an older coordinator, which sends only [`Assignment::spec`].
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
@@ -97,23 +97,23 @@ pub struct Assignment {
 /// One node of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangNode {
-    /// Its group.
+    /// The job's node group that it belongs to.
     #[n(0)]
     pub group: u8,
-    /// Its name.
+    /// The node's name.
     #[n(1)]
     pub name: String,
-    /// Where the others reach it.
+    /// The address at which other ranks reach it.
     #[n(2)]
     pub address: String,
-    /// Ranks on it.
+    /// The number of ranks on the node.
     #[n(3)]
     pub ranks: u32,
-    /// Its number; none: an agent of the version before wrote this.
+    /// The node's id; `None` if an older agent wrote this record.
     #[n(4)]
     #[cbor(default)]
     pub node: Option<NodeId>,
-    /// Where its agent listens for those of the other nodes; 0: nowhere.
+    /// The port on which its agent listens for other agents; 0 if it does not listen.
     #[n(5)]
     #[cbor(default)]
     pub port: u16,
@@ -134,20 +134,20 @@ pub struct TaskParams {
     pub params: Vec<(String, String)>,
 }
 
-/// Neighbouring tasks of an array with gaps.
+/// A run of tasks with consecutive indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ShownTasks {
     /// Their positions within the job.
     #[n(0)]
     pub tasks: TaskRange,
-    /// The index of the first as people see it; the others follow on.
+    /// The user-visible index of the first task.
     #[n(1)]
     pub first: TaskIndex,
 }
 
 impl Assignment {
-    /// The index of a task as people see it: `array: 5,10` has the tasks 5 and 10, at the
-    /// positions 0 and 1.
+    /// The user-visible index of a task: `array: 5,10` has the tasks 5 and 10, at positions 0 and
+    /// 1.
     #[must_use]
     pub fn shown(&self, task: TaskIndex) -> TaskIndex {
         let shown = self.shown.iter().find(|shown| shown.tasks.contains(task));
@@ -160,31 +160,34 @@ impl Assignment {
         self.nodes.get(self.node_rank as usize).filter(|node| node.group == self.group)
     }
 
-    /// Whether its shim speaks to those of the other nodes. `is_local`: all of them are on this
-    /// machine.
+    /// Whether this shim communicates with the shims of the other nodes. `is_local` means that all
+    /// nodes run on this machine.
     pub fn is_linked(&self, is_local: bool) -> bool {
-        let links = |launch: LaunchSpec| match launch.starts {
+        let needs_link = |launch: LaunchSpec| match launch.starts {
             Starts::Program(_) => true,
-            // It may reach the others in a way of its own, and runs where there is no other.
+            // The first rank may have its own way to reach the other nodes, so the job also runs if
+            // the agents cannot be linked.
             Starts::FirstRank => {
                 launch.preflight || is_local || self.nodes.iter().all(|node| node.port > 0)
             }
             Starts::Ranks => launch.preflight,
         };
-        self.nodes.len() > 1 && self.launch().is_ok_and(links)
+        self.nodes.len() > 1 && self.launch().is_ok_and(needs_link)
     }
 
-    /// A node that others would have to reach and cannot, as its agent does not listen.
+    /// A node that other nodes must connect to, but whose agent does not listen.
     pub(super) fn unlinked(&self) -> Option<&GangNode> {
         let last = (self.nodes.len() as u32).checked_sub(1)?;
-        // Those up to the parent of the last one have children.
-        let calls = parent(last).filter(|_| self.is_linked(false))?;
-        self.nodes.iter().take(calls as usize + 1).find(|node| node.port == 0)
+        // In the gang's tree, the nodes up to the last node's parent have children.
+        let last_parent = parent(last).filter(|_| self.is_linked(false))?;
+        self.nodes.iter().take(last_parent as usize + 1).find(|node| node.port == 0)
     }
 
-    /// What to tell if node and gang do not fit the job.
+    /// The error for an assignment whose node or gang is inconsistent with the job.
     pub(super) fn misfit(&self) -> PrepareError {
-        let (node, nodes, group) = (self.node_rank, self.nodes.len(), self.group);
+        let node = self.node_rank;
+        let nodes = self.nodes.len();
+        let group = self.group;
         PrepareError::Shape { node, nodes, group }
     }
 
@@ -195,7 +198,7 @@ impl Assignment {
         before.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
     }
 
-    /// The same, counted within its group.
+    /// The first rank on this node, counted within the node's group.
     #[must_use]
     pub fn first_role_rank(&self) -> u32 {
         let before = self.nodes.iter().take(self.node_rank as usize);
@@ -203,7 +206,7 @@ impl Assignment {
         of_group.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
     }
 
-    /// Ranks of the whole gang.
+    /// The number of ranks in the whole gang.
     #[must_use]
     pub fn world_size(&self) -> u32 {
         self.nodes.iter().fold(0, |sum: u32, node| sum.saturating_add(node.ranks))

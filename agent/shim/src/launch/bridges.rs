@@ -22,27 +22,30 @@ pub(super) struct Devices {
     bridges: BTreeSet<String>,
     /// Its other interfaces, and its RDMA ports as `mlx5_0:1`.
     others: BTreeSet<String>,
-    /// Whether the other nodes reach it by an address that is known not to be a bridge's.
+    /// Whether its address in the gang is a local, non-loopback address.
     has_own_address: bool,
 }
 
 impl Devices {
-    /// Those that are up. The interface with `own`, the node's address in its gang, is no bridge.
-    pub(super) fn detect(own: &str) -> Devices {
-        let (own, mut devices) = (own.parse::<IpAddr>().ok(), Devices::default());
+    /// Lists the devices that are up. The interface with `gang_address` never counts as a bridge.
+    pub(super) fn detect(gang_address: &str) -> Devices {
+        let gang_address = gang_address.parse::<IpAddr>().ok();
+        let mut devices = Devices::default();
         let up = InterfaceFlags::IFF_UP;
-        for one in getifaddrs().into_iter().flatten().filter(|one| one.flags.contains(up)) {
-            let Some(address) = one.address else { continue };
+        for interface in
+            getifaddrs().into_iter().flatten().filter(|interface| interface.flags.contains(up))
+        {
+            let Some(address) = interface.address else { continue };
             let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
             let v6 = address.as_sockaddr_in6().map(|address| address.ip());
             let v6 = v6.filter(|address| !address.is_unicast_link_local()).map(IpAddr::from);
             let Some(address) = v4.or(v6) else { continue };
-            devices.has_own_address |= Some(address) == own && !address.is_loopback();
+            devices.has_own_address |= Some(address) == gang_address && !address.is_loopback();
             // `eth0:1` labels a further address of `eth0`.
-            let name = one.interface_name.split(':').next().unwrap_or_default().to_string();
-            if is_local_interface(&name) && Some(address) != own {
+            let name = interface.interface_name.split(':').next().unwrap_or_default().to_string();
+            if is_local_interface(&name) && Some(address) != gang_address {
                 devices.bridges.insert(name);
-            } else if one.flags.contains(InterfaceFlags::IFF_RUNNING) {
+            } else if interface.flags.contains(InterfaceFlags::IFF_RUNNING) {
                 devices.others.insert(name);
             }
         }
@@ -54,7 +57,7 @@ impl Devices {
     /// Excludes the bridges, unless the job or its launcher selects interfaces. `command` is the
     /// job's command, which may do so with flags of `mpirun`. `gang` has the devices of all nodes,
     /// if the command starts their ranks.
-    pub(super) fn exclude_bridges(&self, command: &str, gang: &[Box<str>], all: &mut Variables) {
+    pub(super) fn exclude_bridges(&self, command: &str, gang: &[Box<str>], env: &mut Variables) {
         // With only `lo` left, a bridge is the way to the other nodes, unless they are routed to an
         // address on `lo`.
         let needs_bridge = !self.has_own_address && self.others.iter().all(|name| name == "lo");
@@ -65,22 +68,24 @@ impl Devices {
         // `mpirun` passes its settings on to nodes that have other bridges. The transport matches
         // prefixes, and its default is the first two entries.
         let prefixes = BRIDGE_PREFIXES.iter().copied();
-        let prefixes = prefixes.filter(|it| !self.others.iter().any(|name| name.starts_with(it)));
+        let prefixes =
+            prefixes.filter(|prefix| !self.others.iter().any(|name| name.starts_with(prefix)));
         let transport = ["127.0.0.1/8", "sppp"].into_iter().chain(prefixes).chain(bridges.clone());
-        let (transport, daemons) = (list(transport), list(bridges));
+        let transport = list(transport);
+        let daemons = list(bridges);
         for (setting, value) in [("OMPI_MCA_btl_tcp", &transport), ("OMPI_MCA_oob_tcp", &daemons)] {
             // Open MPI refuses to start with both.
-            if !all.contains_key(&format!("{setting}_if_include"))
+            if !env.contains_key(&format!("{setting}_if_include"))
                 && !command.contains("if_include")
             {
-                all.entry(format!("{setting}_if_exclude")).or_insert_with(|| value.clone());
+                env.entry(format!("{setting}_if_exclude")).or_insert_with(|| value.clone());
             }
         }
         // Older versions of UCX cannot exclude a device. `mpiexec` passes this list on to nodes
         // whose devices may have other names, and UCX only warns of those that a node lacks.
         let of_gang = gang.iter().map(|name| &**name).filter(|name| !self.bridges.contains(*name));
         let usable: BTreeSet<_> = self.others.iter().map(String::as_str).chain(of_gang).collect();
-        all.entry("UCX_NET_DEVICES".into()).or_insert_with(|| list(usable.into_iter()));
+        env.entry("UCX_NET_DEVICES".into()).or_insert_with(|| list(usable.into_iter()));
     }
 }
 
@@ -94,8 +99,11 @@ pub(super) fn rdma_ports(class: &Path) -> Vec<String> {
     let mut ports = Vec::new();
     for device in entries(class) {
         for port in entries(&device.path().join("ports")) {
-            if fs::read_to_string(port.path().join("state")).is_ok_and(|it| it.contains("ACTIVE")) {
-                let (device, port) = (device.file_name(), port.file_name());
+            if fs::read_to_string(port.path().join("state"))
+                .is_ok_and(|state| state.contains("ACTIVE"))
+            {
+                let device = device.file_name();
+                let port = port.file_name();
                 ports.push(format!("{}:{}", device.display(), port.display()));
             }
         }
@@ -109,39 +117,40 @@ mod tests {
 
     fn variables(bridges: &str, others: &str, command: &str, set: &[&str]) -> Variables {
         let names = |text: &str| text.split_whitespace().map(String::from).collect();
-        let mut all = set.iter().map(|name| (name.to_string(), "own".to_string())).collect();
+        let mut env = set.iter().map(|name| (name.to_string(), "own".to_string())).collect();
         Devices { bridges: names(bridges), others: names(others), has_own_address: false }
-            .exclude_bridges(command, &[], &mut all);
-        all
+            .exclude_bridges(command, &[], &mut env);
+        env
     }
 
     #[test]
     fn bridges_are_excluded_and_other_devices_stay() {
-        let all = variables("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
-        assert!(all["OMPI_MCA_btl_tcp_if_exclude"].starts_with("127.0.0.1/8,sppp,docker,"));
-        assert!(all["OMPI_MCA_btl_tcp_if_exclude"].ends_with(",br-5f,docker0"));
-        assert_eq!(all["OMPI_MCA_oob_tcp_if_exclude"], "br-5f,docker0");
-        assert_eq!(all["UCX_NET_DEVICES"], "eth0,lo,mlx5_0:1");
+        let env = variables("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
+        assert!(env["OMPI_MCA_btl_tcp_if_exclude"].starts_with("127.0.0.1/8,sppp,docker,"));
+        assert!(env["OMPI_MCA_btl_tcp_if_exclude"].ends_with(",br-5f,docker0"));
+        assert_eq!(env["OMPI_MCA_oob_tcp_if_exclude"], "br-5f,docker0");
+        assert_eq!(env["UCX_NET_DEVICES"], "eth0,lo,mlx5_0:1");
         assert!(variables("", "eth0 lo", "./ring", &[]).is_empty());
         assert!(variables("br-ex", "lo", "./ring", &[]).is_empty());
     }
 
     #[test]
     fn bridges_are_excluded_on_a_node_whose_address_is_on_lo() {
-        let (bridges, others) = (["docker0".to_string()].into(), ["lo".to_string()].into());
-        let mut all = Variables::new();
-        Devices { bridges, others, has_own_address: true }.exclude_bridges("./ring", &[], &mut all);
-        assert_eq!(all["OMPI_MCA_oob_tcp_if_exclude"], "docker0");
+        let bridges = ["docker0".to_string()].into();
+        let others = ["lo".to_string()].into();
+        let mut env = Variables::new();
+        Devices { bridges, others, has_own_address: true }.exclude_bridges("./ring", &[], &mut env);
+        assert_eq!(env["OMPI_MCA_oob_tcp_if_exclude"], "docker0");
     }
 
     #[test]
     fn a_selection_by_the_job_is_kept() {
         let set = ["OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES"];
-        let all = variables("docker0", "eth0", "./ring", &set);
-        assert!(!all.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
-        assert_eq!(all["UCX_NET_DEVICES"], "own");
-        let all = variables("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
-        assert!(!all.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
+        let env = variables("docker0", "eth0", "./ring", &set);
+        assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
+        assert_eq!(env["UCX_NET_DEVICES"], "own");
+        let env = variables("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
+        assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
     }
 
     #[test]
@@ -157,10 +166,11 @@ mod tests {
     #[test]
     fn mpiexec_gets_the_devices_of_all_nodes_in_a_shared_subnet() {
         let set = ["HYDRA_LAUNCHER", "OMPI_MCA_btl_tcp_if_include"];
-        let mut all: Variables = set.map(|name| (name.to_string(), String::new())).into();
-        let (bridges, others) = (["docker0".to_string()].into(), ["eth0".to_string()].into());
+        let mut env: Variables = set.map(|name| (name.to_string(), String::new())).into();
+        let bridges = ["docker0".to_string()].into();
+        let others = ["eth0".to_string()].into();
         let devices = Devices { bridges, others, has_own_address: true };
-        devices.exclude_bridges("mpiexec ./ring", &["ens5".into(), "eth0".into()], &mut all);
-        assert_eq!(all["UCX_NET_DEVICES"], "ens5,eth0");
+        devices.exclude_bridges("mpiexec ./ring", &["ens5".into(), "eth0".into()], &mut env);
+        assert_eq!(env["UCX_NET_DEVICES"], "ens5,eth0");
     }
 }

@@ -17,16 +17,17 @@ use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::launch::Checkpoint;
 
-/// The file, in the scratch directory of the assignment.
-const FILE: &str = "checkpoint-request";
-/// The order of `checkpoint-files resume` in the shim's directory, which it replaces by its result.
+/// The checkpoint request file, in the assignment's scratch directory.
+const REQUEST_FILE: &str = "checkpoint-request";
+/// The file in the shim's directory that holds the input of `checkpoint-files resume`. The program
+/// overwrites it with its result.
 const RESUME: &str = "resume";
 /// Bytes that are read of that result.
 const RESUME_BYTES_MAX: u64 = 64 * 1024;
 
-/// Where the job looks for the file.
+/// The path of the request file, which the job polls.
 pub(super) fn path(scratch: &Path) -> PathBuf {
-    scratch.join(FILE)
+    scratch.join(REQUEST_FILE)
 }
 
 impl Sandbox {
@@ -38,30 +39,32 @@ impl Sandbox {
         attempt: AttemptNumber,
     ) -> PathBuf {
         let root = Path::new(&*checkpoint.dir);
-        self.attempt_checkpoints(task, attempt).unwrap_or_else(|| match checkpoint.per_task {
-            // The same index of another search has other parameters.
-            true if self.launch.trial.is_some() => {
+        self.attempt_checkpoints(task, attempt).unwrap_or_else(|| {
+            if !checkpoint.per_task {
+                root.into()
+            } else if self.launch.trial.is_some() {
+                // The same index in another search has different parameters.
                 root.join(format!("search-{}/task-{task}", self.orders.assignment.job))
+            } else {
+                root.join(format!("task-{}", self.orders.assignment.shown(task)))
             }
-            true => root.join(format!("task-{}", self.orders.assignment.shown(task))),
-            false => root.into(),
         })
     }
 
-    /// The program that chooses the checkpoint to resume from; none: there is nothing to check.
+    /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
     pub(crate) fn resume_chooser(&self) -> Result<Option<Process>, PrepareError> {
         let (_, attempt) = self.first_task()?;
-        let is_needed = |own: &&Checkpoint| {
-            own.format.is_some()
-                || own.per_task
-                || own.checks_sharing
-                || own.reports && (attempt.0 > 1 || own.restored)
+        let is_needed = |spec: &&Checkpoint| {
+            spec.format.is_some()
+                || spec.per_task
+                || spec.checks_sharing
+                || spec.reports && (attempt.0 > 1 || spec.restored)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|own| self.checkpoint_program(own, RESUME)).transpose()
+        checkpoint.map(|spec| self.checkpoint_program(spec, RESUME)).transpose()
     }
 
-    /// Takes over the result of that program, if it ran.
+    /// Applies the result of the `resume_chooser` program, if it ran.
     pub(crate) fn adopt_resume(&mut self) -> Result<(), PrepareError> {
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
         let path = self.home.join(RESUME);
@@ -71,47 +74,54 @@ impl Sandbox {
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<Resume>(&text)?));
         let resume = result.map_err(|source| PrepareError::Scratch { path, source })?;
-        (checkpoint.resume, checkpoint.previous) = (resume.from, resume.previous);
+        checkpoint.resume = resume.from;
+        checkpoint.previous = resume.previous;
         let notes = resume.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes);
         Ok(())
     }
 
-    /// The program that runs next to the ranks; none: this node needs none.
+    /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher(&self) -> Result<Option<Process>, PrepareError> {
         let is_first = self.orders.assignment.node_rank == 0;
         let is_needed =
-            |own: &&Checkpoint| is_first && (own.format.is_some() || own.checks_sharing);
+            |spec: &&Checkpoint| is_first && (spec.format.is_some() || spec.checks_sharing);
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|own| self.checkpoint_program(own, "watch")).transpose()
+        checkpoint.map(|spec| self.checkpoint_program(spec, "watch")).transpose()
     }
 
-    fn checkpoint_program(&self, own: &Checkpoint, verb: &str) -> Result<Process, PrepareError> {
-        let ((task, attempt), assignment) = (self.first_task()?, &self.orders.assignment);
+    fn checkpoint_program(
+        &self,
+        spec: &Checkpoint,
+        subcommand: &str,
+    ) -> Result<Process, PrepareError> {
+        let (task, attempt) = self.first_task()?;
+        let assignment = &self.orders.assignment;
         let order = Order {
-            root: own.dir.to_string(),
-            directory: self.checkpoint_directory(own, task, attempt).to_string_lossy().into(),
-            format: own.format.clone(),
-            published: own.published,
+            root: spec.dir.to_string(),
+            directory: self.checkpoint_directory(spec, task, attempt).to_string_lossy().into(),
+            format: spec.format.clone(),
+            published: spec.published,
             task: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
             nodes: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
-            checks_sharing: own.checks_sharing,
-            last: own.resume.clone(),
-            previous: own.previous.clone(),
-            reported_by: own.reported_by.clone(),
-            restored: own.restored,
+            checks_sharing: spec.checks_sharing,
+            last: spec.resume.clone(),
+            previous: spec.previous.clone(),
+            reported_by: spec.reported_by.clone(),
+            restored: spec.restored,
             shown_task: format!("{}.{}", assignment.job, assignment.shown(task)),
             allocation: self.orders.id.allocation.0,
         };
         let bytes = minicbor::to_vec(&order).expect("writing to memory does not fail");
-        let (path, mut options) = (self.home.join(verb), File::options());
+        let path = self.home.join(subcommand);
+        let mut options = File::options();
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
         let input = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
-        // It reports as `yard report` does.
+        // The watcher reports checkpoints with the same variables as `yard report`.
         let variables = vec![
             text(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
             text(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
@@ -120,7 +130,7 @@ impl Sandbox {
                 &yard_agent_base::paths::tag(self.orders.id),
             ))?,
         ];
-        let tool = self.own_tool(&["yard", "checkpoint-files", verb])?;
+        let tool = self.own_tool(&["yard", "checkpoint-files", subcommand])?;
         Ok(Process { input, variables, directory: Some(c"/".into()), ..tool })
     }
 
@@ -128,9 +138,10 @@ impl Sandbox {
     pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let (flag, (path, _)) = checkpoint.resume_flag.as_ref().zip(checkpoint.resume.as_ref())?;
-        Some(match flag.ends_with('=') {
-            true => vec![format!("{flag}{path}")],
-            false => vec![flag.to_string(), path.to_string()],
+        Some(if flag.ends_with('=') {
+            vec![format!("{flag}{path}")]
+        } else {
+            vec![flag.to_string(), path.to_string()]
         })
     }
 
@@ -142,41 +153,43 @@ impl Sandbox {
     }
 }
 
-/// How the ranks of one assignment are asked.
+/// How to request a checkpoint from the ranks of one assignment.
 #[derive(Debug)]
 pub(crate) struct CheckpointRequest<'a> {
     pub(super) scratch: &'a Path,
     pub(super) owner: (u32, u32),
-    /// For their main processes.
+    /// The signal to send to the ranks' main processes.
     pub(crate) signal: Option<i32>,
 }
 
 impl CheckpointRequest<'_> {
-    /// The directory is the user's own, and the one above it is not: nobody can put a link there.
+    /// Opens the scratch directory. The user owns it but not its parent, so the job cannot replace
+    /// it with a symlink.
     fn directory(&self) -> io::Result<OwnedFd> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         Ok(open(self.scratch, flags, Mode::empty())?)
     }
 
-    /// Makes the file, with what asks in it. One that is still there was not heeded yet; whatever
-    /// else the job has put in its place is left as it is.
-    pub(crate) fn write(&self, why: &str) -> io::Result<()> {
+    /// Creates the request file, which contains the reason. An existing file is left untouched: it
+    /// is either a pending request or something that the job put there.
+    pub(crate) fn write(&self, reason: &str) -> io::Result<()> {
         let (uid, gid) = self.owner;
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
-        let file = match openat(self.directory()?, FILE, flags, Mode::from_bits_truncate(0o600)) {
-            Err(nix::errno::Errno::EEXIST) => return Ok(()),
-            file => file?,
-        };
+        let file =
+            match openat(self.directory()?, REQUEST_FILE, flags, Mode::from_bits_truncate(0o600)) {
+                Err(nix::errno::Errno::EEXIST) => return Ok(()),
+                file => file?,
+            };
         if geteuid().is_root() {
             fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
         }
-        writeln!(File::from(file), "{why}")
+        writeln!(File::from(file), "{reason}")
     }
 
-    /// Takes away a request that was answered, or was one to an earlier task.
+    /// Removes a request that was answered, or that was meant for an earlier task.
     pub(crate) fn clear(&self) {
         if let Ok(directory) = self.directory() {
-            let _ = unlinkat(directory, FILE, UnlinkatFlags::NoRemoveDir);
+            let _ = unlinkat(directory, REQUEST_FILE, UnlinkatFlags::NoRemoveDir);
         }
     }
 }
@@ -188,9 +201,10 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn nothing_that_a_job_plants_is_written_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let (scratch, other) = (folder.path().join("scratch"), folder.path().join("other"));
+    fn a_request_does_not_follow_symlinks_that_the_job_plants() {
+        let directory = tempfile::tempdir().unwrap();
+        let scratch = directory.path().join("scratch");
+        let other = directory.path().join("other");
         fs::create_dir(&scratch).unwrap();
         fs::write(&other, "kept").unwrap();
         let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
@@ -203,8 +217,8 @@ mod tests {
         request.write("user").unwrap();
         request.write("time limit").unwrap();
         assert_eq!(fs::read_to_string(path(&scratch)).unwrap(), "user\n");
-        // The directory itself is no link either.
-        let link = folder.path().join("link");
+        // The directory itself must not be a symlink either.
+        let link = directory.path().join("link");
         symlink(&scratch, &link).unwrap();
         request.clear();
         let request = CheckpointRequest { scratch: &link, ..request };

@@ -1,4 +1,4 @@
-//! What is other for processes that run in an image.
+//! Differences for processes that run in a container image.
 
 use super::Process;
 use super::environment::Variables;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_images::Config;
 use yard_agent_images::root::Root;
 
-/// `PATH` of an image that has none, as Docker has it.
+/// The default `PATH` for an image that sets none, as in Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The image of an assignment, once it is mounted.
@@ -19,22 +19,22 @@ pub(crate) struct Container {
 }
 
 impl Container {
-    /// Where the shim finds what the image has at a path without links. It looks there as the job's
-    /// user alone.
-    pub(super) fn place(&self, path: &Path) -> PathBuf {
+    /// The path by which the shim reaches a symlink-free path of the image. The shim accesses it
+    /// only as the job's user.
+    pub(super) fn translate(&self, path: &Path) -> PathBuf {
         let root = format!("/proc/self/fd/{}/", self.root.directory.as_raw_fd());
         Path::new(&root).join(path.strip_prefix("/").unwrap_or(path))
     }
 }
 
 impl Sandbox {
-    /// Puts what the image says over what an account has by itself.
-    pub(super) fn set_image(&self, all: &mut Variables) {
+    /// Overrides the account's default variables with the image's.
+    pub(super) fn set_image(&self, variables: &mut Variables) {
         let (Some(Container { root, config }), Some(image)) = (&self.container, &self.launch.image)
         else {
             return;
         };
-        let mut set = |name: &str, value: &str| drop(all.insert(name.into(), value.into()));
+        let mut set = |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
         let (name, home) =
             if image.root { ("root", "/root") } else { (&*self.account.name, &*self.account.home) };
         set("PATH", PATH);
@@ -42,43 +42,50 @@ impl Sandbox {
         config.env.iter().chain(&root.made.env).for_each(|(name, value)| set(name, value));
         set("USER", name);
         set("LOGNAME", name);
-        // That of the image is its USER's, where nobody else writes.
+        // The image's `HOME` belongs to its `USER`, and other users cannot write there.
         set("HOME", if image.home { &self.account.home } else { home });
     }
 
-    /// Adds the libraries that the image has for an older driver: first, unless the job sets the
-    /// path itself.
-    pub(super) fn set_libraries(&self, all: &mut Variables) {
-        let first = self.container.as_ref().and_then(|it| it.root.made.libraries.as_ref());
-        let Some(first) = first else { return };
-        let others = all.get("LD_LIBRARY_PATH").filter(|others| !others.is_empty());
-        let is_own = self.launch.env.iter().any(|own| &*own.name == "LD_LIBRARY_PATH");
+    /// Adds the image's compatibility libraries for an older GPU driver to `LD_LIBRARY_PATH`. They
+    /// come first, unless the job sets that variable itself.
+    pub(super) fn set_libraries(&self, variables: &mut Variables) {
+        let libraries =
+            self.container.as_ref().and_then(|container| container.root.made.libraries.as_ref());
+        let Some(libraries) = libraries else { return };
+        let others = variables.get("LD_LIBRARY_PATH").filter(|others| !others.is_empty());
+        let is_set_by_job =
+            self.launch.env.iter().any(|variable| &*variable.name == "LD_LIBRARY_PATH");
         let path = match others {
-            Some(others) if is_own => format!("{others}:{first}"),
-            Some(others) => format!("{first}:{others}"),
-            None => first.clone(),
+            Some(others) if is_set_by_job => format!("{others}:{libraries}"),
+            Some(others) => format!("{libraries}:{others}"),
+            None => libraries.clone(),
         };
-        all.insert("LD_LIBRARY_PATH".into(), path);
+        variables.insert("LD_LIBRARY_PATH".into(), path);
     }
 
-    /// What to add to the reason for which a process has not started.
+    /// A hint to append to the error message of a process that failed to start.
     pub(crate) fn start_fix(&self, process: &Process, errno: i32) -> &'static str {
-        let is_bash = process.words.first().is_some_and(|it| it.as_bytes().ends_with(b"bash"));
-        match self.container.is_some() && errno == nix::libc::ENOENT {
-            true if is_bash => {
-                "; the image has no bash: set shell: [/bin/sh, -c], or write the command as \
-                 a list"
-            }
-            true => " in the image",
-            false => "",
+        let is_bash =
+            process.words.first().is_some_and(|program| program.as_bytes().ends_with(b"bash"));
+        if self.container.is_none() || errno != nix::libc::ENOENT {
+            ""
+        } else if is_bash {
+            "; the image has no bash: set shell: [/bin/sh, -c], or write the command as \
+             a list"
+        } else {
+            " in the image"
         }
     }
 
-    /// The words of a rank with these variables.
+    /// The command line of a rank with these variables, including the entrypoint and wrappers.
     pub(super) fn rank_words(&self, variables: &Variables) -> Vec<String> {
-        let is_asked = self.launch.image.as_ref().is_some_and(|image| image.entrypoint);
-        let front = self.container.iter().filter(|_| is_asked).flat_map(|it| &it.config.entrypoint);
-        let words = front
+        let uses_entrypoint = self.launch.image.as_ref().is_some_and(|image| image.entrypoint);
+        let entrypoint = self
+            .container
+            .iter()
+            .filter(|_| uses_entrypoint)
+            .flat_map(|container| &container.config.entrypoint);
+        let words = entrypoint
             .cloned()
             .chain(self.tracker_wrapper())
             .chain(self.worker_wrapper())

@@ -1,18 +1,20 @@
-//! The CPUs to which ranks of MPI are bound, as the job wishes.
+//! CPU binding of MPI ranks, as the job requests it.
 
 use std::path::Path;
 use yard_agent_base::cgroup::CpuList;
 use yard_agent_sys::CpuShare;
 use yard_core::launch::{CpuGroup, Mpi};
 
-/// Where the kernel shows which CPUs belong together.
+/// The sysfs directory that describes the CPU topology.
 const DEVICES: &str = "/sys/devices/system";
 
-/// Those of a rank of a node with so many; none: it may use all.
+/// The CPU share of one of a node's `ranks` ranks; `None` if the rank may use all CPUs.
 pub(super) fn share(mpi: &Mpi, local_rank: u32, ranks: u32) -> Option<CpuShare> {
     let groups = match (mpi.within, mpi.binds) {
-        // Where the kernel does not know, all belong together.
-        (Some(kind), _) => Some(groups(kind, Path::new(DEVICES))).filter(|all| !all.is_empty())?,
+        // If the kernel reports no topology, the rank is not bound.
+        (Some(kind), _) => {
+            Some(groups(kind, Path::new(DEVICES))).filter(|detected| !detected.is_empty())?
+        }
         (None, true) => Vec::new(),
         (None, false) => return None,
     };
@@ -33,7 +35,7 @@ fn groups(kind: CpuGroup, devices: &Path) -> Vec<CpuList> {
     for number in list(online).unwrap_or_default().numbers() {
         let group = match kind {
             CpuGroup::Numa => list(&format!("node/node{number}/cpulist")),
-            // Each of them names all.
+            // Each CPU lists all CPUs of its socket.
             CpuGroup::Socket => list(&format!("cpu/cpu{number}/topology/core_siblings_list")),
         };
         groups.extend(group.filter(|group| !groups.contains(group)));
@@ -46,10 +48,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpus_belong_together_as_the_kernel_says() {
-        let place = tempfile::tempdir().unwrap();
+    fn cpus_are_grouped_by_the_topology_in_sysfs() {
+        let sysfs = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
-            let path = place.path().join(name);
+            let path = sysfs.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         };
@@ -60,12 +62,12 @@ mod tests {
         for cpu in 0..8 {
             write(&format!("cpu/cpu{cpu}/topology/core_siblings_list"), "0-7\n");
         }
-        let found = |kind| {
-            let groups = groups(kind, place.path());
+        let cpu_lists = |kind| {
+            let groups = groups(kind, sysfs.path());
             groups.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(found(CpuGroup::Numa), ["0-3", "4-7"]);
-        assert_eq!(found(CpuGroup::Socket), ["0-7"]);
+        assert_eq!(cpu_lists(CpuGroup::Numa), ["0-3", "4-7"]);
+        assert_eq!(cpu_lists(CpuGroup::Socket), ["0-7"]);
         assert_eq!(groups(CpuGroup::Numa, Path::new("/nowhere")), []);
     }
 }

@@ -10,9 +10,10 @@ use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_core::launch::{Starts, is_local_interface};
 
-/// Prefixes of the interfaces that do not lead to other nodes. Those of overlay networks do.
+/// Name prefixes of interfaces that cannot reach other nodes. Overlay networks can, so are not
+/// listed.
 const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
-/// Interfaces that a message suggests.
+/// The most interfaces that a message suggests.
 const SUGGESTIONS_MAX: usize = 8;
 
 /// An address of an interface that is up.
@@ -23,14 +24,14 @@ pub(crate) struct Address {
 
 /// The interface that a job names, and what the job needs of it.
 #[derive(Clone, Copy)]
-struct Wanted<'a> {
+struct Requirement<'a> {
     name: &'a str,
     /// NCCL accepts a prefix of the name, and MPI does not.
     is_mpi: bool,
     /// Whether the gang has a node on another host.
     is_distributed: bool,
     /// This node's address in the gang.
-    own: Option<IpAddr>,
+    gang_address: Option<IpAddr>,
 }
 
 impl Sandbox {
@@ -44,10 +45,11 @@ impl Sandbox {
         }
         let Some(addresses) = addresses() else { return Ok(()) };
         let assignment = &self.orders.assignment;
-        let own = assignment.node().map_or("", |node| node.address.as_str());
-        let is_distributed = assignment.nodes.iter().any(|node| node.address != own);
-        let wanted = Wanted { name, is_mpi, is_distributed, own: own.parse().ok() };
-        let Some(why) = problem(wanted, &addresses) else { return Ok(()) };
+        let gang_address = assignment.node().map_or("", |node| node.address.as_str());
+        let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
+        let requirement =
+            Requirement { name, is_mpi, is_distributed, gang_address: gang_address.parse().ok() };
+        let Some(why) = problem(requirement, &addresses) else { return Ok(()) };
         let node = self.orders.settings.node.clone();
         let error = PrepareError::Interface { name: name.into(), node, why };
         if is_mpi || assignment.nodes.len() > 1 {
@@ -59,41 +61,45 @@ impl Sandbox {
     }
 }
 
-/// None if they cannot be listed.
+/// The addresses of all interfaces that are up; `None` if they cannot be listed.
 pub(crate) fn addresses() -> Option<Vec<Address>> {
-    let up = getifaddrs().ok()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP));
-    let found = up.filter_map(|one| {
-        let address = one.address?;
+    let up = getifaddrs().ok()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
+    let listed = up.filter_map(|entry| {
+        let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
         let v6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
-        Some(Address { interface: one.interface_name, ip: v4.or(v6)? })
+        Some(Address { interface: entry.interface_name, ip: v4.or(v6)? })
     });
-    Some(found.collect())
+    Some(listed.collect())
 }
 
 /// Why ranks cannot use the interface, and which ones they can use.
-fn problem(wanted: Wanted<'_>, addresses: &[Address]) -> Option<String> {
-    let is_named = |one: &Address| {
-        one.interface == wanted.name || !wanted.is_mpi && one.interface.starts_with(wanted.name)
+fn problem(requirement: Requirement<'_>, addresses: &[Address]) -> Option<String> {
+    let is_named = |entry: &Address| {
+        entry.interface == requirement.name
+            || !requirement.is_mpi && entry.interface.starts_with(requirement.name)
     };
-    let is_usable = |one: &Address| {
-        let is_host_only = one.ip.is_loopback()
-            || HOST_ONLY_PREFIXES.iter().any(|prefix| one.interface.starts_with(prefix));
-        !wanted.is_distributed || !is_host_only || Some(one.ip) == wanted.own
+    let is_usable = |entry: &Address| {
+        let is_host_only = entry.ip.is_loopback()
+            || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface.starts_with(prefix));
+        !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.gang_address
     };
-    if addresses.iter().any(|one| is_named(one) && is_usable(one)) {
+    if addresses.iter().any(|entry| is_named(entry) && is_usable(entry)) {
         return None;
     }
-    let why = match addresses.iter().any(is_named) {
-        true => "other nodes cannot reach that interface",
-        false => "that interface does not exist, is down or has no IP address",
+    let why = if addresses.iter().any(is_named) {
+        "other nodes cannot reach that interface"
+    } else {
+        "that interface does not exist, is down or has no IP address"
     };
-    let usable = addresses.iter().filter(|one| is_usable(one)).map(|one| one.interface.as_str());
+    let usable =
+        addresses.iter().filter(|entry| is_usable(entry)).map(|entry| entry.interface.as_str());
     let usable: BTreeSet<&str> = usable.filter(|name| !is_local_interface(name)).collect();
     let usable: Vec<&str> = usable.into_iter().take(SUGGESTIONS_MAX).collect();
-    Some(match usable.is_empty() {
-        true => why.into(),
-        false => format!("{why} (the node has {})", usable.join(", ")),
+    Some(if usable.is_empty() {
+        why.into()
+    } else {
+        format!("{why} (the node has {})", usable.join(", "))
     })
 }
 
@@ -105,17 +111,26 @@ mod tests {
     fn a_missing_or_host_only_interface_is_rejected() {
         let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")]
             .map(|(name, ip)| Address { interface: name.into(), ip: ip.parse().unwrap() });
-        let own = "10.0.0.1".parse().ok();
-        let mpi = |name: &'static str| Wanted { name, is_mpi: true, is_distributed: true, own };
-        let check = |wanted: Wanted<'_>| problem(wanted, &addresses).unwrap_or_default();
+        let gang_address = "10.0.0.1".parse().ok();
+        let mpi = |name: &'static str| Requirement {
+            name,
+            is_mpi: true,
+            is_distributed: true,
+            gang_address,
+        };
+        let check =
+            |requirement: Requirement<'_>| problem(requirement, &addresses).unwrap_or_default();
         assert_eq!(check(mpi("eth0")), "");
         assert!(check(mpi("ib0")).ends_with("has no IP address (the node has eth0)"));
         assert!(check(mpi("eth")).contains("does not exist"));
-        assert_eq!(check(Wanted { is_mpi: false, ..mpi("eth") }), "");
+        assert_eq!(check(Requirement { is_mpi: false, ..mpi("eth") }), "");
         for name in ["docker0", "lo"] {
             assert!(check(mpi(name)).starts_with("other nodes cannot reach"), "{name}");
-            assert_eq!(check(Wanted { is_distributed: false, ..mpi(name) }), "");
+            assert_eq!(check(Requirement { is_distributed: false, ..mpi(name) }), "");
         }
-        assert_eq!(check(Wanted { own: "172.17.0.1".parse().ok(), ..mpi("docker0") }), "");
+        assert_eq!(
+            check(Requirement { gang_address: "172.17.0.1".parse().ok(), ..mpi("docker0") }),
+            ""
+        );
     }
 }

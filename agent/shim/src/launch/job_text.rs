@@ -1,7 +1,7 @@
-//! Assignments that came as the text of a job file: from a coordinator of the version before, or in
-//! files that an agent of that version wrote for a shim of this one.
+//! Compatibility with assignments that carry a job file instead of a launch spec. They come from an
+//! older coordinator, or from files that an older agent wrote for this shim.
 //!
-//! Nothing else in the agent knows job files. It goes with the release after this one.
+//! No other part of the agent parses job files. This module is to be removed in the next release.
 
 use super::assignment::Assignment;
 use yard_agent_base::prepare_error::PrepareError;
@@ -9,10 +9,10 @@ use yard_common::spec::JobSpec;
 use yard_core::launch::{Gang, GangNode, LaunchSpec, Sources, compile};
 
 impl Assignment {
-    /// What to carry out.
+    /// The launch spec, compiled from the job file if the assignment has none.
     ///
     /// # Errors
-    /// If the job file is none that this version understands.
+    /// If this version cannot parse or compile the job file.
     pub fn launch(&self) -> Result<LaunchSpec, PrepareError> {
         if let Some(launch) = &self.launch {
             return Ok(launch.clone());

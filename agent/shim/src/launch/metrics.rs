@@ -14,21 +14,24 @@ use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_agent_sys::KEPT_FD;
 use yard_core::launch::MetricSources;
 
-/// The reader's order, in the directory of the shim.
+/// The file with the reader's input, in the shim's directory.
 const ORDER: &str = "metric-sources";
 
 impl Sandbox {
-    /// The job's sources, if this node reads them. The last node reports a rank that is too high.
+    /// The job's metric sources, if their rank runs on this node. If that rank does not exist, the
+    /// last node gets the sources and reports the problem.
     fn metric_sources(&self) -> Option<&MetricSources> {
-        let (assignment, sources) = (&self.orders.assignment, self.launch.metrics.as_deref()?);
+        let assignment = &self.orders.assignment;
+        let sources = self.launch.metrics.as_deref()?;
         let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
         (rank.checked_sub(assignment.first_rank())? < assignment.node()?.ranks).then_some(sources)
     }
 
-    /// Writes the order of the reader, if this node runs one.
+    /// Writes the metric reader's input file, if this node runs a reader.
     pub(crate) fn write_metric_order(&self) -> Result<(), PrepareError> {
         let Some(mut sources) = self.metric_sources().cloned() else { return Ok(()) };
-        let (context, assignment) = (self.before_first_task()?, &self.orders.assignment);
+        let context = self.before_first_task()?;
+        let assignment = &self.orders.assignment;
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();
         for path in sources.file.iter_mut().chain(&mut sources.tensorboard) {
@@ -66,7 +69,7 @@ impl Sandbox {
         written.map_err(|source| PrepareError::Scratch { path, source })
     }
 
-    /// The reader with one of its subcommands; none: this node runs none.
+    /// The metric reader's process for a subcommand; `None` if this node runs no reader.
     pub(crate) fn metric_reader(&self, subcommand: &str) -> Result<Option<Process>, PrepareError> {
         if self.metric_sources().is_none() {
             return Ok(None);

@@ -1,10 +1,10 @@
-//! From a launch spec and a place in a gang to processes.
+//! Turns a launch spec and a node's position in a gang into processes.
 //!
-//! The steps of `prepare` make the `Sandbox` of an assignment. Its tasks run there one
-//! after the other, each as its `TaskPlan` says.
+//! The steps of `prepare` build the `Sandbox` of an assignment. Its tasks run there in turn, each
+//! according to its `TaskPlan`.
 //!
-//! **Invariant:** no string of a user meets a shell or another interpreter, but for the text of a
-//! command, which gets there untouched: a value is never a part of it.
+//! **Invariant:** the only user string that reaches a shell or another interpreter is the text of a
+//! command, unmodified. Values are never interpolated into it.
 
 mod all_reduce;
 mod assignment;

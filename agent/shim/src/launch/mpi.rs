@@ -1,12 +1,12 @@
-//! Jobs of MPI on this node: by whom their ranks are started, and what they find then.
+//! MPI jobs on this node: which process starts their ranks, and the ranks' environment.
 //!
-//! Ranks are started as any others, and find each other by a protocol that the shim answers. Only
-//! an Open MPI for which some node has no PMIx library has its own program for it, `mpirun`.
+//! The shim starts MPI ranks like any others, and serves the protocol by which they find each
+//! other. `mpirun` is used only for Open MPI, and only if some node lacks a usable PMIx library.
 
 use super::bridges::Devices;
 use super::cpus;
 use super::environment::Variables;
-use super::mpi_kind::{self, DetectedMpi, Place};
+use super::mpi_kind::{self, DetectedMpi, SearchContext};
 use super::sandbox::Sandbox;
 use super::task::{Process, TaskContext, own_process};
 use std::ffi::OsStr;
@@ -18,11 +18,11 @@ use yard_agent_sys::{CpuShare, Disguise, KEPT_FD, Space};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{Mpi, MpiKind, Starts};
 
-/// Where the kernel shows devices of fast networks. If there are none, Open MPI looks for them for
-/// a quarter of a second, and longer with some libraries.
+/// The sysfs directories of high-speed network devices. Without such devices, Open MPI wastes a
+/// quarter of a second probing for them, or longer with some libraries.
 const FABRICS: [&str; 2] = ["/sys/class/infiniband", "/sys/class/cxi"];
 
-/// How ranks find each other that the shim starts.
+/// The protocol by which MPI ranks that the shim starts find each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     /// [`crate::pmi`].
@@ -31,17 +31,17 @@ pub(crate) enum Protocol {
     Pmix,
 }
 
-/// A way to serve ranks of Open MPI that all nodes of the gang have.
+/// The PMIx setup for Open MPI ranks, if all nodes of the gang can serve them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pmix {
-    /// The library, as the job finds it.
+    /// The path of the PMIx library, as the job sees it.
     library: PathBuf,
-    /// What the ranks of all nodes have in common.
+    /// The PMIx namespace, which the ranks of all nodes share.
     space: String,
 }
 
 impl Sandbox {
-    /// What the job says of its MPI; none: it is none of MPI.
+    /// The job's MPI settings; `None` if it is not an MPI job.
     fn mpi(&self) -> Option<&Mpi> {
         match &self.launch.starts {
             Starts::Program(starter) => starter.mpi.as_ref(),
@@ -49,55 +49,54 @@ impl Sandbox {
         }
     }
 
-    /// The MPI that the ranks of a task use; none: they use none.
+    /// Detects the MPI that a task's ranks use; `None` if it is not an MPI job.
     pub(super) fn find_mpi(&self, task: &TaskContext) -> Result<Option<DetectedMpi>, PrepareError> {
         let Some(mpi) = self.mpi() else { return Ok(None) };
         let variables = self.environment(task, None);
         let words = self.words(self.program(), &variables);
         let variable = |name: &str| variables.get(name).map_or("", String::as_str);
         let directory = Path::new(OsStr::from_bytes(self.directory.to_bytes()));
-        // All nodes go by the first.
+        // All nodes use the MPI family of the first node.
         let kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
-        // As the user, who may see more on a share than root does.
+        // Search as the job's user, who may have more access to a share than root.
         let disguise = Disguise::of(self.owner());
         let outside = &|path: &Path| self.outside(path);
-        let (path, libraries) = (variable("PATH"), variable("LD_LIBRARY_PATH"));
-        let found = mpi_kind::find(kind, &words, Place { path, libraries, directory, outside })?;
+        let path = variable("PATH");
+        let libraries = variable("LD_LIBRARY_PATH");
+        let detected =
+            mpi_kind::find(kind, &words, SearchContext { path, libraries, directory, outside })?;
         drop(disguise);
-        // One rank is a world of its own in any case.
-        let is_alone = self.orders.assignment.world_size() == 1;
-        // Our server cannot load the library of an image: its own `mpirun` starts the ranks.
-        let served = found.served.filter(|_| self.container.is_none());
-        Ok(Some(DetectedMpi { is_sure: found.is_sure || is_alone, served, ..found }))
+        // A single rank works with any MPI, so a wrong guess is harmless.
+        let is_single_rank = self.orders.assignment.world_size() == 1;
+        // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
+        let served = detected.served.filter(|_| self.container.is_none());
+        Ok(Some(DetectedMpi { is_sure: detected.is_sure || is_single_rank, served, ..detected }))
     }
 
-    /// What this node tells the others of it. What is wrong with it is said when its ranks start.
+    /// The MPI for this node's offer. Errors are ignored here, and reported when the ranks start.
     pub(super) fn offered_mpi(&self) -> Option<DetectedMpi> {
         self.mpi()?;
         let (task, attempt) = self.first_task().ok()?;
         self.before_task(task, attempt).and_then(|task| self.find_mpi(&task)).ok()?
     }
 
-    /// Decides for all tasks who starts ranks of Open MPI. All nodes of the gang have met, and come
-    /// to the same.
+    /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. The nodes have
+    /// exchanged their offers, so all reach the same decision.
     pub(crate) fn choose_starter(&mut self) {
         if self.mpi().is_none() {
             return;
         }
-        let offers = match self.offers.is_empty() {
-            true => vec![self.offer()],
-            false => self.offers.clone(),
-        };
-        let numbers = offers.iter().map(|offer| offer.pmix).collect::<Option<Vec<u64>>>();
-        // What this node has offered is what it has found.
-        let chosen = numbers.zip(self.served.take());
-        self.pmix = chosen.map(|(numbers, served)| Pmix {
+        let offers = if self.offers.is_empty() { vec![self.offer()] } else { self.offers.clone() };
+        let nonces = offers.iter().map(|offer| offer.pmix).collect::<Option<Vec<u64>>>();
+        // `offer` stored the libraries that this node detected in `served`.
+        let chosen = nonces.zip(self.served.take());
+        self.pmix = chosen.map(|(nonces, served)| Pmix {
             library: served.pmix,
-            space: format!("yard-{:016x}", numbers[0]),
+            space: format!("yard-{:016x}", nonces[0]),
         });
     }
 
-    /// How the ranks of a task find each other; none: its launcher starts them, or they do not.
+    /// The protocol that the shim serves; `None` if `mpirun` starts the ranks, or they use no MPI.
     pub(super) fn protocol(&self, mpi: Option<&DetectedMpi>) -> Option<Protocol> {
         match mpi?.kind {
             MpiKind::Mpich => Some(Protocol::Pmi),
@@ -105,7 +104,8 @@ impl Sandbox {
         }
     }
 
-    /// The process that serves ranks of Open MPI, and what it has to know. It reads from a socket.
+    /// The PMIx server process and the description of its namespace. `socket` is its standard
+    /// input.
     pub(crate) fn pmix_server(
         &self,
         (task, attempt): (TaskIndex, AttemptNumber),
@@ -115,65 +115,67 @@ impl Sandbox {
             return Err(self.orders.assignment.misfit());
         };
         let task = self.before_task(task, attempt)?;
-        let all = self.environment(&task, None);
-        let of_job = |name: &str| Some((name.to_string(), all.get(name)?.clone()));
+        let job_env = self.environment(&task, None);
+        let job_variable = |name: &str| Some((name.to_string(), job_env.get(name)?.clone()));
         let mut variables: Variables =
-            ["LD_LIBRARY_PATH", "TMPDIR"].into_iter().filter_map(of_job).collect();
+            ["LD_LIBRARY_PATH", "TMPDIR"].into_iter().filter_map(job_variable).collect();
         for (name, value) in [
-            // Ranks get what they have to know with their first answer, and no files for it.
+            // Send job data to the ranks in the first reply, not through shared files.
             ("PMIX_MCA_gds", "hash"),
-            // It looks at the machine for all ranks. Of displays and GPUs it need know nothing, and
-            // would connect to the ones and wake the others.
+            // The server discovers the topology for all ranks. Skip displays and GPUs: probing
+            // would connect to the displays and wake the GPUs.
             ("HWLOC_COMPONENTS", "-gl,-opencl,-cuda,-nvml,-rsmi,-levelzero"),
         ] {
             variables.insert(name.into(), value.into());
         }
         let words = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
-        let own = own_process(&words, &variables, task.files.streams("prepare"))?;
+        let server = own_process(&words, &variables, task.files.streams("prepare"))?;
         let assignment = &self.orders.assignment;
-        let (here, tmp) = (assignment.node_rank, all.get("TMPDIR").map_or("/tmp", String::as_str));
+        let here = assignment.node_rank;
+        let tmp = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.ranks));
         let space = Space {
             name: space.clone(),
             nodes: nodes.collect(),
             here,
-            // The same directory may be there on several nodes.
+            // Include the node rank, since several nodes may share the directory.
             directory: format!("{tmp}/{space}-{here}"),
         };
-        // It would keep a volume of the job busy.
+        // In the job's working directory, the server would keep a volume busy.
         let directory = Some(c"/".into());
-        Ok((Process { input: Some(socket), directory, ..own }, space))
+        Ok((Process { input: Some(socket), directory, ..server }, space))
     }
 
     /// Keeps the processes of a multi-node job that may use MPI off this node's bridges.
-    pub(super) fn avoid_bridges(&self, all: &mut Variables) {
+    pub(super) fn avoid_bridges(&self, env: &mut Variables) {
         let assignment = &self.orders.assignment;
         let may_use_mpi = self.launch.starts != Starts::Ranks && assignment.nodes.len() > 1;
         let Some(node) = assignment.node().filter(|_| may_use_mpi) else { return };
         let script = self.launch.program.script.iter().map(|script| script.text.to_string());
-        let command: String = self.rank_words(all).into_iter().chain(script).collect();
+        let command: String = self.rank_words(env).into_iter().chain(script).collect();
         let gang = self.launch.gang_devices.as_deref().unwrap_or_default();
-        Devices::detect(&node.address).exclude_bridges(&command, gang, all);
+        Devices::detect(&node.address).exclude_bridges(&command, gang, env);
     }
 
-    /// The CPUs that a rank is bound to; none: it may use all.
+    /// The CPUs that a rank is bound to; `None` if it may use all.
     pub(super) fn cpus(&self, local_rank: u32) -> Option<CpuShare> {
         let ranks = self.orders.assignment.node().map_or(1, |node| node.ranks);
         cpus::share(self.mpi()?, local_rank, ranks)
     }
 
-    /// What a rank reads that finds the others by a protocol.
-    pub(super) fn set_protocol(&self, protocol: Protocol, local_rank: u32, all: &mut Variables) {
-        // What another launcher has left: with these, a library speaks to that one.
-        let others = ["PMI_", "PMIX_", "I_MPI_PMI", "HYDRA_", "HYDI_"];
+    /// Sets the variables that a rank's MPI library reads for the protocol.
+    pub(super) fn set_protocol(&self, protocol: Protocol, local_rank: u32, env: &mut Variables) {
+        // Remove another launcher's variables, or the library would try to contact that launcher.
+        let foreign_prefixes = ["PMI_", "PMIX_", "I_MPI_PMI", "HYDRA_", "HYDI_"];
         let is_setting = |name: &str| name.starts_with("PMIX_MCA_");
-        all.retain(|name, _| {
-            is_setting(name) || !others.iter().any(|start| name.starts_with(start))
+        env.retain(|name, _| {
+            is_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
         let assignment = &self.orders.assignment;
         let local_size: i64 = assignment.node().map_or(0, |node| node.ranks).into();
         let rank = assignment.first_rank().saturating_add(local_rank).into();
-        let (size, local_rank) = (assignment.world_size().into(), local_rank.into());
+        let size = assignment.world_size().into();
+        let local_rank = local_rank.into();
         let variables = match protocol {
             Protocol::Pmi => [
                 ("PMI_FD", i64::from(KEPT_FD)),
@@ -191,22 +193,22 @@ impl Sandbox {
                 ("OMPI_COMM_WORLD_LOCAL_SIZE", local_size),
                 ("OMPI_COMM_WORLD_NODE_RANK", local_rank),
                 ("OMPI_UNIVERSE_SIZE", size),
-                // Open MPI 4 asks nobody for the others unless it knows who has started it. Of the
-                // starters that it knows, this one has no other sign, and nobody else looks for it.
+                // Open MPI 4 uses PMIx only under a launcher that it recognizes. Of those, IBM's
+                // JSM is detected by this variable alone, and no other software checks it.
                 ("JSM_JSRUN_PORT", 0),
             ],
         };
         for (name, value) in variables {
-            all.insert(name.into(), value.to_string());
+            env.insert(name.into(), value.to_string());
         }
     }
 }
 
-/// Spares Open MPI the search for networks of which this machine has none.
-pub(super) fn skip_fabrics(all: &mut Variables) {
-    let has_any =
-        |at: &&str| std::fs::read_dir(at).is_ok_and(|mut devices| devices.next().is_some());
-    if !FABRICS.iter().any(has_any) {
-        all.entry("OMPI_MCA_mtl".into()).or_insert_with(|| "^ofi,psm,psm2".into());
+/// Stops Open MPI from probing for high-speed networks if this node has none.
+pub(super) fn skip_fabrics(env: &mut Variables) {
+    let has_devices =
+        |class: &&str| std::fs::read_dir(class).is_ok_and(|mut devices| devices.next().is_some());
+    if !FABRICS.iter().any(has_devices) {
+        env.entry("OMPI_MCA_mtl".into()).or_insert_with(|| "^ofi,psm,psm2".into());
     }
 }

@@ -1,8 +1,8 @@
-//! Which MPI the ranks of a job use, found out without running anything: whoever starts them must
-//! be of the same family, or each of them is a world of its own.
+//! Detects the MPI family of a job without running anything. The launcher must match the family, or
+//! each rank would run as a separate job of size 1.
 //!
-//! What the job says comes first, then what its program is linked against, then whose `mpirun` its
-//! `PATH` has: that is what a Python with MPI was made for, as a rule.
+//! The job's setting comes first, then the library that its program is linked against, then the
+//! `mpirun` on its `PATH`, which is usually the MPI that a Python binding was built for.
 
 use super::open_mpi::{self, Served};
 use std::path::{Path, PathBuf};
@@ -11,48 +11,59 @@ use yard_agent_base::prepare_error::MpiError;
 use yard_agent_base::search_path::paths;
 use yard_core::launch::MpiKind;
 
-/// Words that are looked at.
+/// The most words of a command that are tried as program names.
 const WORDS_MAX: usize = 64;
 
 /// The error for a program that has a library of one MPI family and is started for another.
-pub(crate) fn mismatch(program: PathBuf, library: String, has: MpiKind, gets: MpiKind) -> MpiError {
-    MpiError::Other { program, library, built: name(has), word: word(has), started: name(gets) }
+pub(crate) fn mismatch(
+    program: PathBuf,
+    library: String,
+    linked: MpiKind,
+    launched: MpiKind,
+) -> MpiError {
+    MpiError::Other {
+        program,
+        library,
+        built: name(linked),
+        word: word(linked),
+        started: name(launched),
+    }
 }
 
-/// What was found.
+/// The result of MPI detection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
-    /// Whether the program itself says so. What it loads later may be another.
+    /// Whether the program is linked against this MPI. Otherwise it may load a different one.
     pub(crate) is_sure: bool,
-    /// The libraries by which its ranks can be served without its `mpirun`, if it is Open MPI.
+    /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
     pub(crate) served: Option<Served>,
 }
 
-/// Where a program is looked for.
+/// The environment in which a job's programs and libraries are resolved.
 #[derive(Clone, Copy)]
-pub(super) struct Place<'a> {
-    /// Its `PATH`.
+pub(super) struct SearchContext<'a> {
+    /// The job's `PATH`.
     pub(super) path: &'a str,
-    /// Its `LD_LIBRARY_PATH`.
+    /// The job's `LD_LIBRARY_PATH`.
     pub(super) libraries: &'a str,
-    /// The directory that it starts in.
+    /// The job's working directory.
     pub(super) directory: &'a Path,
-    /// Where this process finds what the program finds at a path, if it does.
+    /// Maps a path of the job to the shim's path for it; `None` if the shim cannot reach it.
     pub(super) outside: &'a dyn Fn(&Path) -> Option<PathBuf>,
 }
 
-/// The MPI of a program with these words.
+/// Detects the MPI of the command `words`.
 ///
 /// # Errors
-/// If the job and its program disagree.
+/// If the program is linked against another family than `wanted`.
 pub(super) fn find(
     wanted: Option<MpiKind>,
     words: &[String],
-    place: Place<'_>,
+    context: SearchContext<'_>,
 ) -> Result<DetectedMpi, MpiError> {
-    let linked = programs(words, place).find_map(|program| {
-        let mut libraries = elf::needed(&(place.outside)(&program)?).into_iter();
+    let linked = programs(words, context).find_map(|program| {
+        let mut libraries = elf::needed(&(context.outside)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
             let kind = of_library(&library)?;
             Some((library, kind))
@@ -64,19 +75,21 @@ pub(super) fn find(
             return Err(mismatch(program, library, kind, wanted));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
-        // Without any `mpirun` there is an error that says so.
-        (wanted, None) => (wanted.or_else(|| starter(place)).unwrap_or(MpiKind::Openmpi), None),
+        // Default to Open MPI: starting it then reports that `mpirun` is missing.
+        (wanted, None) => {
+            (wanted.or_else(|| mpirun_kind(context)).unwrap_or(MpiKind::Openmpi), None)
+        }
     };
     let served = match kind {
-        MpiKind::Openmpi => open_mpi::find(program.as_deref(), place),
+        MpiKind::Openmpi => open_mpi::find(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
     Ok(DetectedMpi { kind, is_sure: program.is_some(), served })
 }
 
-/// The family of a library, if it is MPI. All of MPICH's relatives have the same numbers.
+/// The family of an MPI library, by its soname version. All MPICH derivatives share one version.
 pub(crate) fn of_library(name: &str) -> Option<MpiKind> {
-    // Those of Fortran and C++ stand beside it.
+    // Also matches the Fortran and C++ libraries, such as `libmpi_mpifh`.
     let (_, version) = name.strip_prefix("libmpi")?.split_once(".so.")?;
     match version.split('.').next()? {
         "12" => Some(MpiKind::Mpich),
@@ -86,7 +99,7 @@ pub(crate) fn of_library(name: &str) -> Option<MpiKind> {
     }
 }
 
-/// The family as people know it.
+/// The family's display name.
 fn name(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "Open MPI",
@@ -94,12 +107,12 @@ fn name(kind: MpiKind) -> &'static str {
     }
 }
 
-/// The family that a job file means.
+/// Parses a family's name as job files spell it.
 pub(crate) fn of_word(word: &str) -> Option<MpiKind> {
     [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| self::word(*kind) == word)
 }
 
-/// The family as job files have it.
+/// The family's name as job files spell it.
 pub(super) fn word(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "openmpi",
@@ -107,26 +120,29 @@ pub(super) fn word(kind: MpiKind) -> &'static str {
     }
 }
 
-/// The files that words name, in their order: one of them is the program that becomes a rank,
-/// behind others such as `env`, or within a line for a shell.
-fn programs<'a>(words: &'a [String], place: Place<'a>) -> impl Iterator<Item = PathBuf> + 'a {
-    let ends = |c: char| c.is_whitespace() || ";&|()'\"".contains(c);
-    let parts = words.iter().flat_map(move |word| word.split(ends));
+/// The files that a command names, in order. The MPI program is one of them: it may follow a
+/// wrapper such as `env`, or be part of a shell command line.
+fn programs<'a>(
+    words: &'a [String],
+    context: SearchContext<'a>,
+) -> impl Iterator<Item = PathBuf> + 'a {
+    let is_separator = |c: char| c.is_whitespace() || ";&|()'\"".contains(c);
+    let parts = words.iter().flat_map(move |word| word.split(is_separator));
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+./".contains(c);
     let names = parts.filter(move |part| !part.is_empty() && part.chars().all(is_plain));
     names.take(WORDS_MAX).filter_map(move |name| {
-        let files = paths(name, place.path).into_iter();
-        let mut files = files.map(|file| place.directory.join(file));
-        files.find(|file| (place.outside)(file).is_some_and(|file| file.is_file()))
+        let files = paths(name, context.path).into_iter();
+        let mut files = files.map(|file| context.directory.join(file));
+        files.find(|file| (context.outside)(file).is_some_and(|file| file.is_file()))
     })
 }
 
-/// The family of the program that would start the ranks by itself.
-fn starter(place: Place<'_>) -> Option<MpiKind> {
-    let mut files = ["mpirun", "mpiexec"].into_iter().flat_map(|name| paths(name, place.path));
+/// The family of the `mpirun` or `mpiexec` on the job's `PATH`.
+fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
+    let mut files = ["mpirun", "mpiexec"].into_iter().flat_map(|name| paths(name, context.path));
     files.find_map(|file| {
-        // Where several are installed, it is a link to the one that was chosen.
-        let file = (place.outside)(Path::new(&file)).filter(|file| file.is_file())?;
+        // If several MPIs are installed, it is a symlink to the selected one.
+        let file = (context.outside)(Path::new(&file)).filter(|file| file.is_file())?;
         let file = if file.is_symlink() { file.canonicalize().ok()? } else { file };
         let name = file.file_name()?.to_string_lossy().into_owned();
         let has = |sibling: &str| file.with_file_name(sibling).is_file();
@@ -148,8 +164,9 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn families_are_known_by_their_libraries() {
-        let (open, mpich) = (Some(MpiKind::Openmpi), Some(MpiKind::Mpich));
+    fn families_are_detected_by_library_version() {
+        let open = Some(MpiKind::Openmpi);
+        let mpich = Some(MpiKind::Mpich);
         for (library, kind) in [
             ("libmpi.so.40", open),
             ("libmpi_mpifh.so.40", open),
@@ -157,7 +174,7 @@ mod tests {
             ("libmpi.so.12", mpich),
             ("libmpich.so.12", mpich),
             ("libmpichfort.so.12", mpich),
-            // Of both.
+            // Both families have it.
             ("libmpi_abi.so.1", None),
             ("libmpi.so", None),
             ("libmpfr.so.6", None),
@@ -168,50 +185,52 @@ mod tests {
 
     #[test]
     fn programs_are_found_wherever_a_command_names_them() {
-        let place = tempfile::tempdir().unwrap();
-        let train = place.path().join("train");
+        let directory = tempfile::tempdir().unwrap();
+        let train = directory.path().join("train");
         fs::write(&train, "").unwrap();
-        let found = |line: &str| {
+        let finds_train = |line: &str| {
             let words: Vec<String> = line.split('/').map(|word| word.replace('%', "/")).collect();
-            let path = place.path().display().to_string();
+            let path = directory.path().display().to_string();
             let outside = &|path: &Path| Some(path.to_path_buf());
-            let place = Place { path: &path, libraries: "", directory: place.path(), outside };
-            programs(&words, place).collect::<Vec<_>>() == [train.clone()]
+            let context =
+                SearchContext { path: &path, libraries: "", directory: directory.path(), outside };
+            programs(&words, context).collect::<Vec<_>>() == [train.clone()]
         };
         for line in ["train/-x", ".%train", "bash/-c/cd x && train --rank 1 > out", "env/A=1/train"]
         {
-            assert!(found(line), "{line}");
+            assert!(finds_train(line), "{line}");
         }
         for line in ["bash/-c/$HOME%train", "python3/-m/trainer", ""] {
-            assert!(!found(line), "{line}");
+            assert!(!finds_train(line), "{line}");
         }
     }
 
     #[test]
-    fn without_a_program_that_tells_it_is_the_mpi_of_the_path() {
-        let place = tempfile::tempdir().unwrap();
-        let at = |name: &str| place.path().join(name);
-        let path = place.path().display().to_string();
-        let found = |wanted| {
+    fn an_unlinked_program_gets_the_family_of_the_mpirun_on_the_path() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        let path = directory.path().display().to_string();
+        let detect = |wanted| {
             let outside = &|path: &Path| Some(path.to_path_buf());
-            let place = Place { path: &path, libraries: "", directory: Path::new("/"), outside };
-            let found = find(wanted, &["python3".into()], place)?;
-            assert!(!found.is_sure);
-            Ok::<_, MpiError>(found.kind)
+            let context =
+                SearchContext { path: &path, libraries: "", directory: Path::new("/"), outside };
+            let detected = find(wanted, &["python3".into()], context)?;
+            assert!(!detected.is_sure);
+            Ok::<_, MpiError>(detected.kind)
         };
-        assert_eq!(found(None), Ok(MpiKind::Openmpi));
-        assert_eq!(found(Some(MpiKind::Mpich)), Ok(MpiKind::Mpich));
+        assert_eq!(detect(None), Ok(MpiKind::Openmpi));
+        assert_eq!(detect(Some(MpiKind::Mpich)), Ok(MpiKind::Mpich));
         fs::write(at("orterun"), "").unwrap();
         fs::write(at("mpiexec.hydra"), "").unwrap();
         for (program, kind) in [("orterun", MpiKind::Openmpi), ("mpiexec.hydra", MpiKind::Mpich)] {
             symlink(program, at("mpirun")).unwrap();
-            assert_eq!(found(None), Ok(kind));
+            assert_eq!(detect(None), Ok(kind));
             fs::remove_file(at("mpirun")).unwrap();
         }
-        // As packages of Python have it, which know no links.
+        // In Python packages, which cannot contain symlinks, `mpirun` is a regular file.
         fs::write(at("mpirun"), "").unwrap();
-        assert_eq!(found(None), Ok(MpiKind::Mpich));
+        assert_eq!(detect(None), Ok(MpiKind::Mpich));
         fs::write(at("ompi_info"), "").unwrap();
-        assert_eq!(found(None), Ok(MpiKind::Openmpi));
+        assert_eq!(detect(None), Ok(MpiKind::Openmpi));
     }
 }

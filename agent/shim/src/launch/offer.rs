@@ -3,22 +3,23 @@
 use minicbor::{Decode, Encode};
 use yard_core::launch::MpiKind;
 
-/// What a node hands in for round 0, before its first task. Later rounds are the launcher's.
+/// A node's contribution to exchange round 0, before its first task. The launcher uses later
+/// rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Offer {
-    /// Ports that were free on it.
+    /// Ports that the node has reserved for the preflight.
     #[n(0)]
     pub(crate) ports: Vec<u16>,
-    /// The MPI that its ranks use; all go by that of the first node.
+    /// The MPI family of its ranks. All nodes use the first node's.
     #[n(1)]
     #[cbor(default)]
     pub(crate) mpi: Option<MpiKind>,
-    /// A number of its own if it can serve ranks of Open MPI: they are started without `mpirun` if
-    /// all nodes can. That of the first node names what they have in common.
+    /// A random number, if the node can serve PMIx. If all nodes can, Open MPI ranks start without
+    /// `mpirun`, and the first node's number names their namespace.
     #[n(2)]
     #[cbor(default)]
     pub(crate) pmix: Option<u64>,
-    /// Whether it can take part in an all-reduce before the start.
+    /// Whether the node can take part in the preflight all-reduce.
     #[n(3)]
     #[cbor(default)]
     pub(crate) all_reduce: bool,

@@ -1,4 +1,4 @@
-//! What a shim finds in its directory: which assignment it serves, and where.
+//! The orders file in a shim's directory: the shim's assignment, and the node's settings.
 
 use super::assignment::Assignment;
 use minicbor::{Decode, Encode};
@@ -9,37 +9,37 @@ use yard_agent_data::packages;
 use yard_common::id::BootId;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
 
-/// Everything that a shim is told when it is made.
+/// The input that a shim receives from the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Orders {
-    /// Which assignment.
+    /// The assignment's id.
     #[n(0)]
     pub id: AssignmentId,
-    /// Its tasks.
+    /// The tasks to run.
     #[n(1)]
     pub chain: Chain,
-    /// Which deadline it keeps.
+    /// The isolation mode, which selects the lease deadline that the shim enforces.
     #[n(2)]
     pub isolation: Isolation,
-    /// The rest of it.
+    /// The assignment's details.
     #[n(3)]
     pub assignment: Assignment,
-    /// The node.
+    /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
-    /// By how much its deadline is later than that of other jobs.
+    /// How much later its lease deadline is than that of other jobs.
     #[n(5)]
     #[cbor(default)]
     pub lease_extra_ms: u64,
 }
 
-/// What is the same for all assignments of a node.
+/// Settings that are the same for all assignments of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeSettings {
     /// The node's name.
     #[n(0)]
     pub node: String,
-    /// The agent's directory.
+    /// The agent's data directory.
     #[n(1)]
     pub root: String,
     /// The boot in which this was written.
@@ -48,33 +48,33 @@ pub struct NodeSettings {
     /// `PATH` of jobs.
     #[n(3)]
     pub path: String,
-    /// Our own program.
+    /// The path of the `yard` executable.
     #[n(4)]
     pub program: String,
-    /// Where the shims of a gang meet when all are on one machine.
+    /// The directory through which a gang's shims communicate if all nodes run on one machine.
     #[n(5)]
     pub gang_dir: Option<String>,
-    /// Groups of version 2.
+    /// The parent directory of the jobs' v2 cgroups.
     #[n(6)]
     pub cgroup_v2: Option<String>,
-    /// Their controllers.
+    /// The controllers that are available there.
     #[n(7)]
     pub cgroup_controllers: Vec<String>,
-    /// Groups of version 1 by controller.
+    /// The parent directories of the jobs' v1 cgroups, by controller.
     #[n(8)]
     pub cgroup_v1: Vec<(String, String)>,
     /// Jobs whose owner has no login run as the agent's own account, root included.
     #[n(9)]
     pub jobs_as_agent: bool,
-    /// Groups of version 2 may have programs.
+    /// Whether BPF programs can be attached to v2 cgroups.
     #[n(10)]
     #[cbor(default)]
     pub cgroup_programs: bool,
-    /// CPUs are a bound, not a weight alone.
+    /// Whether a job's CPUs are a hard quota, not only a weight.
     #[n(11)]
     #[cbor(default)]
     pub cpus_bound: bool,
-    /// Accounts with the rights of root that jobs may run as.
+    /// Root-equivalent accounts that jobs may run as.
     #[n(12)]
     #[cbor(default)]
     pub root_logins: Vec<String>,
@@ -82,7 +82,7 @@ pub struct NodeSettings {
     #[n(13)]
     #[cbor(default)]
     pub gpu_nodes: GpuNodes,
-    /// Its file system makes no holes in files.
+    /// Whether the file system cannot punch holes in files.
     #[n(14)]
     #[cbor(default)]
     pub lacks_holes: bool,
@@ -94,7 +94,7 @@ pub struct NodeSettings {
     #[n(16)]
     #[cbor(default)]
     pub packages: packages::Settings,
-    /// What packages and copies of inputs may take of the disk; none: a part of it.
+    /// The size limit of the package and input cache; `None` for a default share of the disk.
     #[n(17)]
     pub cache_bytes: Option<u64>,
     /// Names or GIDs of the groups that jobs do not get.
@@ -108,33 +108,38 @@ pub struct NodeSettings {
 }
 
 impl NodeSettings {
-    /// With what the machine offers.
+    /// Stores the node's cgroup support in the settings.
     #[must_use]
     pub fn with_cgroups(mut self, support: &Support) -> NodeSettings {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         self.cgroup_v2 = support.v2.as_ref().map(text);
         self.cgroup_controllers = support.controllers.clone();
-        self.cgroup_v1 = support.v1.iter().map(|(n, path)| (n.clone(), text(path))).collect();
+        self.cgroup_v1 =
+            support.v1.iter().map(|(controller, path)| (controller.clone(), text(path))).collect();
         self.cgroup_programs = support.programs;
         self
     }
 
-    /// What the machine offers.
+    /// The node's cgroup support.
     #[must_use]
     pub fn cgroups(&self) -> Support {
         Support {
             v2: self.cgroup_v2.as_ref().map(PathBuf::from),
             controllers: self.cgroup_controllers.clone(),
-            v1: self.cgroup_v1.iter().map(|(n, path)| (n.clone(), path.into())).collect(),
+            v1: self
+                .cgroup_v1
+                .iter()
+                .map(|(controller, path)| (controller.clone(), path.into()))
+                .collect(),
             programs: self.cgroup_programs,
-            // For the whole of the agent, which does it itself.
+            // This applies to the agent as a whole, which handles it itself.
             refuses: false,
         }
     }
 }
 
 impl Orders {
-    /// As a file.
+    /// Encodes the orders file: a CRC-32, then CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let body = minicbor::to_vec(self).expect("writing to memory does not fail");
@@ -143,10 +148,10 @@ impl Orders {
         bytes
     }
 
-    /// From a file.
+    /// Decodes the orders file.
     ///
     /// # Errors
-    /// If it is damaged, or of a release that this one does not understand.
+    /// If the file is corrupt, or from an incompatible release.
     pub fn from_bytes(bytes: &[u8]) -> Result<Orders, PrepareError> {
         let (head, body) = bytes
             .split_first_chunk::<4>()

@@ -1,8 +1,8 @@
 //! The ports of an assignment.
 //!
-//! The rendezvous port follows from the allocation, so every node knows it without asking. Another
-//! program may hold it. The first node checks that: a gang on one node takes a spare port, and any
-//! other is retried with another allocation.
+//! The rendezvous port is derived from the allocation, so all nodes agree on it without
+//! communicating. The first node checks whether another program holds it. If so, a single-node gang
+//! takes a spare port, and a multi-node gang is retried with another allocation.
 //!
 //! **Invariant:** a spare port is never in [`PORTS`], where it would be the rendezvous port of
 //! another allocation.
@@ -25,10 +25,11 @@ pub(super) struct SparePort {
 }
 
 impl SparePort {
-    /// Reserves one; none: the node has no free port.
+    /// Reserves a port; `None` if the node has no free port.
     pub(super) fn reserve() -> Option<SparePort> {
         let reserve = |_| {
-            let socket = everywhere(0).into_iter().find_map(|address| bind(address).ok())?;
+            let socket =
+                wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;
             Some(SparePort { number: socket.local_addr().ok()?.port(), _socket: socket })
         };
         (0..TRIES).filter_map(reserve).find(|port| !PORTS.contains(&port.number))
@@ -40,10 +41,10 @@ pub(super) fn is_free(port: u16) -> bool {
     // A node may lack one address family: only a port in use counts.
     let is_in_use =
         |address| bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
-    !everywhere(port).into_iter().any(is_in_use)
+    !wildcard_addresses(port).into_iter().any(is_in_use)
 }
 
-fn everywhere(port: u16) -> [SocketAddr; 2] {
+fn wildcard_addresses(port: u16) -> [SocketAddr; 2] {
     [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]
 }
 
@@ -78,7 +79,8 @@ mod tests {
     #[test]
     fn spare_ports_differ_from_each_other_and_from_those_of_allocations() {
         let ports: Vec<SparePort> = (0..200).map(|_| SparePort::reserve().unwrap()).collect();
-        let numbers: std::collections::BTreeSet<u16> = ports.iter().map(|it| it.number).collect();
+        let numbers: std::collections::BTreeSet<u16> =
+            ports.iter().map(|port| port.number).collect();
         assert_eq!(numbers.len(), ports.len());
         assert!(!numbers.iter().any(|number| PORTS.contains(number)));
         TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0].number)).unwrap();

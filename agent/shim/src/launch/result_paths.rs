@@ -10,8 +10,8 @@ use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{OutputPlace, OutputSpec};
 
 impl Sandbox {
-    /// Where an output goes. Without the attempt in its name, where it is on a volume: what an
-    /// attempt left is found by the next one.
+    /// The directory of an output. On a volume, the path does not contain the attempt number, so
+    /// that the next attempt finds the files of the previous one.
     pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.orders.assignment;
@@ -36,7 +36,8 @@ impl Sandbox {
     /// Records the paths that the job's spec names.
     pub(super) fn record_result_paths(&self, task: TaskIndex, attempt: AttemptNumber) {
         let checkpoints = self.launch.checkpoint.iter();
-        let checkpoints = checkpoints.map(|own| self.checkpoint_directory(own, task, attempt));
+        let checkpoints =
+            checkpoints.map(|checkpoint| self.checkpoint_directory(checkpoint, task, attempt));
         let outputs = self.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept);
         let outputs = outputs.filter_map(|output| self.output_directory(output).ok());
         let scores = self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output));

@@ -1,5 +1,5 @@
-//! The sandbox of an assignment: made step by step before its first task ([`crate::prepare`]), and
-//! then the place where all of its processes run.
+//! The sandbox of an assignment. The prepare steps ([`crate::prepare`]) build it before the first
+//! task, and all of the assignment's processes run in it.
 
 use super::Offer;
 use super::checkpoint::CheckpointRequest;
@@ -24,84 +24,85 @@ use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
 use yard_core::launch::{LaunchSpec, Program, Reader, Script, Starts};
 use yard_runtime::mask::Masker;
 
-/// Where a shim keeps the scripts of its job.
+/// The subdirectory of the shim's directory for the job's scripts.
 const SCRIPTS: &str = "scripts";
-/// Where it keeps programs that stand before others on the job's `PATH`.
+/// The subdirectory for wrapper programs, which come first on the job's `PATH`.
 const WRAPPERS: &str = "bin";
-/// Links on the way to a file; the kernel follows as many.
+/// The most symlinks that are followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// What the script of `prepare` is called. No job is called so: names begin with a letter or a
-/// digit.
+/// The name of the `prepare` script. It cannot collide with a job name, which begins with a letter
+/// or a digit.
 const PREPARE: &str = "_prepare";
 
 /// A program of the job, and the name of its script without extension.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Named<'a> {
+pub(super) struct NamedProgram<'a> {
     pub(super) program: &'a Program,
     name: &'a str,
 }
 
-/// What there is for an assignment. It is whole at every moment: a program can run in it, whatever
-/// is still to be made.
+/// The state that the prepare steps build for an assignment. It is always usable: a program can run
+/// in it even before the remaining steps have run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
     pub(crate) orders: Orders,
     pub(crate) launch: LaunchSpec,
-    /// Whose processes run.
+    /// The account that the job's processes run as.
     pub(crate) account: Account,
     /// The directory of the shim, which the job cannot change.
     pub(crate) home: PathBuf,
-    /// The job's own directory, which goes with the assignment.
+    /// The job's scratch directory, which is deleted with the assignment.
     pub(crate) scratch: PathBuf,
-    /// Where processes start.
+    /// The working directory of the job's processes.
     pub(crate) directory: CString,
-    /// What the steps add to the environment.
+    /// The environment variables that the prepare steps add.
     pub(crate) variables: Variables,
-    /// Limits of each process.
+    /// Per-process resource limits.
     pub(crate) limits: Vec<ProcessLimit>,
-    /// What the job asks for and does not get on this node, for people.
+    /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
-    /// The control group of its processes, and the way into it.
+    /// The cgroup of the job's processes. `entrance` has the descriptors by which they enter it.
     pub(crate) group: Group,
     pub(crate) entrance: Option<Entrance>,
-    /// The mount namespace that its processes enter and this one does not; none: all are in that
-    /// of the shim.
+    /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
+    /// share the shim's.
     pub(crate) mounts: Option<OwnedFd>,
-    /// Directories that are mounted there, and where the shim has them.
+    /// Directories that are bind-mounted in that namespace: the job's path, and the shim's.
     pub(crate) moved: Vec<(&'static str, PathBuf)>,
-    /// While its image is being mounted: the way by which the namespace comes, our end first.
+    /// While the image is being mounted, the socket pair over which the shim receives its
+    /// namespace. The shim's end is first.
     pub(crate) handover: Option<[OwnedFd; 2]>,
-    /// Its image; none: it has none, or not yet.
+    /// The mounted image; `None` if the job has none, or until it is mounted.
     pub(crate) container: Option<Container>,
-    /// The virtual environment of its packages; none: it has none, or not yet.
+    /// The virtual environment of the job's packages; `None` if it has none, or until it exists.
     pub(crate) virtual_env: Option<yard_agent_data::packages::Activation>,
     /// The secret values to mask in its logs; none: logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
-    /// What all nodes of the gang offer, in their order; empty until they have met.
+    /// The offers of all nodes of the gang, by node rank; empty until they are exchanged.
     pub(crate) offers: Vec<Offer>,
-    /// By what ranks of Open MPI find each other; none: they have their `mpirun` for it.
+    /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
     pub(crate) pmix: Option<Pmix>,
     /// The Open MPI that this node has offered to serve.
     pub(super) served: Option<Served>,
-    /// Whether the job's `python3` has PyTorch. Only a preflight asks.
+    /// Whether the job's `python3` has PyTorch. Checked only for a preflight.
     pub(crate) has_torch: bool,
     /// The port of the preflight.
     preflight_port: Option<SparePort>,
-    /// When it was made, by the boot clock.
+    /// When the sandbox was created, on the boot clock.
     since_ms: u64,
 }
 
 impl Sandbox {
-    /// An empty one. `home` is the directory of the shim.
+    /// Creates an empty sandbox. `home` is the shim's directory.
     ///
     /// # Errors
-    /// If nobody could run anything in it.
+    /// If the assignment is invalid, a required agent does not listen, or the account is unusable.
     pub(crate) fn new(orders: Orders, home: &Path) -> Result<Sandbox, PrepareError> {
         let Orders { id, assignment, settings, .. } = &orders;
         assignment.node().ok_or_else(|| assignment.misfit())?;
         let launch = assignment.launch()?;
-        if let Some(deaf) = assignment.unlinked().filter(|_| settings.gang_dir.is_none()) {
-            return Err(PrepareError::Unlinked { node: deaf.name.clone() });
+        if let Some(node) = assignment.unlinked().filter(|_| settings.gang_dir.is_none()) {
+            return Err(PrepareError::Unlinked { node: node.name.clone() });
         }
         let policy = account::Policy {
             node: &settings.node,
@@ -151,32 +152,32 @@ impl Sandbox {
         self.variables.insert(name.into(), value.to_string());
     }
 
-    /// What is left of the time that the job has to prepare, in milliseconds.
+    /// The remaining time of the job's prepare timeout, in milliseconds.
     pub(crate) fn left_to_prepare_ms(&self) -> u64 {
-        let took_ms = sys::boot_ms().saturating_sub(self.since_ms);
-        self.launch.prepare_ms.map_or(u64::MAX, |all_ms| all_ms.saturating_sub(took_ms))
+        let elapsed_ms = sys::boot_ms().saturating_sub(self.since_ms);
+        self.launch.prepare_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(elapsed_ms))
     }
 
-    /// Whether a path lies on a volume of the job.
+    /// Whether a path is on one of the job's volumes.
     pub(crate) fn is_on_volume(&self, path: &Path) -> bool {
         let root = self.scratch.join(yard_agent_volumes::mounts::ROOT);
         let mut targets = self.launch.mounts.iter().map(|mount| root.join(&*mount.target));
         targets.any(|target| path.starts_with(target))
     }
 
-    /// Where the shim finds what the job's processes know by this path, behind all links; none: it
-    /// lies on a volume, which may hang, and which only they see.
+    /// Translates a path of the job into the shim's path for it, and resolves symlinks. Returns
+    /// `None` for a path on a volume, which only the job sees and which may hang.
     pub(super) fn outside(&self, path: &Path) -> Option<PathBuf> {
-        follow(path, |path| self.place(path))
+        follow(path, |path| self.translate(path))
     }
 
-    /// The same for a path without links.
-    fn place(&self, path: &Path) -> Option<PathBuf> {
+    /// Like `outside`, for a path without symlinks.
+    fn translate(&self, path: &Path) -> Option<PathBuf> {
         if self.is_on_volume(path) {
             return None;
         }
         if let Some(container) = &self.container {
-            return Some(container.place(path));
+            return Some(container.translate(path));
         }
         let moved = self.moved.iter().find_map(|(inside, outside)| {
             let below = path.strip_prefix(inside).ok()?;
@@ -185,9 +186,9 @@ impl Sandbox {
         Some(moved.unwrap_or_else(|| path.to_path_buf()))
     }
 
-    /// Kills every process of the group, once. What is started later moves into the group by
-    /// itself: kernels since 6.14, and older ones that were mended alike, kill at birth whatever
-    /// they are to start in a group that was ever killed as a whole.
+    /// Kills every process in the cgroup, once. Later processes join the cgroup themselves instead
+    /// of being cloned into it: Linux 6.14 and later, and kernels with that backport, immediately
+    /// kill a process that is cloned into a cgroup on which `cgroup.kill` was ever used.
     pub(crate) fn kill(&mut self) {
         self.group.kill();
         if let Some(entrance) = &mut self.entrance {
@@ -195,32 +196,33 @@ impl Sandbox {
         }
     }
 
-    /// User and group of the job.
+    /// The job's uid and gid.
     pub(crate) fn owner(&self) -> (u32, u32) {
         (self.account.uid, self.account.gid)
     }
 
-    /// The mode that new files do not get.
+    /// The job's umask.
     pub(crate) fn umask(&self) -> u32 {
         self.launch.umask.into()
     }
 
-    /// What to tell of a working directory that is not here.
+    /// The error for a working directory that does not exist on this node.
     pub(crate) fn lacks_directory(&self, path: &Path) -> PrepareError {
         PrepareError::Workdir { path: path.into(), node: self.orders.settings.node.clone() }
     }
 
-    /// The socket for the job's own processes, where one of them starts others on all nodes, or
-    /// reports checkpoints.
+    /// The socket on which the job's processes call the shim; `None` unless the job starts
+    /// processes on other nodes or has checkpoints.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
-        let is_asked = self.launch.starts != Starts::Ranks || self.launch.checkpoint.is_some();
-        is_asked.then(|| self.home.join("job.sock"))
+        let is_needed = self.launch.starts != Starts::Ranks || self.launch.checkpoint.is_some();
+        is_needed.then(|| self.home.join("job.sock"))
     }
 
-    /// What this node tells the others of its gang before the start.
+    /// Builds the offer that this node sends to the rest of its gang before the start.
     pub(crate) fn offer(&mut self) -> Offer {
         self.preflight_port = self.launch.preflight.then(SparePort::reserve).flatten();
-        let (mpi, served) = self.offered_mpi().map(|found| (found.kind, found.served)).unzip();
+        let (mpi, served) =
+            self.offered_mpi().map(|detected| (detected.kind, detected.served)).unzip();
         self.served = served.flatten();
         Offer {
             ports: self.preflight_port.iter().map(|port| port.number).collect(),
@@ -230,30 +232,34 @@ impl Sandbox {
         }
     }
 
-    /// What ranks run.
-    pub(super) fn program(&self) -> Named<'_> {
-        Named { program: &self.launch.program, name: &self.orders.assignment.job_name }
+    /// The program that the ranks run.
+    pub(super) fn program(&self) -> NamedProgram<'_> {
+        NamedProgram { program: &self.launch.program, name: &self.orders.assignment.job_name }
     }
 
-    /// What the job runs before them.
-    pub(super) fn prepare(&self) -> Option<Named<'_>> {
+    /// The job's `prepare` program, which runs before the ranks.
+    pub(super) fn prepare(&self) -> Option<NamedProgram<'_>> {
         let prepare = self.launch.prepare.as_ref()?;
-        Some(Named { program: &prepare.program, name: PREPARE })
+        Some(NamedProgram { program: &prepare.program, name: PREPARE })
     }
 
-    /// Scripts that have to be in files, and where.
+    /// The scripts that must be written to files, with their paths.
     pub(crate) fn scripts(&self) -> impl Iterator<Item = (&Script, PathBuf)> {
-        let all = self.prepare().into_iter().chain([self.program()]);
-        all.filter_map(move |one| Some((one.program.script.as_ref()?, self.script(one)?)))
+        let programs = self.prepare().into_iter().chain([self.program()]);
+        programs
+            .filter_map(move |named| Some((named.program.script.as_ref()?, self.script(named)?)))
     }
 
-    /// Where the script of a program is; none: it has none.
-    pub(super) fn script(&self, Named { program, name }: Named<'_>) -> Option<PathBuf> {
+    /// The path of a program's script; `None` if it has no script.
+    pub(super) fn script(
+        &self,
+        NamedProgram { program, name }: NamedProgram<'_>,
+    ) -> Option<PathBuf> {
         let name = script_name(name, &program.script.as_ref()?.extension);
         Some(self.home.join(SCRIPTS).join(name))
     }
 
-    /// Where programs are that stand before others of their name; none: there are none.
+    /// The directory of wrapper programs; `None` if the job needs none.
     pub(crate) fn wrappers(&self) -> Option<PathBuf> {
         let has_any = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
         has_any.then(|| self.home.join(WRAPPERS))
@@ -267,7 +273,7 @@ impl Sandbox {
         }
     }
 
-    /// `yard` as the job's processes can run it: in an image, a small one that needs no library.
+    /// The path by which the job's processes run `yard`. An image gets a small static helper.
     pub(crate) fn own_program(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.home.join(WRAPPERS).join("yard"),
@@ -275,44 +281,47 @@ impl Sandbox {
         }
     }
 
-    /// Where scripts of Python look for modules that were beside them.
+    /// The working directory, if the job has a Python script. The script is copied elsewhere, but
+    /// must still find the modules that were next to it.
     pub(super) fn modules(&self) -> Option<&str> {
         let is_python = self.scripts().any(|(script, _)| script.reader == Reader::Python);
         self.directory.to_str().ok().filter(|_| is_python)
     }
 
-    /// How a checkpoint is asked for; none: the job has none.
+    /// How to request a checkpoint; `None` if the job has no checkpoints.
     pub(crate) fn checkpoint(&self) -> Option<CheckpointRequest<'_>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let signal = checkpoint.signal;
         Some(CheckpointRequest { scratch: &self.scratch, owner: self.owner(), signal })
     }
 
-    /// The directory that an attempt has to itself for its checkpoints; none: all share one.
+    /// The attempt's own checkpoint directory; `None` if all attempts share one.
     pub(crate) fn attempt_checkpoints(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Option<PathBuf> {
-        let checkpoint = self.launch.checkpoint.as_ref().filter(|own| own.published)?;
+        let checkpoint = self.launch.checkpoint.as_ref().filter(|spec| spec.published)?;
         Some(Path::new(&*checkpoint.dir).join(self.attempt_folder(task, attempt)))
     }
 
-    /// What is an attempt's own below a directory that jobs share.
+    /// The attempt's subdirectory within a directory that jobs share.
     pub(super) fn attempt_folder(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
-        let (assignment, job) = (&self.orders.assignment, self.orders.assignment.job);
-        match self.launch.output.by_task {
-            true => format!("{job}/task-{}/attempt-{attempt}", assignment.shown(task)),
-            false => format!("{job}/attempt-{attempt}"),
+        let assignment = &self.orders.assignment;
+        let job = assignment.job;
+        if self.launch.output.by_task {
+            format!("{job}/task-{}/attempt-{attempt}", assignment.shown(task))
+        } else {
+            format!("{job}/attempt-{attempt}")
         }
     }
 
-    /// Whether the job has a rule of its own for this end: it means something then.
-    pub(crate) fn names(&self, end: ExitCause) -> bool {
-        self.launch.expected.iter().any(|pattern| pattern.matches(end))
+    /// Whether the job has its own rule for this exit cause, and so expects it.
+    pub(crate) fn names(&self, cause: ExitCause) -> bool {
+        self.launch.expected.iter().any(|pattern| pattern.matches(cause))
     }
 
-    /// The end of what the kernel killed for this lack of memory.
+    /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
     pub(crate) fn cause_of(&self, lack: Lack) -> ExitCause {
         match lack {
             Lack::Machine if self.orders.assignment.level >= FeatureLevel(1) => {
@@ -322,54 +331,57 @@ impl Sandbox {
         }
     }
 
-    /// Position of a node of the gang by its name, or by an address that no other has.
+    /// The node rank of a host, given by name or by an address that is unique in the gang.
     pub(crate) fn node_of(&self, host: &str) -> Option<u32> {
         let nodes = || (0..).zip(&self.orders.assignment.nodes);
-        let named = nodes().find(|(_, node)| node.name == host);
-        let mut at = nodes().filter(|(_, node)| node.address == host);
-        let (position, _) = named.or_else(|| at.next().filter(|_| at.next().is_none()))?;
+        let by_name = nodes().find(|(_, node)| node.name == host);
+        let mut by_address = nodes().filter(|(_, node)| node.address == host);
+        let (position, _) =
+            by_name.or_else(|| by_address.next().filter(|_| by_address.next().is_none()))?;
         Some(position)
     }
 
-    /// Where what a task leaves is kept.
+    /// The directory of an attempt's kept outputs.
     pub(crate) fn outputs(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         let paths = Paths::new(&self.orders.settings.root);
         paths.outputs(self.orders.assignment.job, task, attempt)
     }
 
-    /// Where the output of a task goes.
+    /// The directory of an attempt's logs.
     pub(crate) fn log_directory(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         let paths = Paths::new(&self.orders.settings.root);
         paths.attempt_logs(self.orders.assignment.job, task, attempt)
     }
 }
 
-/// Follows the links of a path as whoever sees other directories does: `place` says where this
-/// process has them.
-fn follow(path: &Path, place: impl Fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
+/// Resolves symlinks as a process in another mount namespace would. `translate` maps that process's
+/// paths to this one's.
+fn follow(path: &Path, translate: impl Fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
     let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-    let (mut seen, mut left, mut links) = (PathBuf::new(), parts(path), 0);
-    while let Some(part) = left.pop() {
+    let mut resolved = PathBuf::new();
+    let mut remaining = parts(path);
+    let mut links = 0;
+    while let Some(part) = remaining.pop() {
         if part == ".." {
-            seen.pop();
+            resolved.pop();
             continue;
         }
-        // The first part of an absolute path takes the place of all before it.
-        let next = seen.join(&part);
-        match std::fs::read_link(place(&next)?) {
+        // Joining the root component of an absolute path discards the path so far.
+        let next = resolved.join(&part);
+        match std::fs::read_link(translate(&next)?) {
             Ok(target) if links < LINKS_MAX => {
                 links += 1;
-                left.extend(parts(&target));
+                remaining.extend(parts(&target));
             }
-            _ => seen = next,
+            _ => resolved = next,
         }
     }
-    place(&seen)
+    translate(&resolved)
 }
 
-/// The name of a script: that of its job, as people know it from their own files.
+/// A script's file name. It is the job's name, which users recognize in tracebacks.
 fn script_name(job: &str, extension: &str) -> String {
-    // A name is one part of a path, whoever sent it.
+    // Do not trust the name to be a single path component.
     let stem = if job.is_empty() || job.contains('/') { "script" } else { job };
     match extension {
         "" => stem.to_string(),
@@ -383,20 +395,20 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn links_lead_where_the_job_finds_them() {
-        let own = tempfile::tempdir().unwrap();
-        let at = |name: &str| own.path().join(name);
+    fn symlinks_resolve_as_the_job_sees_them() {
+        let job_tmp = tempfile::tempdir().unwrap();
+        let at = |name: &str| job_tmp.path().join(name);
         std::fs::create_dir_all(at("env-1/bin")).unwrap();
         std::fs::write(at("python3"), "").unwrap();
         symlink("/tmp/env-1", at("env")).unwrap();
         symlink("../../python3", at("env-1/bin/python")).unwrap();
         symlink("/tmp/loop", at("loop")).unwrap();
         symlink("/data/python3", at("far")).unwrap();
-        let place = |path: &Path| match path.strip_prefix("/tmp") {
-            Ok(below) => Some(own.path().join(below)),
+        let translate = |path: &Path| match path.strip_prefix("/tmp") {
+            Ok(below) => Some(job_tmp.path().join(below)),
             Err(_) => (!path.starts_with("/data")).then(|| path.to_path_buf()),
         };
-        let follow = |path: &str| follow(Path::new(path), place);
+        let follow = |path: &str| follow(Path::new(path), translate);
         assert_eq!(follow("/tmp/env/bin/python"), Some(at("python3")));
         assert_eq!(follow("/tmp/env/../none"), Some(at("none")));
         assert_eq!(follow("/tmp/loop"), Some(at("loop")));

@@ -1,11 +1,11 @@
-//! The processes of a task on this node, as the launch spec wants them.
+//! Builds the processes of a task on this node from the launch spec.
 
 use super::command::words;
 use super::environment::{self, Variables};
 use super::mpi::{self, Protocol};
 use super::mpi_kind::{self, DetectedMpi};
 use super::orders::Orders;
-use super::sandbox::{Named, Sandbox};
+use super::sandbox::{NamedProgram, Sandbox};
 use super::{port, virtual_env};
 use crate::log_export::{LogExport, Target};
 use crate::pmix;
@@ -21,14 +21,14 @@ use yard_agent_sys::CpuShare;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{RANK_OUTPUT, Starts};
 
-/// What this node has to do for a task.
+/// This node's role in a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Its ranks, all started by the shim.
+    /// The shim starts this node's ranks.
     Ranks,
-    /// One process that starts the ranks of the whole gang.
+    /// The shim starts a launcher, which starts the ranks of the whole gang.
     Launcher,
-    /// Programs that the launcher on the first node asks for.
+    /// The shim runs the programs that the launcher on the first node requests.
     Helpers,
 }
 
@@ -37,36 +37,36 @@ pub(crate) enum Part {
 pub(crate) struct Process {
     /// Its rank on this node; none for a launcher.
     pub(crate) local_rank: Option<u32>,
-    /// Paths to try.
+    /// The executable's candidate paths, in search order.
     pub(crate) paths: Vec<CString>,
-    /// Words, the name first.
+    /// The argument vector, starting with the program's name.
     pub(crate) words: Vec<CString>,
-    /// `NAME=value` each.
+    /// The environment, as `NAME=value` strings.
     pub(crate) variables: Vec<CString>,
-    /// Files for output and errors.
+    /// The log files for stdout and stderr.
     pub(crate) streams: [PathBuf; 2],
     /// The CPUs that it is bound to; none: it may use all.
     pub(crate) cpus: Option<CpuShare>,
-    /// What its errors begin with: something that the job does not find on this node.
+    /// Text to write at the start of its stderr, such as a warning about a missing environment.
     pub(crate) remark: Option<String>,
-    /// What it reads; none: nothing.
+    /// Its standard input, if any.
     pub(crate) input: Option<File>,
-    /// Where it starts; none: where ranks do.
+    /// Its working directory; `None` for that of the ranks.
     pub(crate) directory: Option<CString>,
-    /// Whether it is root's own: it runs as nobody else, and may do what the agent may.
+    /// Whether it keeps the agent's user and privileges, instead of running as the job's user.
     pub(crate) is_privileged: bool,
-    /// Whether it is the node's own program, which no image has.
+    /// Whether the executable is on the node, so that it runs outside the job's image.
     pub(crate) is_of_node: bool,
     /// Whether it gets the root directory of the job's image as its extra file descriptor.
     pub(crate) reads_image: bool,
 }
 
-/// A pipe by which a process that a launcher starts finds its own output.
+/// A named pipe to which a rank that a launcher starts writes its stdout or stderr.
 #[derive(Debug)]
 pub(crate) struct OutputPipe {
-    /// Its name.
+    /// The path of the pipe.
     pub(crate) name: PathBuf,
-    /// The file of the stream.
+    /// The log file of the stream.
     pub(crate) stream: PathBuf,
 }
 
@@ -76,28 +76,28 @@ pub(super) struct TaskContext {
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
     pub(super) files: TaskFiles,
-    /// Where the ranks find the first of them.
+    /// The rendezvous port of the first rank.
     pub(super) port: u16,
-    /// UTC in seconds, when the time limit passes.
+    /// When the time limit expires, in seconds since the Unix epoch.
     pub(super) end_s: Option<u64>,
 }
 
 /// The processes of one task on this node.
 #[derive(Debug)]
 pub(crate) struct TaskPlan {
-    /// What to do.
+    /// This node's role.
     pub(crate) part: Part,
-    /// What to start at once.
+    /// The processes to start immediately.
     pub(crate) processes: Vec<Process>,
-    /// The MPI of its ranks; none: they use none.
+    /// The MPI of the ranks; `None` if they use none.
     mpi: Option<DetectedMpi>,
-    /// How they find each other, if the shim has to do with it.
+    /// The MPI bootstrap protocol that the shim serves, if any.
     pub(crate) protocol: Option<Protocol>,
     /// Whether the gang has one rank.
     is_alone: bool,
-    /// For the ranks that somebody else starts.
+    /// The log pipes of ranks that a launcher starts.
     pub(crate) output_pipes: Vec<OutputPipe>,
-    /// Names of the pipes by which they tell how they failed, by their number on this node.
+    /// The pipes on which those ranks report how they failed, by local rank.
     pub(crate) end_pipes: Vec<(u32, PathBuf)>,
     context: TaskContext,
     /// Variables of the gang's launcher and of what it starts; none: there is no launcher.
@@ -105,7 +105,7 @@ pub(crate) struct TaskPlan {
 }
 
 impl Sandbox {
-    /// What becomes of the output of an attempt beside the node's own files.
+    /// The attempt's log export; `None` unless the job sets `logs.dir`.
     fn export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
         let Orders { settings, .. } = &self.orders;
         let output = &self.launch.output;
@@ -115,7 +115,7 @@ impl Sandbox {
         Some(LogExport { target, folder, node: settings.node.clone(), bytes_max: output.bytes_max })
     }
 
-    /// The files of a task, with a note of where else they go.
+    /// Creates the log directory of a task, and records its log export and result paths there.
     fn files(&self, task: TaskIndex, attempt: AttemptNumber) -> Result<TaskFiles, PrepareError> {
         let files = task_files::make_task(self.log_directory(task, attempt), &self.account)?;
         if let Some(export) = self.export(task, attempt) {
@@ -132,39 +132,40 @@ impl Sandbox {
         self.launch.port.and_then(|port| port.fixed)
     }
 
-    /// The port that every node comes to.
+    /// The rendezvous port that all nodes derive independently.
     fn usual_port(&self) -> u16 {
         self.fixed_port().unwrap_or_else(|| port::usual(self.orders.id.allocation))
     }
 
-    /// Whether the first rank is here, and the others find it by a port.
-    fn is_met_here(&self) -> bool {
+    /// Whether the first rank runs on this node and listens on a rendezvous port.
+    fn hosts_rendezvous(&self) -> bool {
         self.launch.port.is_some() && self.orders.assignment.node_rank == 0
     }
 
-    /// The port of the first rank, which nobody else has.
+    /// The rendezvous port. On the first node, checks that it is free.
     fn port(&self) -> Result<u16, PrepareError> {
         let usual = self.usual_port();
-        if !self.is_met_here() || port::is_free(usual) {
+        if !self.hosts_rendezvous() || port::is_free(usual) {
             return Ok(usual);
         }
-        // Where nobody else needs to know it, another one is as good.
-        let is_alone = self.orders.assignment.nodes.len() == 1;
-        let other = is_alone && self.fixed_port().is_none();
-        let other = other.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
-        other.ok_or_else(|| PrepareError::Port {
+        // If no other node needs to know the port, any free port will do.
+        let is_single_node = self.orders.assignment.nodes.len() == 1;
+        let may_use_spare = is_single_node && self.fixed_port().is_none();
+        let spare =
+            may_use_spare.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
+        spare.ok_or_else(|| PrepareError::Port {
             port: usual,
             node: self.orders.settings.node.clone(),
         })
     }
 
-    /// The words of a program for a process with these variables.
-    pub(super) fn words(&self, program: Named<'_>, variables: &Variables) -> Vec<String> {
+    /// The arguments of a program, expanded with these variables.
+    pub(super) fn words(&self, program: NamedProgram<'_>, variables: &Variables) -> Vec<String> {
         let script = self.script(program).unwrap_or_default();
         words(&program.program.words, &script.to_string_lossy(), variables)
     }
 
-    /// What this node does for a task of the chain.
+    /// Plans this node's processes for a task of the chain.
     pub(crate) fn task(
         &self,
         task: TaskIndex,
@@ -175,21 +176,23 @@ impl Sandbox {
         files.note(&self.notes, &self.account);
         let end_s = assignment.time_limit_ms.and_then(|ms| wall_s()?.checked_add(ms / 1_000));
         let context = TaskContext { task, attempt, files, port: self.port()?, end_s };
-        let first = assignment.node_rank == 0;
+        let is_first_node = assignment.node_rank == 0;
         let mpi = self.find_mpi(&context)?;
         let protocol = self.protocol(mpi.as_ref());
         let part = match &self.launch.starts {
             Starts::Ranks => Part::Ranks,
             Starts::Program(_) if protocol.is_some() => Part::Ranks,
-            Starts::FirstRank if first => Part::Ranks,
-            Starts::Program(_) if first => Part::Launcher,
+            Starts::FirstRank if is_first_node => Part::Ranks,
+            Starts::Program(_) if is_first_node => Part::Launcher,
             Starts::FirstRank | Starts::Program(_) => Part::Helpers,
         };
         let mut launcher = (part != Part::Ranks).then(|| self.environment(&context, None));
         if let (Starts::FirstRank, Some(variables)) = (&self.launch.starts, &mut launcher) {
             self.avoid_bridges(variables);
         }
-        let (mut processes, mut output_pipes, mut end_pipes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut processes = Vec::new();
+        let mut output_pipes = Vec::new();
+        let mut end_pipes = Vec::new();
         if let (Starts::Program(starter), Some(variables)) = (&self.launch.starts, &mut launcher) {
             environment::fill(&starter.variables, variables);
             if starter.mpi.is_some() {
@@ -201,8 +204,7 @@ impl Sandbox {
             if part == Part::Launcher {
                 let mut line = words(&starter.words, "", variables);
                 line.extend(self.rank_words(variables));
-                let streams = context.files.streams("launcher");
-                processes.push(process(None, &line, variables, streams)?);
+                processes.push(process(None, &line, variables, context.files.streams("launcher"))?);
             }
         }
         for local_rank in self.ranks().filter(|_| part == Part::Ranks) {
@@ -214,16 +216,15 @@ impl Sandbox {
             }
             self.avoid_bridges(&mut variables);
             let words = self.rank_words(&variables);
-            let streams = context.files.streams(&self.owner_of(local_rank));
+            let streams = context.files.streams(&self.log_name(local_rank));
             let process = process(Some(local_rank), &words, &variables, streams)?;
             processes.push(Process { cpus: self.cpus(local_rank), ..process });
         }
         if let Some(first) = processes.first_mut().filter(|_| self.container.is_none()) {
             let outside = |path: &Path| self.outside(path);
-            let node = &self.orders.settings.node;
             first.remark = match &self.virtual_env {
-                Some(own) => own.remark(),
-                None => virtual_env::remark(&self.launch.env, outside, node),
+                Some(activation) => activation.remark(),
+                None => virtual_env::remark(&self.launch.env, outside, &self.orders.settings.node),
             };
         }
         if let Some(process) = processes.first_mut() {
@@ -242,25 +243,25 @@ impl Sandbox {
         })
     }
 
-    /// Pipes for ranks that somebody else starts.
+    /// The log pipes for ranks that a launcher starts.
     fn output_pipes(&self, files: &TaskFiles) -> Result<Vec<OutputPipe>, PrepareError> {
         let directory = self.home.join(RANK_OUTPUT);
         task_files::make_dir(&directory, 0o711)?;
-        let streams = self.ranks().flat_map(|rank| files.streams(&self.owner_of(rank)));
+        let streams = self.ranks().flat_map(|rank| files.streams(&self.log_name(rank)));
         let output_pipe = |stream: PathBuf| {
             Some(OutputPipe { name: directory.join(stream.file_name()?), stream })
         };
         Ok(streams.filter_map(output_pipe).collect())
     }
 
-    /// The same for their ends.
+    /// The pipes on which those ranks report their exit.
     fn end_pipes(&self) -> Vec<(u32, PathBuf)> {
         let directory = self.home.join(RANK_OUTPUT);
-        let name = |rank| directory.join(format!("{}.end", self.owner_of(rank)));
+        let name = |rank| directory.join(format!("{}.end", self.log_name(rank)));
         self.ranks().map(|rank| (rank, name(rank))).collect()
     }
 
-    /// Local ranks that this node starts or makes room for.
+    /// The local ranks that the shim starts, or creates pipes for.
     fn ranks(&self) -> std::ops::Range<u32> {
         let ranks = self.orders.assignment.node().map_or(0, |node| node.ranks);
         match self.launch.starts {
@@ -269,18 +270,18 @@ impl Sandbox {
         }
     }
 
-    /// What the files of a rank are called: by its number in the gang.
-    fn owner_of(&self, local_rank: u32) -> String {
+    /// The base name of a rank's log files: its global rank.
+    fn log_name(&self, local_rank: u32) -> String {
         self.orders.assignment.first_rank().saturating_add(local_rank).to_string()
     }
 
-    /// What is known of the first task before it starts.
+    /// The context of the first task, for programs that run before it starts.
     pub(super) fn before_first_task(&self) -> Result<TaskContext, PrepareError> {
         let (task, attempt) = self.first_task()?;
         self.before_task(task, attempt)
     }
 
-    /// The same for any task.
+    /// The context of a task, for programs that run before it starts.
     pub(super) fn before_task(
         &self,
         task: TaskIndex,
@@ -290,8 +291,8 @@ impl Sandbox {
         Ok(TaskContext { task, attempt, files, port: self.usual_port(), end_s: None })
     }
 
-    /// The job's command that runs before its first task, with what the task finds but for what
-    /// only ranks have.
+    /// The job's `prepare` command. It has the first task's environment, without the per-rank
+    /// variables.
     pub(crate) fn preparation(&self) -> Result<Option<Process>, PrepareError> {
         let Some(program) = self.prepare() else { return Ok(None) };
         let context = self.before_first_task()?;
@@ -300,7 +301,7 @@ impl Sandbox {
         process(None, &words, &variables, context.files.streams("prepare")).map(Some)
     }
 
-    /// The program that makes the directory which output is delivered to; none: it is not.
+    /// The program that creates the log export directory; `None` without a log export.
     pub(crate) fn directory_maker(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let Some(export) = self.export(task, attempt) else { return Ok(None) };
@@ -310,27 +311,27 @@ impl Sandbox {
             .map(Some)
     }
 
-    /// This program itself as root, before anything of the job runs.
+    /// A `yard` subcommand that runs as root, before any of the job's own programs.
     pub(crate) fn tool_of_root(&self, name: &str, input: File) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let words = ["yard", name].map(str::to_string);
-        let own =
+        let base =
             own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
         let directory = Some(c"/".into());
-        Ok(Process { input: Some(input), directory, is_privileged: true, ..own })
+        Ok(Process { input: Some(input), directory, is_privileged: true, ..base })
     }
 
-    /// The program that makes the files of the job of their stream.
+    /// The program that unpacks the job's code from `stream` into `to`.
     pub(crate) fn unpacker(&self, to: &Path, stream: File) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let words = ["yard".into(), "unpack".into(), to.to_string_lossy().into_owned()];
-        let own =
+        let base =
             own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
-        // Ranks start in what it makes.
-        Ok(Process { input: Some(stream), directory: Some(c"/".into()), ..own })
+        // The ranks' working directory does not exist until this program has created it.
+        Ok(Process { input: Some(stream), directory: Some(c"/".into()), ..base })
     }
 
-    /// This program itself, with the variables that ranks have and what it is to do as its input.
+    /// A `yard` subcommand that has the job's environment, and reads `order` on standard input.
     pub(crate) fn helper_of_job(
         &self,
         name: &str,
@@ -340,12 +341,13 @@ impl Sandbox {
         let context = self.before_first_task()?;
         let variables = self.environment(&context, None);
         let words = ["yard".to_string(), name.to_string()];
-        let own = process(None, &words, &variables, context.files.streams("prepare"))?;
-        let (paths, input) = (vec![c"/proc/self/exe".into()], Some(order));
-        Ok(Process { paths, input, directory: Some(directory), ..own })
+        let base = process(None, &words, &variables, context.files.streams("prepare"))?;
+        let paths = vec![c"/proc/self/exe".into()];
+        let input = Some(order);
+        Ok(Process { paths, input, directory: Some(directory), ..base })
     }
 
-    /// The program that looks whether this node reaches all others of a table.
+    /// The program that checks whether this node can reach all nodes listed in the file `table`.
     pub(crate) fn network_check(&self, table: &Path) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let node_rank = self.orders.assignment.node_rank.to_string();
@@ -355,7 +357,7 @@ impl Sandbox {
         own_process(&words, &Variables::new(), streams)
     }
 
-    /// A program that runs as the job's user before its first task. The first word is its path.
+    /// A program that runs as the job's user before the first task. `words[0]` is its path.
     pub(crate) fn tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let words: Vec<String> = words.iter().map(ToString::to_string).collect();
@@ -363,12 +365,12 @@ impl Sandbox {
         Ok(Process { is_of_node: true, ..process(None, &words, &Variables::new(), streams)? })
     }
 
-    /// This program itself, as one that runs as the job's user before its first task.
+    /// Like `tool`, but runs the `yard` executable.
     pub(crate) fn own_tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
         Ok(Process { paths: vec![c"/proc/self/exe".into()], ..self.tool(words)? })
     }
 
-    /// Where the output of the first task goes; it is made if it is not there.
+    /// The log directory of the first task. Creates it if necessary.
     pub(crate) fn first_logs(&self) -> Result<PathBuf, PrepareError> {
         Ok(self.before_first_task()?.files.directory)
     }
@@ -378,15 +380,16 @@ impl Sandbox {
         first.ok_or_else(|| self.orders.assignment.misfit())
     }
 
-    /// The shell of an exec session: its user's, or the job's where that is no shell.
+    /// The shell of an exec session: the user's login shell, or the job's if logins are disabled.
     fn shell(&self) -> String {
         if let Some(container) = &self.container {
             return container.root.made.shell.clone();
         }
-        let own = self.account.shell.as_str();
-        let is_shell =
-            own.starts_with('/') && !own.ends_with("/nologin") && !own.ends_with("/false");
-        if is_shell { own.into() } else { self.launch.shell.to_string() }
+        let login_shell = self.account.shell.as_str();
+        let is_shell = login_shell.starts_with('/')
+            && !login_shell.ends_with("/nologin")
+            && !login_shell.ends_with("/false");
+        if is_shell { login_shell.into() } else { self.launch.shell.to_string() }
     }
 }
 
@@ -405,19 +408,21 @@ impl TaskPlan {
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
-    /// Why its ranks could not meet: somebody else listens there. Asked when none of them is left.
+    /// An error if another program holds the rendezvous port. Call this after all ranks have
+    /// exited.
     pub(crate) fn stolen_port(&self, sandbox: &Sandbox) -> Option<PrepareError> {
-        let (port, node) = (self.context.port, &sandbox.orders.settings.node);
-        let is_stolen = sandbox.is_met_here() && !port::is_free(port);
+        let port = self.context.port;
+        let node = &sandbox.orders.settings.node;
+        let is_stolen = sandbox.hosts_rendezvous() && !port::is_free(port);
         is_stolen.then(|| PrepareError::Port { port, node: node.clone() })
     }
 
-    /// Gives each rank of this node more variables, in their order.
+    /// Adds variables to the ranks of this node, indexed by local rank.
     pub(crate) fn add_variables(
         &mut self,
-        of_ranks: &[pmix::Variables],
+        per_rank: &[pmix::Variables],
     ) -> Result<(), PrepareError> {
-        for (process, variables) in self.processes.iter_mut().zip(of_ranks) {
+        for (process, variables) in self.processes.iter_mut().zip(per_rank) {
             for (name, value) in variables {
                 process.variables.push(text(&format!("{name}={value}"))?);
             }
@@ -425,14 +430,14 @@ impl TaskPlan {
         Ok(())
     }
 
-    /// Whether its ranks may load another MPI than the one they are started for. Of Open MPI there
-    /// may be several.
+    /// Whether the ranks may load a different MPI than they were started for. With PMIx they always
+    /// may, since a node can have several Open MPI installations.
     pub(crate) fn is_mpi_unsure(&self) -> bool {
-        let has_others = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
-        has_others || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
+        let may_load_other = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
+        may_load_other || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
     }
 
-    /// The process that looks which MPI its ranks load.
+    /// The process that checks which MPI library the ranks load.
     pub(crate) fn mpi_watch(&self) -> Result<Option<Process>, PrepareError> {
         let Some(mpi) = &self.mpi else { return Ok(None) };
         let mut words = ["yard", "mpi-watch", mpi_kind::word(mpi.kind)].map(String::from).to_vec();
@@ -447,18 +452,17 @@ impl TaskPlan {
         sandbox: &Sandbox,
         words: &[String],
     ) -> Result<Process, PrepareError> {
-        // The words are the launcher's own, made for a shell: this is what `ssh` does with them.
+        // The launcher quotes its arguments for a shell, so join them as `ssh` does.
         let line = ["/bin/sh".to_string(), "-c".to_string(), words.join(" ")];
         process(None, &line, &self.variables(sandbox), self.context.files.streams("launcher"))
     }
 
-    /// Variables of a process that is no rank.
+    /// The variables of a process that is not a rank.
     fn variables(&self, sandbox: &Sandbox) -> Variables {
         self.launcher.clone().unwrap_or_else(|| sandbox.environment(&self.context, None))
     }
 
-    /// A program that somebody runs beside a rank, with the rank's variables. Without words it is
-    /// a shell.
+    /// The process of an exec session, with a rank's variables. If `words` is empty, it is a shell.
     pub(crate) fn exec_process(
         &self,
         sandbox: &Sandbox,
@@ -467,19 +471,20 @@ impl TaskPlan {
         term: Option<&str>,
     ) -> Result<Process, PrepareError> {
         let rank = self.processes.iter().find(|process| process.local_rank == Some(local_rank));
-        // Ranks that somebody else starts, such as `mpirun`, have what all of them have.
+        // For a rank that a launcher such as `mpirun` starts, use the variables common to all
+        // ranks.
         let mut variables = rank.map_or_else(|| self.variables(sandbox), Process::variables);
-        // The way to other ranks is the rank's own, and so is its number.
-        let own = ["PMI_", "PMIX_", "OMPI_COMM_WORLD_", "JSM_"];
-        variables.retain(|name, _| !own.iter().any(|start| name.starts_with(start)));
+        // The exec session must not use the rank's MPI connection or identity.
+        let mpi_prefixes = ["PMI_", "PMIX_", "OMPI_COMM_WORLD_", "JSM_"];
+        variables.retain(|name, _| !mpi_prefixes.iter().any(|prefix| name.starts_with(prefix)));
         if let Some(term) = term {
             variables.insert("TERM".into(), term.into());
         }
-        // A line comes as words of bash, which an image may lack.
-        let is_line = sandbox.container.is_some()
+        // A shell command arrives as `/bin/bash -c LINE`, but an image may lack bash.
+        let replaces_bash = sandbox.container.is_some()
             && matches!(words, [shell, flag, _] if shell == "/bin/bash" && flag == "-c");
         let mut words = words.to_vec();
-        if words.is_empty() || is_line {
+        if words.is_empty() || replaces_bash {
             words = [sandbox.shell()].into_iter().chain(words.into_iter().skip(1)).collect();
         }
         process(Some(local_rank), &words, &variables, Default::default())
@@ -489,18 +494,22 @@ impl TaskPlan {
 impl Process {
     fn variables(&self) -> Variables {
         let texts = self.variables.iter().map(|text| text.to_string_lossy());
-        texts.filter_map(|text| text.split_once('=').map(|(n, v)| (n.into(), v.into()))).collect()
+        texts
+            .filter_map(|text| {
+                text.split_once('=').map(|(name, value)| (name.into(), value.into()))
+            })
+            .collect()
     }
 }
 
-/// This program itself, wherever it lies, and also when it was replaced meanwhile.
+/// A process that runs the shim's own executable, even if that file has since been replaced.
 pub(super) fn own_process(
     words: &[String],
     variables: &Variables,
     streams: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
-    let own = process(None, words, variables, streams)?;
-    Ok(Process { paths: vec![c"/proc/self/exe".into()], is_of_node: true, ..own })
+    let base = process(None, words, variables, streams)?;
+    Ok(Process { paths: vec![c"/proc/self/exe".into()], is_of_node: true, ..base })
 }
 
 pub(super) fn process(
@@ -511,7 +520,7 @@ pub(super) fn process(
 ) -> Result<Process, PrepareError> {
     let path = variables.get("PATH").map_or("", String::as_str);
     let program = words.first().map_or("", String::as_str);
-    let texts = |list: Vec<String>| list.iter().map(|one| text(one)).collect::<Result<_, _>>();
+    let texts = |list: Vec<String>| list.iter().map(|item| text(item)).collect::<Result<_, _>>();
     let variable = |(name, value): (&String, &String)| {
         let bytes = [name, "=", value, "\0"].concat().into_bytes();
         CString::from_vec_with_nul(bytes).map_err(|_| PrepareError::Nul(format!("{name}={value}")))
@@ -532,7 +541,7 @@ pub(super) fn process(
     })
 }
 
-/// A text as programs are given it.
+/// Converts a string for `execve`. Fails if it contains a NUL byte.
 pub(crate) fn text(text: &str) -> Result<CString, PrepareError> {
     CString::new(text).map_err(|_| PrepareError::Nul(text.to_string()))
 }

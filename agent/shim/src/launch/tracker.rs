@@ -16,16 +16,18 @@ exec "$@""#;
 
 impl Sandbox {
     /// Sets the tracker's variables. The job's own `env` overrides them.
-    pub(super) fn set_tracker(&self, task: TaskIndex, all: &mut Variables) {
+    pub(super) fn set_tracker(&self, task: TaskIndex, env: &mut Variables) {
         let (Some(tracker), assignment) = (&self.launch.tracker, &self.orders.assignment) else {
             return;
         };
-        let mut set = |name: &str, value: &str| drop(all.insert(name.into(), value.into()));
-        let (job, task) = (assignment.job, assignment.shown(task));
+        let mut set = |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
+        let job = assignment.job;
+        let task = assignment.shown(task);
         let id = format!("yard-{}-{job}-{task}", tracker.cluster);
-        let name = match self.launch.output.by_task {
-            true => format!("{}-{job}-{task}", assignment.job_name),
-            false => format!("{}-{job}", assignment.job_name),
+        let name = if self.launch.output.by_task {
+            format!("{}-{job}-{task}", assignment.job_name)
+        } else {
+            format!("{}-{job}", assignment.job_name)
         };
         set("YARD_RUN_ID", &id);
         set("YARD_RUN_NAME", &name);
@@ -39,7 +41,8 @@ impl Sandbox {
 
     /// The arguments in front of a rank's command.
     pub(super) fn tracker_wrapper(&self) -> impl Iterator<Item = String> {
-        let mlflow = self.launch.tracker.iter().filter(|it| &*it.name == Tracker::Mlflow.as_str());
+        let mlflow =
+            self.launch.tracker.iter().filter(|tracker| &*tracker.name == Tracker::Mlflow.as_str());
         let program = include_str!("../prepare/mlflow_run.py");
         mlflow.flat_map(move |_| ["/bin/sh", "-c", FIND_MLFLOW_RUN, program].map(String::from))
     }
